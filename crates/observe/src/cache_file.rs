@@ -13,11 +13,12 @@ pub(super) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 pub(super) fn write_json(path: &Path, value: &impl Serialize) {
-    // Commands and labels of containers may hold secrets.
-    let _ = AtomicFile::create(path, FileMode::Private).and_then(|mut new| {
-        new.file.write_all(&serde_json::to_vec(value)?)?;
-        // ext4 writes a file to disk at once if it replaces another (`auto_da_alloc`).
+    // Keep the file private: the cached commands and labels of containers may contain secrets.
+    let _ = AtomicFile::create(path, FileMode::Private).and_then(|mut pending| {
+        pending.file.write_all(&serde_json::to_vec(value)?)?;
+        // Delete the old file first: ext4 flushes a file to disk immediately if it is renamed over
+        // another (`auto_da_alloc`).
         let _ = fs::remove_file(path);
-        new.commit(Durability::Unsynced)
+        pending.commit(Durability::Unsynced)
     });
 }

@@ -1,35 +1,38 @@
-//! Tracked connections: what the tenants use, and what helps when they run out.
+//! Reads the tenants' use of connection tracking, and suggests fixes when it is exhausted.
 
 use netpipe_sys::conntrack::{self, ConntrackUsage};
 use netpipe_sys::firewall;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::router::connection_limit::is_limit_drop_rule;
 
-/// What a tenant's router has counted.
+/// The conntrack and drop counters of a tenant's router.
 pub(super) struct RouterConntrackCounters {
-    /// Of all its connections, also those within the tenant.
+    /// The router's conntrack table usage, including connections within the tenant. `None` if it
+    /// could not be read.
     pub usage: Option<ConntrackUsage>,
-    /// The packets that any of its rules has dropped.
+    /// The number of packets dropped by any of the router's rules.
     pub dropped: u64,
-    /// Those of them that the limit has dropped, each the first of a connection.
+    /// The number of packets dropped by the tenant's connection limit. Each is the first packet of
+    /// a connection.
     pub refused: u64,
 }
 
 impl RouterConntrackCounters {
     pub fn read(router: &Netns) -> Option<Self> {
-        let read = || {
+        let read_counters = || {
             (
                 firewall::list_counted_drop_rules(),
                 conntrack::read_table_usage(),
             )
         };
-        let (rules, usage) = router.run_inside(read).ok()?;
+        let (rules, usage) = router.run_inside(read_counters).ok()?;
         let rules = rules.ok()?;
-        let limits = rules.iter().filter(|rule| is_limit_drop_rule(rule));
+
+        let limit_rules = rules.iter().filter(|rule| is_limit_drop_rule(rule));
         Some(Self {
             usage,
             dropped: rules.iter().map(|rule| rule.packets).sum(),
-            refused: limits.map(|rule| rule.packets).sum(),
+            refused: limit_rules.map(|rule| rule.packets).sum(),
         })
     }
 }

@@ -1,5 +1,8 @@
-//! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses. It must not change anything,
-//! or know how a view is printed. It writes only its caches, and the questions and answers between hosts.
+//! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses. This
+//! crate must not change the host's networks, or know how a view is printed. It writes only its
+//! caches, and the queries and responses that hosts exchange through the store.
+//!
+//! Start reading at `list::local_attachments`, and then `health::HealthReport::collect`.
 
 pub mod access;
 mod cache_file;

@@ -1,5 +1,6 @@
-//! Compares records with the kernel cheaply: one dump of the host's links serves all records with a
-//! host end, and one of a router's links all its routed ones. `check` compares in detail.
+//! Lists attachments with the state of their links. The lookup is cheap: one dump of the host's
+//! links covers all attachments with a host end, and one dump per router covers its routed
+//! attachments. `netpipe check` does the detailed comparison.
 
 use std::collections::HashMap;
 
@@ -15,17 +16,18 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::lookup::open_router_netns;
 
-/// The kernel state of the end on the host or in the router, or else of the link in the target.
+/// The state of an attachment's link in the kernel: of its end on the host or in the router, or
+/// else of the link in the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelLinkState {
     /// Up and with carrier.
     Up,
     /// Down or without carrier.
     Down,
-    /// Not a port of its bridge.
+    /// The host end exists, but is not a port of its bridge.
     Unplugged,
     Missing,
-    /// The target's engine does not answer, or the attachment is on another host.
+    /// The target's engine does not respond, or the attachment is on another host.
     Unknown,
 }
 
@@ -54,60 +56,68 @@ impl KernelLinkState {
 pub struct ListedAttachment {
     pub record: AttachmentRecord,
     pub kernel: KernelLinkState,
-    /// For a veth pair between two targets, the far end and its state.
+    /// For a veth pair between two targets, the peer end and its state.
     pub far: Option<(AttachmentRecord, KernelLinkState)>,
 }
 
 /// Lists the attachments of this host, or of one target. Warns about unreadable records.
 pub fn local_attachments(ctx: &Context, target: Option<&Target>) -> Result<Vec<ListedAttachment>> {
     let registry = ctx.registry()?;
-    let found = match target {
+    let listing = match target {
         Some(target) => {
             let name = ctx.recorded_target_name(target)?;
-            let mut found = registry.attachment_list_of_target(&name)?;
-            found
+            let mut listing = registry.attachment_list_of_target(&name)?;
+            listing
                 .records
                 .extend(registry.attachments_with_peer_in(&name)?);
-            found
+            listing
         }
         None => registry.attachments()?,
     };
-    for broken in &found.broken {
+
+    for broken in &listing.broken {
         ctx.warn(broken.to_string());
     }
-    let records = found.records;
+
+    let records = listing.records;
     if records.is_empty() {
-        return target
-            .map_or(Ok(()), |name| spelling::reject_misspelled_target(ctx, name))
-            .map(|()| Vec::new());
+        if let Some(target) = target {
+            spelling::reject_misspelled_target(ctx, target)?;
+        }
+        return Ok(Vec::new());
     }
+
     renamed::warn_of_renamed_containers(ctx, &records);
     read_attachment_link_states(ctx, records)
 }
 
-/// The chosen attachments of the other hosts, or those with an end in one target. Their kernels are not asked.
+/// Lists the attachments of other hosts that match `filter` and, if given, have an end in `target`.
+/// Their link state is `Unknown`.
 pub fn remote_attachments(
     ctx: &Context,
     target: Option<&Target>,
-    chosen: impl Fn(&AttachmentRecord) -> bool,
+    filter: impl Fn(&AttachmentRecord) -> bool,
 ) -> Result<Vec<ListedAttachment>> {
     let hosts = remote_attachments::list_by_host(ctx, |record| {
-        let peer = record.peer.as_ref().map(|peer| &peer.target);
-        chosen(record) && target.is_none_or(|it| *it == record.owner.target || Some(it) == peer)
+        let peer_target = record.peer.as_ref().map(|peer_target| &peer_target.target);
+        filter(record)
+            && target
+                .is_none_or(|target| *target == record.owner.target || Some(target) == peer_target)
     })?;
     remote_attachments::warn_of_missing_agents(ctx, &hosts);
-    let listed = |record: AttachmentRecord| ListedAttachment {
+
+    let to_listed = |record: AttachmentRecord| ListedAttachment {
         far: record
             .peer_view()
-            .map(|far| (far, KernelLinkState::Unknown)),
+            .map(|peer| (peer, KernelLinkState::Unknown)),
         kernel: KernelLinkState::Unknown,
         record,
     };
     let records = hosts.into_iter().flat_map(|host| host.attachments);
-    Ok(records.map(listed).collect())
+    Ok(records.map(to_listed).collect())
 }
 
-/// Adds the kernel state to each record.
+/// Reads the link state of each attachment from the kernel.
 pub fn read_attachment_link_states(
     ctx: &Context,
     records: Vec<AttachmentRecord>,
@@ -115,37 +125,43 @@ pub fn read_attachment_link_states(
     if records.is_empty() {
         return Ok(Vec::new());
     }
-    let host = links::list(&mut ctx.open_host_netlink()?)?;
-    let links = index_links_by_name(&host);
+
+    let host_links = links::list(&mut ctx.open_host_netlink()?)?;
+    let links_by_name = index_links_by_name(&host_links);
     let mut routers = RouterLinkCache::default();
+
     let listed = records.into_iter().map(|record| {
         let kernel = match &record.host_ifname {
-            Some(_) if is_detached_from_bridge(&record, &links) => KernelLinkState::Unplugged,
-            Some(name) => KernelLinkState::from_link(links.get(name.as_str()).copied()),
+            Some(_) if is_detached_from_bridge(&record, &links_by_name) => {
+                KernelLinkState::Unplugged
+            }
+            Some(name) => KernelLinkState::from_link(links_by_name.get(name.as_str()).copied()),
             None => {
-                let port = routers.router_port_state(ctx, &record);
-                port.unwrap_or_else(|| read_link_state_in_target(ctx, &record))
+                let port_state = routers.router_port_state(ctx, &record);
+                port_state.unwrap_or_else(|| read_link_state_in_target(ctx, &record))
             }
         };
-        let far = record.peer_view().map(|far| {
-            let kernel = read_link_state_in_target(ctx, &far);
-            (far, kernel)
+        let peer = record.peer_view().map(|peer| {
+            let kernel = read_link_state_in_target(ctx, &peer);
+            (peer, kernel)
         });
         ListedAttachment {
             record,
             kernel,
-            far,
+            far: peer,
         }
     });
     Ok(listed.collect())
 }
 
-/// The links of each router that was looked into; none of one that cannot be entered.
+/// The links of each tenant's router that has been read so far. `None` if the router's namespace
+/// cannot be entered.
 #[derive(Default)]
 struct RouterLinkCache(HashMap<TenantName, Option<Vec<Link>>>);
 
 impl RouterLinkCache {
-    /// The state of a routed attachment's other end, which spares a question to the engine.
+    /// Returns the state of a routed attachment's port in the router. This avoids a query to the
+    /// container engine.
     fn router_port_state(
         &mut self,
         ctx: &Context,
@@ -153,18 +169,25 @@ impl RouterLinkCache {
     ) -> Option<KernelLinkState> {
         let tenant = record.tenant.as_ref()?;
         let port = record.router_port.as_ref()?;
-        let read = || {
+
+        let read_links = || {
             let router = open_router_netns(ctx, tenant).ok()??;
             let links = router.run_inside(|| link::list(&mut NetlinkSocket::open()?));
             links.ok()?.ok()
         };
-        let links = self.0.entry(tenant.clone()).or_insert_with(read).as_ref()?;
-        let found = links.iter().find(|link| link.name == port.as_str());
-        Some(KernelLinkState::from_link(found))
+
+        let links = self
+            .0
+            .entry(tenant.clone())
+            .or_insert_with(read_links)
+            .as_ref()?;
+        let port_link = links.iter().find(|link| link.name == port.as_str());
+        Some(KernelLinkState::from_link(port_link))
     }
 }
 
-/// The bridge or NIC of an attachment. A routed one has neither, and is known by its network.
+/// Returns the name of an attachment's bridge or NIC, or the network's name for a routed
+/// attachment.
 pub fn attach_point_name(record: &AttachmentRecord) -> String {
     match record.kind {
         LinkKind::Routed => record.link_label(),
@@ -179,30 +202,39 @@ pub fn index_links_by_name(links: &[Link]) -> HashMap<&str, &Link> {
         .collect()
 }
 
-/// Whether an attachment's host end exists but is not a port of its Linux bridge.
-pub fn is_detached_from_bridge(record: &AttachmentRecord, host: &HashMap<&str, &Link>) -> bool {
-    let end = record.host_ifname.as_ref();
-    let end = end.and_then(|name| host.get(name.as_str()));
-    let bridge = host.get(record.link.as_str()).map(|bridge| bridge.index);
+/// Returns whether an attachment's host end exists but is not a port of its Linux bridge.
+pub fn is_detached_from_bridge(
+    record: &AttachmentRecord,
+    host_links: &HashMap<&str, &Link>,
+) -> bool {
+    let end = record
+        .host_ifname
+        .as_ref()
+        .and_then(|name| host_links.get(name.as_str()));
+    let bridge = host_links
+        .get(record.link.as_str())
+        .map(|bridge| bridge.index);
     record.kind == LinkKind::Bridge
         && end.is_some_and(|end| end.master.is_none() || bridge.is_some() && end.master != bridge)
 }
 
-/// The state of the link in the target, for an attachment without a host end.
+/// Reads the state of the link inside the target, for an attachment without a host end.
 fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> KernelLinkState {
-    let found =
+    let lookup =
         target_state::query_for_record(ctx, record).and_then(|target_state| match target_state {
-            TargetState::Here(place) => {
-                link::find(&mut place.open_netlink()?, record.owner.ifname.as_str())
-                    .or_fail_with(|| "cannot look up the link".into())
-            }
+            TargetState::Here(resolved_target) => link::find(
+                &mut resolved_target.open_netlink()?,
+                record.owner.ifname.as_str(),
+            )
+            .or_fail_with(|| "cannot look up the link".into()),
             _ => Ok(None),
         });
-    let ours = |link: &Link| {
+
+    let is_recorded_link = |link: &Link| {
         link.matches_mac_or_owner_mark(record.primary_link().2, Some(&record.owner_mark()))
     };
-    match found {
-        Ok(link) => KernelLinkState::from_link(link.filter(ours).as_ref()),
+    match lookup {
+        Ok(link) => KernelLinkState::from_link(link.filter(is_recorded_link).as_ref()),
         Err(_) => KernelLinkState::Unknown,
     }
 }

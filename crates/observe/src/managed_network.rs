@@ -1,4 +1,4 @@
-//! The networks whose gateway netpipe is: those of tenants, and those with NAT.
+//! The managed networks, whose gateway netpipe provides: tenant networks and NAT networks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use netpipe_tenants::managed_network::ManagedNetworks;
 pub(super) struct TenantOrNatNetwork {
     pub name: NetworkName,
     pub spec: NetworkSpec,
-    /// The number of its tenant.
+    /// The number of the network's tenant, or `None` for a network without a tenant.
     pub router: Option<u16>,
 }
 
@@ -25,37 +25,45 @@ impl TenantAndNatNetworkList {
         let ManagedNetworks {
             networks, tenants, ..
         } = lookup::read_managed_networks(ctx)?;
-        let served = networks.into_iter().map(|(name, spec)| TenantOrNatNetwork {
-            router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
+        let managed = networks.into_iter().map(|(name, spec)| TenantOrNatNetwork {
+            router: spec
+                .tenant
+                .as_ref()
+                .and_then(|tenant| tenants.get(tenant))
+                .copied(),
             name,
             spec,
         });
-        Ok(Self(served.collect()))
+        Ok(Self(managed.collect()))
     }
 
     pub fn find_by_name(&self, name: &NetworkName) -> Option<&TenantOrNatNetwork> {
-        self.0.iter().find(|one| one.name == *name)
+        self.0.iter().find(|network| network.name == *name)
     }
 
     pub fn tenants(&self) -> BTreeSet<&TenantName> {
-        let all = self.0.iter();
-        all.filter_map(|one| one.spec.tenant.as_ref()).collect()
-    }
-
-    pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&TenantOrNatNetwork> {
-        let all = self.0.iter();
-        all.filter(|one| one.spec.tenant.as_ref() == Some(tenant))
+        self.0
+            .iter()
+            .filter_map(|network| network.spec.tenant.as_ref())
             .collect()
     }
 
-    /// The tenant's network that has this address in a subnet.
+    pub fn networks_of_tenant(&self, tenant: &TenantName) -> Vec<&TenantOrNatNetwork> {
+        self.0
+            .iter()
+            .filter(|network| network.spec.tenant.as_ref() == Some(tenant))
+            .collect()
+    }
+
+    /// Returns the tenant's network whose subnets contain `ip`.
     pub fn find_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&TenantOrNatNetwork> {
         self.networks_of_tenant(tenant)
             .into_iter()
-            .find(|one| one.contains_ip(ip))
+            .find(|network| network.contains_ip(ip))
     }
 
-    /// The host's end of the tenant's way out, if a network has one.
+    /// Returns the host-side name of the tenant's uplink, or `None` if all its networks are
+    /// internal.
     pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
         self.networks_of_tenant(tenant)
             .into_iter()
@@ -68,9 +76,12 @@ impl TenantOrNatNetwork {
         self.spec.subnets.iter().any(|subnet| subnet.contains(ip))
     }
 
-    /// The host's end of its router's uplink, unless it is internal.
+    /// Returns the host-side name of the router's uplink, or `None` if the network is internal or
+    /// has no tenant.
     pub fn uplink_name(&self) -> Option<IfName> {
-        let number = self.router.filter(|_| self.spec.has_outbound_nat());
-        number.map(names::host_uplink_ifname)
+        if !self.spec.has_outbound_nat() {
+            return None;
+        }
+        self.router.map(names::host_uplink_ifname)
     }
 }

@@ -11,57 +11,63 @@ use netpipe_spec::{TenantName, escape_and_truncate};
 #[derive(Debug)]
 pub struct RemoteHostAttachments {
     pub name: String,
-    /// Without an agent, nothing keeps the host's records current: it may be off.
+    /// Whether the host's agent is running. If not, the host may be off and its records out of
+    /// date.
     pub has_agent: bool,
     pub attachments: Vec<AttachmentRecord>,
 }
 
 impl RemoteHostAttachments {
-    /// The same host for each tenant, with only that tenant's attachments.
+    /// Splits the host's attachments by tenant. Attachments without a tenant are dropped.
     pub fn split_by_tenant(self) -> BTreeMap<TenantName, Self> {
-        let mut all = BTreeMap::new();
+        let mut by_tenant = BTreeMap::new();
         for record in self.attachments {
             let Some(tenant) = record.tenant.clone() else {
                 continue;
             };
-            let part = all.entry(tenant).or_insert_with(|| Self {
+            let tenant_share = by_tenant.entry(tenant).or_insert_with(|| Self {
                 name: self.name.clone(),
                 has_agent: self.has_agent,
                 attachments: Vec::new(),
             });
-            part.attachments.push(record);
+            tenant_share.attachments.push(record);
         }
-        all
+        by_tenant
     }
 }
 
-/// The other hosts that have a chosen attachment, by name. Warns about unreadable records.
+/// Returns the other hosts that have an attachment matching `filter`, sorted by name. Warns about
+/// unreadable records.
 pub fn list_by_host(
     ctx: &Context,
-    chosen: impl Fn(&AttachmentRecord) -> bool,
+    filter: impl Fn(&AttachmentRecord) -> bool,
 ) -> Result<Vec<RemoteHostAttachments>> {
-    let found = ctx.registry()?.remote_attachments()?;
-    for broken in &found.broken {
+    let listing = ctx.registry()?.remote_attachments()?;
+    for broken in &listing.broken {
         ctx.warn(broken.to_string());
     }
-    let mut all: BTreeMap<String, Vec<_>> = BTreeMap::new();
-    for record in found.records.into_iter().filter(chosen) {
-        let of_host = all.entry(record.owner.host.clone()).or_default();
-        of_host.push(record);
+
+    let mut by_host: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for record in listing.records.into_iter().filter(filter) {
+        by_host
+            .entry(record.owner.host.clone())
+            .or_default()
+            .push(record);
     }
-    if all.is_empty() {
+    if by_host.is_empty() {
         return Ok(Vec::new());
     }
+
     let agents = host::list_running_agents(ctx.records.kv()?)?;
-    let host = |(name, attachments)| RemoteHostAttachments {
+    let to_host = |(name, attachments)| RemoteHostAttachments {
         has_agent: agents.contains_key(&name),
         name,
         attachments,
     };
-    Ok(all.into_iter().map(host).collect())
+    Ok(by_host.into_iter().map(to_host).collect())
 }
 
-/// Warns about each of these hosts whose records may be out of date.
+/// Warns about each host without a running agent, because its records may be out of date.
 pub fn warn_of_missing_agents(ctx: &Context, hosts: &[RemoteHostAttachments]) {
     for host in hosts.iter().filter(|host| !host.has_agent) {
         ctx.warn(format!(

@@ -1,5 +1,5 @@
-//! The hosts, store, backup, networks and services in a few numbers, with all problems. The field names are those of
-//! `status --json`.
+//! The summary that `netpipe status` shows: hosts, store, backup, networks, services and all
+//! problems. The field names are the keys of `status --json`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +20,8 @@ pub struct StatusSummary {
     pub ok: bool,
     pub hosts: Vec<PerHostStatusRow>,
     pub store: StoreHealthSummary,
-    /// None without a fabric.
+    /// The times of the latest backups, or `None` without a fabric or while the store is
+    /// unreachable.
     pub backup: Option<fabric::LatestBackupTimes>,
     pub networks: Vec<NetworkContainerCount>,
     pub services: Vec<ServiceSummary>,
@@ -36,7 +37,7 @@ pub struct PerHostStatusRow {
     pub address: Option<IpAddr>,
     pub manager: bool,
     pub drained: bool,
-    /// Whether packets pass the tunnel to it; none if none were sent.
+    /// Whether a probe through the tunnel reached the host, or `None` if the host was not probed.
     pub reachable: Option<bool>,
     pub containers: usize,
     pub problems: usize,
@@ -47,7 +48,7 @@ pub struct StoreHealthSummary {
     /// `embedded`, `managers`, or the URLs of an etcd.
     pub place: String,
     pub answers: bool,
-    /// The managers that have the latest data.
+    /// The names of the managers whose copy of the store is up to date.
     pub copies: Vec<String>,
 }
 
@@ -67,83 +68,97 @@ pub struct ServiceSummary {
 }
 
 impl StatusSummary {
-    /// Leaves out whatever cannot be read, because a problem already says why.
+    /// Builds the summary. Data that cannot be read is omitted, because `health` already reports
+    /// the failure as a problem.
     pub fn read(ctx: &Context, health: &HealthReport) -> Self {
-        let all = health
+        let (problems, warnings): (Vec<_>, _) = health
             .root_causes()
             .into_iter()
-            .filter(Finding::is_problem_or_warning);
-        let (problems, warnings): (Vec<_>, _) = all.partition(Finding::is_problem);
+            .filter(Finding::is_problem_or_warning)
+            .partition(Finding::is_problem);
+
         let registry = ctx.registry().ok();
-        let current = registry.as_ref().filter(|_| !ctx.records.is_offline());
+        let online_registry = match &registry {
+            Some(registry) if !ctx.records.is_offline() => Some(registry),
+            _ => None,
+        };
         let attachments = registry
             .as_ref()
-            .and_then(|it| it.read_all_hosts_records().ok());
-        let attachments = attachments.map_or_else(Vec::new, |it| it.attachments.records);
-        let count = |is_its: &dyn Fn(&AttachmentRecord) -> bool| {
-            let own = attachments
+            .and_then(|registry| registry.read_all_hosts_records().ok())
+            .map_or_else(Vec::new, |records| records.attachments.records);
+        let count_containers = |predicate: &dyn Fn(&AttachmentRecord) -> bool| {
+            attachments
                 .iter()
-                .filter(|it| is_its(it) && !it.is_host_target());
-            BTreeSet::from_iter(own.map(|it| (&it.owner.host, &it.owner.target))).len()
+                .filter(|record| predicate(record) && !record.is_host_target())
+                .map(|record| (&record.owner.host, &record.owner.target))
+                .collect::<BTreeSet<_>>()
+                .len()
         };
-        let status = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
-        let of_fabric = || status.iter().flat_map(|it| &it.hosts);
-        let mut names = BTreeSet::from_iter(of_fabric().map(|it| it.name.clone()));
-        if current.is_some() && status.is_none() && ctx.records.is_shared() {
-            names.extend(
+
+        let fabric_status = health
+            .fabric
+            .as_ref()
+            .and_then(|result| result.as_ref().ok());
+        let fabric_hosts = || fabric_status.iter().flat_map(|status| &status.hosts);
+        let mut host_names = BTreeSet::from_iter(fabric_hosts().map(|host| host.name.clone()));
+        if online_registry.is_some() && fabric_status.is_none() && ctx.records.is_shared() {
+            host_names.extend(
                 host_list::list_with_agents(ctx)
                     .unwrap_or_default()
                     .into_keys(),
             );
         }
-        names.insert(ctx.host.clone());
+        host_names.insert(ctx.host.clone());
+
         let services = &health.services;
-        let host = |name: String| {
-            let found = of_fabric().find(|it| it.name == name);
+        let to_host_row = |name: String| {
+            let fabric_host = fabric_hosts().find(|host| host.name == name);
             PerHostStatusRow {
-                address: found.map(|it| it.address),
-                manager: found.is_some_and(|it| it.role != FabricHostRole::Host),
+                address: fabric_host.map(|host| host.address),
+                manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
                 drained: services.drained.contains(&name),
-                reachable: found.and_then(|it| Some(it.probe?.small)),
-                containers: count(&|it| it.owner.host == name),
+                reachable: fabric_host.and_then(|host| Some(host.probe?.small)),
+                containers: count_containers(&|record| record.owner.host == name),
                 problems: problems
                     .iter()
-                    .filter(|it| it.host.as_ref() == Some(&name))
+                    .filter(|problem| problem.host.as_ref() == Some(&name))
                     .count(),
                 name,
             }
         };
-        let networks = current
-            .and_then(|it| it.readable_networks().ok())
+
+        let networks = online_registry
+            .and_then(|registry| registry.readable_networks().ok())
             .unwrap_or_default();
-        let network =
+        let to_network_count =
             |(name, spec): (NetworkName, netpipe_spec::NetworkSpec)| NetworkContainerCount {
-                containers: count(&|it| it.network.as_ref() == Some(&name)),
+                containers: count_containers(&|record| record.network.as_ref() == Some(&name)),
                 tenant: spec.tenant,
                 name,
             };
-        let service = |it: &crate::service::ServiceView| ServiceSummary {
-            name: it.name.clone(),
-            tenant: it.tenant.clone(),
-            healthy: it.healthy_backends().count(),
-            backends: it.backends.len(),
+        let to_service_summary = |service: &crate::service::ServiceView| ServiceSummary {
+            name: service.name.clone(),
+            tenant: service.tenant.clone(),
+            healthy: service.healthy_backends().count(),
+            backends: service.backends.len(),
         };
-        let copies = of_fabric().filter(|it| it.member_keeps_up == Some(true));
+
+        let copies = fabric_hosts().filter(|host| host.member_keeps_up == Some(true));
         Self {
             ok: problems.is_empty(),
-            hosts: names.into_iter().map(host).collect(),
+            hosts: host_names.into_iter().map(to_host_row).collect(),
             store: StoreHealthSummary {
                 place: match &ctx.membership {
-                    Some(own) if own.etcd.is_none() => "managers".into(),
+                    Some(membership) if membership.etcd.is_none() => "managers".into(),
                     _ => ctx.settings.describe_store(),
                 },
-                answers: current.is_some(),
-                copies: copies.map(|it| it.name.clone()).collect(),
+                answers: online_registry.is_some(),
+                copies: copies.map(|host| host.name.clone()).collect(),
             },
-            backup: current
+            backup: online_registry
                 .and_then(|_| fabric::LatestBackupTimes::read(ctx, ctx.membership.as_ref()?).ok()),
-            networks: networks.into_iter().map(network).collect(),
-            services: services.all.iter().map(service).collect(),
+            networks: networks.into_iter().map(to_network_count).collect(),
+            services: services.all.iter().map(to_service_summary).collect(),
             problems,
             warnings,
         }

@@ -1,5 +1,5 @@
-//! Who may connect to whom, and who has tried in vain: the data of `netpipe graph --access`. Field names and values
-//! are those of `--json`, and are stable.
+//! The data of `netpipe graph --access`: which connections the access lists allow, and which were
+//! denied. Field names and values are the stable `--json` output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,11 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
 use netpipe_spec::access::{InboundSource, PortRange};
 
-/// The most destinations without an entry that a service has by name or address. More are `lan` or `internet`.
+/// The maximum number of denied destinations of one service that are drawn individually. Beyond
+/// that, they are all merged into `lan` and `internet`.
 const MAX_NAMED_DESTINATIONS: usize = 5;
 
-/// The paths of one tenant.
+/// The allowed and denied connections of one tenant.
 #[derive(Debug, Serialize)]
 pub struct AccessGraph {
     pub tenant: String,
@@ -30,7 +31,8 @@ pub struct AccessGraph {
 pub enum AccessNodeKind {
     /// A Compose service with all its replicas, or a container.
     Service,
-    /// Any other word of a list `in`, or a client outside the tenant.
+    /// A source in an inbound list that is not a service, such as `lan` or a subnet, or a client
+    /// outside the tenant.
     Client,
     Destination,
 }
@@ -41,10 +43,10 @@ pub struct AccessNode {
     pub name: String,
     pub containers: usize,
     pub hosts: BTreeSet<String>,
-    /// The service addresses that lead to its containers, by name.
+    /// The names of the load-balanced services that have this node's containers as backends.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<String>,
-    /// The lists of a service. None allows everything.
+    /// The service's inbound access list. `None` allows all clients.
     #[serde(rename = "in")]
     pub inbound: Option<String>,
     #[serde(rename = "out")]
@@ -53,13 +55,13 @@ pub struct AccessNode {
 
 #[derive(Debug, Serialize)]
 pub struct AllowedOrDeniedEdge {
-    /// Indices of nodes.
+    /// The index of the source node in `AccessGraph::nodes`.
     pub from: usize,
     pub to: usize,
     pub state: AccessVerdict,
-    /// Empty for all ports and protocols.
+    /// The ports of the connections. Empty means all ports and protocols.
     pub ports: Vec<String>,
-    /// None for an allowed path, whose packets are not counted.
+    /// The number of logged packets. `None` for an allowed edge, whose packets are not counted.
     pub packets: Option<u64>,
 }
 
@@ -72,8 +74,8 @@ struct AccessGraphBuilder {
 
 impl AccessGraphBuilder {
     fn ensure_node(&mut self, kind: AccessNodeKind, name: &str) -> usize {
-        let known = self.indices.entry((kind, name.to_owned()));
-        *known.or_insert_with(|| {
+        let entry = self.indices.entry((kind, name.to_owned()));
+        *entry.or_insert_with(|| {
             self.nodes.push(AccessNode {
                 kind,
                 name: name.to_owned(),
@@ -87,7 +89,8 @@ impl AccessGraphBuilder {
         })
     }
 
-    /// Adds ports to an edge. No ports stand for all, and then the edge keeps none.
+    /// Creates an edge, or adds ports to an existing edge. Empty `ports` means all ports, which
+    /// replaces any listed ports.
     fn add_or_merge_edge(
         &mut self,
         (from, to): (usize, usize),
@@ -104,6 +107,7 @@ impl AccessGraphBuilder {
                 ports: ports.iter().take(1).cloned().collect(),
                 packets: None,
             });
+
         if ports.is_empty() || edge.ports.is_empty() {
             edge.ports.clear();
         } else {
@@ -112,141 +116,168 @@ impl AccessGraphBuilder {
         edge
     }
 
-    fn add_service_node(&mut self, name: &str, members: &[&AttachmentWithAccessLists]) {
+    fn add_service_node(&mut self, name: &str, attachments: &[&AttachmentWithAccessLists]) {
         let index = self.ensure_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
-        let all = || members.iter();
-        let containers = all().map(|it| (it.host(), &it.record.owner.target));
+        let replicas = || attachments.iter();
+        let containers =
+            replicas().map(|attachment| (attachment.host(), &attachment.record.owner.target));
         node.containers = BTreeSet::from_iter(containers).len();
-        node.hosts = all().map(|it| it.host().to_owned()).collect();
-        let services = all().flat_map(|it| it.record.services());
-        node.services = services.map(|it| it.name.to_string()).collect();
-        node.inbound = all().find_map(|it| Some(it.inbound.as_ref()?.to_string()));
-        node.outbound = all().find_map(|it| Some(it.outbound.as_ref()?.to_string()));
+        node.hosts = replicas()
+            .map(|attachment| attachment.host().to_owned())
+            .collect();
+        let services = replicas().flat_map(|attachment| attachment.record.services());
+        node.services = services.map(|service| service.name.to_string()).collect();
+        node.inbound =
+            replicas().find_map(|attachment| Some(attachment.inbound.as_ref()?.to_string()));
+        node.outbound =
+            replicas().find_map(|attachment| Some(attachment.outbound.as_ref()?.to_string()));
     }
 
-    /// Adds the entries of a container's lists. `named` has the services that each name stands for.
+    /// Adds an edge for each entry of a container's access lists. `nodes_by_source` maps each name
+    /// in an inbound list to the service nodes that it matches.
     fn add_allowed_edges(
         &mut self,
-        member: &AttachmentWithAccessLists,
-        named: &BTreeMap<InboundSource, BTreeSet<usize>>,
+        attachment: &AttachmentWithAccessLists,
+        nodes_by_source: &BTreeMap<InboundSource, BTreeSet<usize>>,
     ) {
-        let own = self.ensure_node(AccessNodeKind::Service, &member.label);
-        for entry in member.inbound.iter().flat_map(|list| &list.entries) {
+        let own_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
+        for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
-            for who in &entry.from {
-                let services = named.get(who).cloned();
-                let other = || [self.ensure_node(AccessNodeKind::Client, &who.to_string())].into();
-                for from in services.unwrap_or_else(other) {
-                    self.add_or_merge_edge((from, own), AccessVerdict::Allowed, &ports);
+            for source in &entry.from {
+                let services = nodes_by_source.get(source).cloned();
+                let client_node =
+                    || [self.ensure_node(AccessNodeKind::Client, &source.to_string())].into();
+                for from in services.unwrap_or_else(client_node) {
+                    self.add_or_merge_edge((from, own_node), AccessVerdict::Allowed, &ports);
                 }
             }
         }
-        for entry in member.outbound.iter().flat_map(|list| &list.entries) {
+
+        for entry in attachment.outbound.iter().flat_map(|list| &list.entries) {
             let to = self.ensure_node(AccessNodeKind::Destination, &entry.to.to_string());
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
-            self.add_or_merge_edge((own, to), AccessVerdict::Allowed, &ports);
+            self.add_or_merge_edge((own_node, to), AccessVerdict::Allowed, &ports);
         }
     }
 
-    /// Adds the noted pairs. Clients outside the tenant are drawn as their keyword, since there may be thousands.
-    fn add_denied_edges(&mut self, all: &[&DeniedFlowWithContainers<'_>]) {
+    /// Adds an edge for each logged flow. Clients outside the tenant are merged under a keyword
+    /// such as `internet`, because there may be thousands.
+    fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for seen in all {
-            if matches!(seen.peer, FlowClientOrDestination::Destination(_)) {
-                let own = destinations.entry(&seen.owner_name).or_default();
-                own.insert(&seen.peer_name);
+        for flow in flows {
+            if matches!(flow.peer, FlowClientOrDestination::Destination(_)) {
+                destinations
+                    .entry(&flow.owner_name)
+                    .or_default()
+                    .insert(&flow.peer_name);
             }
         }
-        for seen in all {
-            let own = self.ensure_node(AccessNodeKind::Service, &seen.owner_name);
-            let ends = match &seen.peer {
-                FlowClientOrDestination::Client(_) if seen.client.is_some() => (
-                    self.ensure_node(AccessNodeKind::Service, &seen.peer_name),
-                    own,
+
+        for flow in flows {
+            let own_node = self.ensure_node(AccessNodeKind::Service, &flow.owner_name);
+            let ends = match &flow.peer {
+                FlowClientOrDestination::Client(_) if flow.client.is_some() => (
+                    self.ensure_node(AccessNodeKind::Service, &flow.peer_name),
+                    own_node,
                 ),
                 FlowClientOrDestination::Client(client) => {
                     let is_public = client.known_as.contains(&InboundSource::Internet);
-                    let who = if is_public {
+                    let source = if is_public {
                         InboundSource::Internet
                     } else {
                         client.preferred_source()
                     };
                     (
-                        self.ensure_node(AccessNodeKind::Client, &who.to_string()),
-                        own,
+                        self.ensure_node(AccessNodeKind::Client, &source.to_string()),
+                        own_node,
                     )
                 }
                 FlowClientOrDestination::Destination(to) => {
-                    let count = destinations.get(seen.owner_name.as_str());
-                    let is_crowd = count.is_some_and(|all| all.len() > MAX_NAMED_DESTINATIONS);
+                    let owner_destinations = destinations.get(flow.owner_name.as_str());
+                    let has_too_many = owner_destinations
+                        .is_some_and(|names| names.len() > MAX_NAMED_DESTINATIONS);
                     let zone = to.lan_or_internet().to_string();
-                    let name = if is_crowd { &zone } else { &seen.peer_name };
-                    (own, self.ensure_node(AccessNodeKind::Destination, name))
+                    let name = if has_too_many { &zone } else { &flow.peer_name };
+                    (
+                        own_node,
+                        self.ensure_node(AccessNodeKind::Destination, name),
+                    )
                 }
             };
+
             let edge =
-                self.add_or_merge_edge(ends, seen.verdict(), &[seen.pair.traffic.to_string()]);
+                self.add_or_merge_edge(ends, flow.verdict(), &[flow.pair.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
-            *packets = packets.saturating_add(seen.pair.packets);
+            *packets = packets.saturating_add(flow.pair.packets);
         }
     }
 }
 
 impl CollectedDenyLogs {
-    /// The paths of one tenant, or of all tenants that have lists.
+    /// Builds the graph of `tenant`, or of each tenant that has access lists.
     pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
         let tenants = match tenant {
             None => self.members.tenants_with_access_lists(),
             Some(tenant) if self.members.tenants().contains(tenant) => [tenant].into(),
             Some(tenant) => {
-                let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
-                return Err(missing.with_hint("see all tenants: netpipe tenant list"));
+                let error = Error::not_found(format!("there is no tenant `{tenant}`"));
+                return Err(error.with_hint("see all tenants: netpipe tenant list"));
             }
         };
-        let mut seen = self.still_denied_flows();
-        seen.retain(|one| one.owner.is_some() && !one.is_only_trace_probes());
-        let all = tenants.into_iter();
-        Ok(all
-            .map(|tenant| self.build_tenant_graph(tenant, &seen))
+
+        let mut flows = self.still_denied_flows();
+        flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
+        Ok(tenants
+            .into_iter()
+            .map(|tenant| self.build_tenant_graph(tenant, &flows))
             .collect())
     }
 
     fn build_tenant_graph(
         &self,
         tenant: &TenantName,
-        seen: &[DeniedFlowWithContainers<'_>],
+        flows: &[DeniedFlowWithContainers<'_>],
     ) -> AccessGraph {
         let mut builder = AccessGraphBuilder::default();
         let mut services = BTreeMap::<_, Vec<_>>::new();
-        for member in self.members.all.iter().filter(|it| it.tenant == *tenant) {
+        for attachment in self
+            .members
+            .all
+            .iter()
+            .filter(|attachment| attachment.tenant == *tenant)
+        {
             services
-                .entry((tenant, member.label.as_str()))
+                .entry((tenant, attachment.label.as_str()))
                 .or_default()
-                .push(member);
+                .push(attachment);
         }
-        let mut named: BTreeMap<InboundSource, BTreeSet<usize>> = BTreeMap::new();
-        for ((_, name), members) in &services {
-            builder.add_service_node(name, members);
+
+        let mut nodes_by_source: BTreeMap<InboundSource, BTreeSet<usize>> = BTreeMap::new();
+        for ((_, name), attachments) in &services {
+            builder.add_service_node(name, attachments);
             let index = builder.ensure_node(AccessNodeKind::Service, name);
-            for who in members
+            for source in attachments
                 .iter()
-                .flat_map(|member| member.inbound_source_names())
+                .flat_map(|attachment| attachment.inbound_source_names())
             {
-                named.entry(who).or_default().insert(index);
+                nodes_by_source.entry(source).or_default().insert(index);
             }
         }
-        for member in services.values().flatten() {
-            builder.add_allowed_edges(member, &named);
+
+        for attachment in services.values().flatten() {
+            builder.add_allowed_edges(attachment, &nodes_by_source);
         }
-        let own = seen.iter().filter(|one| one.pair.tenant == *tenant);
-        builder.add_denied_edges(&Vec::from_iter(own));
+        let tenant_flows = flows.iter().filter(|flow| flow.pair.tenant == *tenant);
+        builder.add_denied_edges(&Vec::from_iter(tenant_flows));
+
         let mut edges = Vec::from_iter(builder.edges.into_values());
         for edge in &mut edges {
-            let order = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
-            edge.ports.sort_by_cached_key(order);
+            let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
+            edge.ports.sort_by_cached_key(sort_key);
             edge.ports.dedup();
         }
+
         AccessGraph {
             tenant: tenant.to_string(),
             nodes: builder.nodes,

@@ -1,4 +1,5 @@
-//! The noted pairs that the lists still do not allow, with the containers behind their addresses.
+//! The logged flows that the access lists still do not allow, with their addresses resolved to
+//! containers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,16 +15,16 @@ use netpipe_spec::{Target, TenantName};
 pub(super) struct DeniedFlowWithContainers<'s> {
     pub host: &'s str,
     pub pair: &'s LoggedFlow,
-    /// The container whose list has noted it, if that still has the address.
+    /// The container whose access list logged the flow, or `None` if it no longer has the address.
     pub owner: Option<&'s AttachmentWithAccessLists>,
     pub owner_name: String,
     pub peer: FlowClientOrDestination,
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
     pub client: Option<&'s AttachmentWithAccessLists>,
-    /// Whether the client's address is of the tenant, and no container has it any more.
+    /// Whether the client's address belongs to the tenant, but no container has it any more.
     pub is_client_gone: bool,
-    /// The most packets that `trace` has sent itself.
+    /// An upper bound of the packets in this flow that `netpipe trace` sent.
     pub probes: u64,
 }
 
@@ -40,7 +41,8 @@ impl DeniedFlowWithContainers<'_> {
         self.probes > 0 && self.pair.packets <= self.probes
     }
 
-    /// The addresses of the client and of the destination.
+    /// Returns the addresses of the client and the destination. A denied DNS lookup has no
+    /// destination address.
     pub fn source_and_destination(&self) -> (IpAddr, Option<IpAddr>) {
         match &self.peer {
             FlowClientOrDestination::Client(client) => (client.address, Some(self.pair.own)),
@@ -49,11 +51,11 @@ impl DeniedFlowWithContainers<'_> {
     }
 
     pub fn involves_target(&self, target: &Target) -> bool {
-        let word = target.to_string();
-        let mut members = self.owner.into_iter().chain(self.client);
-        members.any(|member| member.matches_target(target))
-            || self.owner_name.eq_ignore_ascii_case(&word)
-            || self.peer_name.eq_ignore_ascii_case(&word)
+        let name = target.to_string();
+        let mut attachments = self.owner.into_iter().chain(self.client);
+        attachments.any(|attachment| attachment.matches_target(target))
+            || self.owner_name.eq_ignore_ascii_case(&name)
+            || self.peer_name.eq_ignore_ascii_case(&name)
     }
 }
 
@@ -61,42 +63,45 @@ impl CollectedDenyLogs {
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
-        for probe in self.notes.values().flat_map(|notes| &notes.probes) {
+        for probe in self.notes.values().flat_map(|log| &log.probes) {
             let key = (&probe.tenant, probe.from, probe.to, probe.traffic);
             let sum = probes.entry(key).or_default();
             *sum = sum.saturating_add(probe.packets);
         }
-        let mut all = Vec::new();
-        for (host, notes) in &self.notes {
-            for pair in &notes.pairs {
-                let mut seen = self.resolve_flow_names(host, pair);
-                let (from, to) = seen.source_and_destination();
-                let sent = to.and_then(|to| probes.get(&(&pair.tenant, from, to, pair.traffic)));
-                seen.probes = sent.copied().unwrap_or_default();
-                let now = seen
+
+        let mut still_denied = Vec::new();
+        for (host, log) in &self.notes {
+            for flow in &log.pairs {
+                let mut resolved = self.resolve_flow_names(host, flow);
+                let (from, to) = resolved.source_and_destination();
+                let probe_packets =
+                    to.and_then(|to| probes.get(&(&flow.tenant, from, to, flow.traffic)));
+                resolved.probes = probe_packets.copied().unwrap_or_default();
+
+                let current_verdict = resolved
                     .owner
-                    .map(|it| it.verdict_for(&seen.peer, pair.traffic));
-                if now != Some(AccessVerdict::Allowed) {
-                    all.push(seen);
+                    .map(|owner| owner.verdict_for(&resolved.peer, flow.traffic));
+                if current_verdict != Some(AccessVerdict::Allowed) {
+                    still_denied.push(resolved);
                 }
             }
         }
-        all
+        still_denied
     }
 
     fn resolve_flow_names<'s>(
         &'s self,
         host: &'s str,
-        pair: &'s LoggedFlow,
+        flow: &'s LoggedFlow,
     ) -> DeniedFlowWithContainers<'s> {
-        let members = &self.members;
-        let tenant = &pair.tenant;
-        let name = |ip: IpAddr| members.name_or_address(tenant, ip);
-        let (peer, peer_name) = match pair.other.clone() {
-            LoggedPeer::Member(ip) => (members.client_by_address(tenant, ip), name(ip)),
+        let attachments = &self.members;
+        let tenant = &flow.tenant;
+        let name_of = |ip: IpAddr| attachments.name_or_address(tenant, ip);
+        let (peer, peer_name) = match flow.other.clone() {
+            LoggedPeer::Member(ip) => (attachments.client_by_address(tenant, ip), name_of(ip)),
             LoggedPeer::Outside(ip, zones) => {
                 let peer = FlowClientOrDestination::external_client(ip, &zones);
-                let is_host = matches!(&peer, FlowClientOrDestination::Client(it) if it.preferred_source() == InboundSource::Host);
+                let is_host = matches!(&peer, FlowClientOrDestination::Client(client) if client.preferred_source() == InboundSource::Host);
                 let name = is_host.then(|| InboundSource::Host.to_string());
                 (peer, name.unwrap_or_else(|| ip.to_string()))
             }
@@ -117,19 +122,21 @@ impl CollectedDenyLogs {
                 )
             }
         };
-        let inside = match pair.other {
+
+        let client_ip = match flow.other {
             LoggedPeer::Member(ip) => Some(ip),
             _ => None,
         };
         DeniedFlowWithContainers {
             host,
-            pair,
-            owner: members.find_by_address(tenant, pair.own),
-            owner_name: name(pair.own),
+            pair: flow,
+            owner: attachments.find_by_address(tenant, flow.own),
+            owner_name: name_of(flow.own),
             peer,
             peer_name,
-            client: inside.and_then(|ip| members.find_by_address(tenant, ip)),
-            is_client_gone: inside.is_some_and(|ip| members.name_by_address(tenant, ip).is_none()),
+            client: client_ip.and_then(|ip| attachments.find_by_address(tenant, ip)),
+            is_client_gone: client_ip
+                .is_some_and(|ip| attachments.name_by_address(tenant, ip).is_none()),
             probes: 0,
         }
     }

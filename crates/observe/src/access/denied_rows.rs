@@ -1,4 +1,4 @@
-//! The rows of `netpipe denied`. Field names and values are those of `--json`, and are stable.
+//! The rows of `netpipe denied`. Field names and values are the stable `--json` output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,32 +31,34 @@ pub struct DeniedTrafficRow {
     pub list: AccessDirection,
     /// The container or service that has the list.
     pub of: String,
-    /// The entry that would allow it.
+    /// The access list entry that would allow this traffic.
     pub entry: String,
-    /// The hosts that have noted it.
+    /// The hosts that logged this traffic.
     pub hosts: BTreeSet<String>,
     pub from_addresses: BTreeSet<IpAddr>,
     pub to_addresses: BTreeSet<IpAddr>,
     /// The seconds since the last packet.
     pub age: Option<u64>,
-    /// Whether the probes of `netpipe trace` explain all its packets.
+    /// Whether probes of `netpipe trace` account for all packets of this row.
     pub only_trace: bool,
-    /// Whether the host has hidden the client's address, so that the entry would admit the whole internet.
+    /// Whether the host masqueraded the client's address, so that `entry` would admit the whole
+    /// internet.
     #[serde(rename = "masqueraded", skip_serializing_if = "std::ops::Not::not")]
     pub is_masqueraded: bool,
 }
 
 impl DeniedTrafficRow {
-    /// The row that a pair belongs to, with nothing counted.
-    fn empty_for_flow(seen: &DeniedFlowWithContainers<'_>) -> Self {
-        let traffic = seen.pair.traffic;
-        let list = seen.peer.direction();
-        let own = seen.owner_name.clone();
-        let other = seen.peer_name.clone();
+    /// Creates the row that a flow belongs to, with no packets counted yet.
+    fn empty_for_flow(flow: &DeniedFlowWithContainers<'_>) -> Self {
+        let traffic = flow.pair.traffic;
+        let list = flow.peer.direction();
+        let owner = flow.owner_name.clone();
+        let peer = flow.peer_name.clone();
         let (from, to) = match list {
-            AccessDirection::In => (other, own),
-            AccessDirection::Out => (own, other),
+            AccessDirection::In => (peer, owner),
+            AccessDirection::Out => (owner, peer),
         };
+
         let (protocol, port) = match traffic {
             TrafficProtocolPort::Port(protocol, port) => (protocol.to_string(), Some(port)),
             TrafficProtocolPort::Ping => ("icmp".to_owned(), None),
@@ -64,71 +66,77 @@ impl DeniedTrafficRow {
             TrafficProtocolPort::Lookup => ("dns".to_owned(), None),
         };
         Self {
-            tenant: seen.pair.tenant.clone(),
+            tenant: flow.pair.tenant.clone(),
             from,
             to,
             protocol,
             port,
             traffic,
             packets: 0,
-            state: seen.verdict(),
+            state: flow.verdict(),
             list,
-            of: seen.owner_name.clone(),
-            entry: seen.peer.format_allow_entry(traffic),
+            of: flow.owner_name.clone(),
+            entry: flow.peer.format_allow_entry(traffic),
             hosts: BTreeSet::new(),
             from_addresses: BTreeSet::new(),
             to_addresses: BTreeSet::new(),
             age: None,
             only_trace: true,
-            is_masqueraded: seen.peer.is_masqueraded(),
+            is_masqueraded: flow.peer.is_masqueraded(),
         }
     }
 
-    fn add_flow(&mut self, seen: &DeniedFlowWithContainers<'_>) {
-        let (from, to) = seen.source_and_destination();
-        self.packets = self.packets.saturating_add(seen.pair.packets);
-        self.hosts.insert(seen.host.to_owned());
+    fn add_flow(&mut self, flow: &DeniedFlowWithContainers<'_>) {
+        let (from, to) = flow.source_and_destination();
+        self.packets = self.packets.saturating_add(flow.pair.packets);
+        self.hosts.insert(flow.host.to_owned());
         self.from_addresses.insert(from);
         self.to_addresses.extend(to);
-        self.age = self.age.into_iter().chain(seen.pair.age).min();
-        self.only_trace &= seen.is_only_trace_probes();
+        self.age = self.age.into_iter().chain(flow.pair.age).min();
+        self.only_trace &= flow.is_only_trace_probes();
     }
 }
 
 impl CollectedDenyLogs {
-    /// The rows that this host's lists have denied to their tenants' current containers within so many seconds.
+    /// Returns the traffic between a tenant's current containers that this host denied in the last
+    /// `seconds` seconds.
     pub(crate) fn recent_intra_tenant_denials(
         ctx: &Context,
         seconds: u64,
     ) -> Result<Vec<DeniedTrafficRow>> {
-        let mut notes = HostDenyLog::read(ctx)?;
-        notes.pairs.retain(|it| {
-            matches!(it.other, LoggedPeer::Member(_)) && !it.is_watched && it.age < Some(seconds)
+        let mut log = HostDenyLog::read(ctx)?;
+        log.pairs.retain(|flow| {
+            matches!(flow.other, LoggedPeer::Member(_))
+                && !flow.is_watched
+                && flow.age < Some(seconds)
         });
-        if notes.pairs.is_empty() {
+        if log.pairs.is_empty() {
             return Ok(Vec::new());
         }
-        let survey = Self::from_local_log(ctx, notes)?;
-        Ok(survey
-            .aggregate_rows(|it| it.owner.and(it.client).is_some() && !it.is_only_trace_probes()))
+
+        let collected = Self::from_local_log(ctx, log)?;
+        Ok(collected.aggregate_rows(|flow| {
+            flow.owner.and(flow.client).is_some() && !flow.is_only_trace_probes()
+        }))
     }
 
-    /// The rows in the order of their lists; with a target, those in which it is the client or the destination.
+    /// Returns the rows, sorted by tenant and access list. With a target, returns only the rows
+    /// where it is the client or the destination.
     pub fn build_denied_rows(&self, target: Option<&Target>) -> Vec<DeniedTrafficRow> {
-        self.aggregate_rows(|seen| target.is_none_or(|target| seen.involves_target(target)))
+        self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
     }
 
     fn aggregate_rows(
         &self,
-        counts: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,
+        include: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,
     ) -> Vec<DeniedTrafficRow> {
         let mut rows = BTreeMap::new();
-        for seen in self.still_denied_flows() {
-            if counts(&seen) {
-                let row = DeniedTrafficRow::empty_for_flow(&seen);
+        for flow in self.still_denied_flows() {
+            if include(&flow) {
+                let row = DeniedTrafficRow::empty_for_flow(&flow);
                 let list = (row.tenant.clone(), row.of.clone(), row.list);
-                let key = (list, seen.peer_name.clone(), row.traffic, row.state);
-                rows.entry(key).or_insert(row).add_flow(&seen);
+                let key = (list, flow.peer_name.clone(), row.traffic, row.state);
+                rows.entry(key).or_insert(row).add_flow(&flow);
             }
         }
         rows.into_values().collect()

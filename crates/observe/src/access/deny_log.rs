@@ -1,4 +1,5 @@
-//! All that one host has noted, in the form in which it tells other hosts. It needs neither the store nor the records.
+//! The denied and watched traffic that one host has logged, in the form that is sent to other
+//! hosts. Reading the log needs neither the store nor the records.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,10 +21,11 @@ use netpipe_tenants::access::desired::{
 };
 use netpipe_tenants::{access, lookup};
 
-/// The most bytes of the pairs in an answer. Every agent's watch of the store receives it.
+/// The maximum size of the encoded flows in a response. Every agent receives each response through
+/// its watch of the store.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
-/// The most records in an answer.
+/// The maximum number of exited containers' records in a response.
 const MAX_ENDED_ATTACHMENTS: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -32,27 +34,30 @@ pub(super) struct HostDenyLog {
     version: u32,
     pub pairs: Vec<LoggedFlow>,
     pub probes: Vec<SentTraceProbe>,
-    /// The routers that note no new pairs, and the addresses of containers whose lists note few.
+    /// Where a logging limit was reached: `None` for a tenant's router that logs no new flows, or
+    /// the address of a container whose list is rate-limited.
     pub full: BTreeSet<(TenantName, Option<IpAddr>)>,
-    /// The number of pairs that did not fit into the answer.
+    /// The number of flows that did not fit into the response.
     pub left_out: usize,
-    /// The last holders of free addresses, in the tenants with lists.
+    /// The records of exited containers that last had a now free address, in tenants with access
+    /// lists.
     pub ended: Vec<AttachmentRecord>,
 }
 
-/// The traffic between a container of this host and one other end, at one port.
+/// The logged traffic between a container of this host and one peer, on one port.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LoggedFlow {
     pub tenant: TenantName,
-    /// The address of the container whose list has noted it.
+    /// The address of the container whose access list logged the flow.
     pub own: IpAddr,
     pub other: LoggedPeer,
     pub traffic: TrafficProtocolPort,
     pub packets: u64,
     pub is_watched: bool,
-    /// The seconds since its last packet; not known for lookups.
+    /// The seconds since the flow's last packet. `None` for DNS lookups.
     pub age: Option<u64>,
-    /// Whether it is a lookup that may only be a resolver's try with a search domain.
+    /// Whether the flow is a DNS lookup that may only result from a resolver appending a search
+    /// domain.
     #[serde(default)]
     pub is_searched: bool,
 }
@@ -62,7 +67,7 @@ pub(super) struct LoggedFlow {
 pub(super) enum LoggedPeer {
     /// A client inside the tenant.
     Member(IpAddr),
-    /// A client at a published port.
+    /// A client outside the tenant, connecting to a published port.
     Outside(IpAddr, Vec<ExternalClientZone>),
     Destination {
         address: Option<IpAddr>,
@@ -80,7 +85,7 @@ impl LoggedFlow {
     }
 }
 
-/// Tells the hosts that ask.
+/// Publishes this host's deny log in the store, in response to another host's query.
 pub fn publish_deny_log(ctx: &Context) -> Result<()> {
     let value = encode(&HostDenyLog::read(ctx)?.truncate_for_response())?;
     ctx.records
@@ -89,150 +94,184 @@ pub fn publish_deny_log(ctx: &Context) -> Result<()> {
 
 impl HostDenyLog {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let mut notes = Self {
+        let mut log = Self {
             version: RECORD_VERSION,
             probes: probe_log::read_recent_trace_probes(ctx),
             ..Self::default()
         };
         let routers = lookup::list_tenants_with_router(ctx)?;
         if routers.is_empty() {
-            return Ok(notes);
+            return Ok(log);
         }
+
         let lan = access::read_host_lan_addresses_by_netlink()?;
         let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
         for tenant in routers {
-            let noted = access::read_deny_log(ctx, &tenant)?;
-            let limits = find_log_limit_hits(&noted).into_iter();
-            notes.full.extend(limits.map(|own| (tenant.clone(), own)));
-            let own = lookups.iter().filter(|link| link.tenant == tenant);
-            let by_client = own.flat_map(|link| link.clients.iter().map(move |ip| (*ip, link)));
-            let by_client = BTreeMap::from_iter(by_client);
-            let pair = |one: &DeniedFlowLogEntry| {
-                log_entry_to_flow(&tenant, one, &lan, by_client.get(&one.from).copied())
-            };
-            notes.pairs.extend(noted.iter().map(pair));
-        }
-        // With `watch`, the row of a connection stands for the lookup before it.
-        let used = BTreeSet::from_iter(notes.pairs.iter().flat_map(|pair| {
-            pair.destination_names()
-                .iter()
-                .map(|name| (pair.tenant.clone(), pair.own, name.clone()))
-        }));
-        for link in &lookups {
-            let is_used = |name: &DnsAlias| {
-                link.clients
-                    .iter()
-                    .any(|ip| used.contains(&(link.tenant.clone(), *ip, name.clone())))
-            };
-            notes.pairs.extend(
-                refused_lookups_to_flows(link)
-                    .filter(|it| !link.is_watched || !it.destination_names().iter().any(is_used)),
+            let entries = access::read_deny_log(ctx, &tenant)?;
+            log.full.extend(
+                find_log_limit_hits(&entries)
+                    .into_iter()
+                    .map(|container_ip| (tenant.clone(), container_ip)),
             );
+
+            let lookups_by_client: BTreeMap<_, _> = lookups
+                .iter()
+                .filter(|lookup| lookup.tenant == tenant)
+                .flat_map(|lookup| lookup.clients.iter().map(move |ip| (*ip, lookup)))
+                .collect();
+            log.pairs.extend(entries.iter().map(|entry| {
+                log_entry_to_flow(
+                    &tenant,
+                    entry,
+                    &lan,
+                    lookups_by_client.get(&entry.from).copied(),
+                )
+            }));
         }
+
+        // With `watch`, omit a DNS lookup if the connection that followed it is logged too.
+        let connected_names = BTreeSet::from_iter(log.pairs.iter().flat_map(|flow| {
+            flow.destination_names()
+                .iter()
+                .map(|name| (flow.tenant.clone(), flow.own, name.clone()))
+        }));
+        for lookup in &lookups {
+            let is_connected_name = |name: &DnsAlias| {
+                lookup
+                    .clients
+                    .iter()
+                    .any(|ip| connected_names.contains(&(lookup.tenant.clone(), *ip, name.clone())))
+            };
+            log.pairs
+                .extend(refused_lookups_to_flows(lookup).filter(|flow| {
+                    !lookup.is_watched || !flow.destination_names().iter().any(is_connected_name)
+                }));
+        }
+
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
             if let Some(tenant) = &record.tenant
                 && (ctx.fabric_overlay().is_some() || access::router_has_access_table(ctx, tenant)?)
             {
-                notes.ended.push(record);
+                log.ended.push(record);
             }
         }
-        Ok(notes)
+        Ok(log)
     }
 
-    /// Leaves out the pairs that do not fit into an answer. The lists take turns, each with its pairs inside the
-    /// tenant and its busiest first, so that a scan of one container hides no other.
+    /// Drops the flows that do not fit into a response. The access lists take turns, each
+    /// contributing first its flows inside the tenant and its busiest flows, so that a port scan of
+    /// one container does not hide the others.
     fn truncate_for_response(mut self) -> Self {
-        let order = |pair: &LoggedFlow| {
-            let is_outside = !matches!(pair.other, LoggedPeer::Member(_));
-            (is_outside, Reverse(pair.packets))
+        let priority = |flow: &LoggedFlow| {
+            let is_outside = !matches!(flow.other, LoggedPeer::Member(_));
+            (is_outside, Reverse(flow.packets))
         };
-        self.pairs.sort_by_key(order);
+        self.pairs.sort_by_key(priority);
+
         let mut counts = BTreeMap::new();
         let mut turns = Vec::new();
-        for pair in std::mem::take(&mut self.pairs) {
-            let is_out = matches!(pair.other, LoggedPeer::Destination { .. });
-            let list = (pair.tenant.clone(), pair.own, is_out);
+        for flow in std::mem::take(&mut self.pairs) {
+            let is_outbound = matches!(flow.other, LoggedPeer::Destination { .. });
+            let list = (flow.tenant.clone(), flow.own, is_outbound);
             let count = counts.entry(list).or_insert(0_usize);
             *count += 1;
-            turns.push((*count, pair));
+            turns.push((*count, flow));
         }
         turns.sort_by_key(|(turn, _)| *turn);
+
         self.ended.truncate(MAX_ENDED_ATTACHMENTS);
         let total = turns.len();
         let mut bytes = 0;
-        let fits = |pair: &LoggedFlow| {
-            bytes += encode(pair).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
+        let fits = |flow: &LoggedFlow| {
+            bytes += encode(flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
             bytes <= MAX_RESPONSE_BYTES
         };
-        let pairs = turns.into_iter().map(|(_, pair)| pair);
-        self.pairs = pairs.take_while(fits).collect();
+        self.pairs = turns
+            .into_iter()
+            .map(|(_, flow)| flow)
+            .take_while(fits)
+            .collect();
         self.left_out = total - self.pairs.len();
         self
     }
 }
 
-/// The address of each container whose list has used up its share of new pairs, and none for a set that is full.
-fn find_log_limit_hits(noted: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
-    let mut sets = BTreeMap::new();
-    let mut lists = BTreeMap::new();
-    for one in noted {
-        let own = match one.direction {
-            AccessDirection::In => one.to,
-            AccessDirection::Out => one.from,
+/// Returns the address of each container whose list has reached its rate limit for new flows, plus
+/// `None` if a log set of the router is full.
+fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
+    let mut set_sizes = BTreeMap::new();
+    let mut list_sizes = BTreeMap::new();
+    for entry in entries {
+        let container_ip = match entry.direction {
+            AccessDirection::In => entry.to,
+            AccessDirection::Out => entry.from,
         };
-        let list = (own, one.direction, one.is_watched, one.is_from_outside);
-        *lists.entry(list).or_insert(0) += 1;
-        *sets.entry((own.is_ipv6(), one.port == 0)).or_insert(0) += 1;
+        let list = (
+            container_ip,
+            entry.direction,
+            entry.is_watched,
+            entry.is_from_outside,
+        );
+        *list_sizes.entry(list).or_insert(0) += 1;
+        *set_sizes
+            .entry((container_ip.is_ipv6(), entry.port == 0))
+            .or_insert(0) += 1;
     }
-    lists.retain(|_, count| *count >= DENY_LOG_BURST);
-    let is_full = sets.values().any(|count| *count >= MAX_DENY_LOG_ENTRIES);
-    let busy = lists.into_keys().map(|(own, ..)| Some(own));
-    busy.chain(is_full.then_some(None)).collect()
+
+    list_sizes.retain(|_, count| *count >= DENY_LOG_BURST);
+    let is_full = set_sizes
+        .values()
+        .any(|count| *count >= MAX_DENY_LOG_ENTRIES);
+    let rate_limited = list_sizes
+        .into_keys()
+        .map(|(container_ip, ..)| Some(container_ip));
+    rate_limited.chain(is_full.then_some(None)).collect()
 }
 
 fn log_entry_to_flow(
     tenant: &TenantName,
-    noted: &DeniedFlowLogEntry,
+    entry: &DeniedFlowLogEntry,
     lan: &HostLanAddresses,
     lookups: Option<&ClientResolvedAndRefusedNames>,
 ) -> LoggedFlow {
-    let from = noted.from;
-    let to = noted.to;
-    let (own, other) = match noted.direction {
-        AccessDirection::In if noted.is_from_outside => (
+    let from = entry.from;
+    let to = entry.to;
+    let (container_ip, peer) = match entry.direction {
+        AccessDirection::In if entry.is_from_outside => (
             to,
             LoggedPeer::Outside(from, ExternalClientZone::all_containing(lan, from)),
         ),
         AccessDirection::In => (to, LoggedPeer::Member(from)),
         AccessDirection::Out => {
-            let names = lookups.and_then(|link| link.resolved.get(&to));
-            let other = LoggedPeer::Destination {
+            let names = lookups.and_then(|lookup| lookup.resolved.get(&to));
+            let peer = LoggedPeer::Destination {
                 address: Some(to),
                 names: names.into_iter().flatten().cloned().collect(),
                 is_lan: lan.contains(to),
             };
-            (from, other)
+            (from, peer)
         }
     };
+
     LoggedFlow {
         tenant: tenant.clone(),
-        own,
-        other,
-        traffic: TrafficProtocolPort::from_protocol_and_port(noted.protocol, noted.port),
-        packets: noted.packets,
-        is_watched: noted.is_watched,
-        age: Some(noted.age.as_secs()),
+        own: container_ip,
+        other: peer,
+        traffic: TrafficProtocolPort::from_protocol_and_port(entry.protocol, entry.port),
+        packets: entry.packets,
+        is_watched: entry.is_watched,
+        age: Some(entry.age.as_secs()),
         is_searched: false,
     }
 }
 
 fn refused_lookups_to_flows(
-    link: &ClientResolvedAndRefusedNames,
+    lookup: &ClientResolvedAndRefusedNames,
 ) -> impl Iterator<Item = LoggedFlow> {
-    link.refused.iter().filter_map(|(name, queries)| {
+    lookup.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
-            tenant: link.tenant.clone(),
-            own: *link.clients.first()?,
+            tenant: lookup.tenant.clone(),
+            own: *lookup.clients.first()?,
             other: LoggedPeer::Destination {
                 address: None,
                 names: vec![name.clone()],
@@ -240,9 +279,9 @@ fn refused_lookups_to_flows(
             },
             traffic: TrafficProtocolPort::Lookup,
             packets: *queries,
-            is_watched: link.is_watched,
+            is_watched: lookup.is_watched,
             age: None,
-            is_searched: !link.is_watched && link.searched.contains(name),
+            is_searched: !lookup.is_watched && lookup.searched.contains(name),
         })
     })
 }
@@ -254,9 +293,9 @@ mod tests {
 
     #[test]
     fn a_scan_of_one_container_leaves_room_for_the_others_in_an_answer() {
-        let pair = |own: &str, port, packets| LoggedFlow {
+        let flow = |container_ip: &str, port, packets| LoggedFlow {
             tenant: "shop".parse().unwrap(),
-            own: own.parse().unwrap(),
+            own: container_ip.parse().unwrap(),
             other: LoggedPeer::Outside(
                 "203.0.113.1".parse().unwrap(),
                 vec![ExternalClientZone::Internet],
@@ -267,17 +306,19 @@ mod tests {
             age: Some(0),
             is_searched: false,
         };
-        let mut pairs = Vec::from_iter((1..=10_000).map(|port| pair("10.1.0.5", port, 100)));
-        pairs.push(pair("10.1.0.6", 80, 1));
-        let notes = HostDenyLog {
+
+        let mut flows = Vec::from_iter((1..=10_000).map(|port| flow("10.1.0.5", port, 100)));
+        flows.push(flow("10.1.0.6", 80, 1));
+        let log = HostDenyLog {
             version: RECORD_VERSION,
-            pairs,
+            pairs: flows,
             ..HostDenyLog::default()
         };
-        let value = encode(&notes.truncate_for_response()).unwrap();
+
+        let value = encode(&log.truncate_for_response()).unwrap();
         assert!(value.len() < MAX_RESPONSE_BYTES + 100);
-        let read: HostDenyLog = decode(b"answer", &value).unwrap();
-        assert_eq!(read.pairs.len() + read.left_out, 10_001);
-        assert!(read.pairs.iter().any(|pair| pair.packets == 1));
+        let decoded: HostDenyLog = decode(b"answer", &value).unwrap();
+        assert_eq!(decoded.pairs.len() + decoded.left_out, 10_001);
+        assert!(decoded.pairs.iter().any(|flow| flow.packets == 1));
     }
 }

@@ -1,7 +1,7 @@
 //! The traffic that access lists have denied or watched, on all hosts.
 //!
-//! Each host reports its raw `deny_log`. The host that asks puts names to the addresses, and judges each pair again by
-//! the lists as they are now.
+//! Each host reports its raw `deny_log`. The querying host resolves the addresses to names, and
+//! evaluates each logged flow again against the current access lists.
 
 pub mod access_graph;
 mod denied_flow;
@@ -29,14 +29,15 @@ use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
 use tenant_attachments::TenantAttachmentIndex;
 
-/// The notes of all hosts that have answered, and the records to read them by.
+/// The deny logs of all hosts that responded, with the attachment records needed to interpret them.
 pub struct CollectedDenyLogs {
     members: TenantAttachmentIndex,
+    /// The deny logs, by host name.
     notes: BTreeMap<String, HostDenyLog>,
     pub gaps: Vec<HostWithIncompleteDenyLog>,
 }
 
-/// A host whose traffic is missing, or some of it.
+/// A host whose deny log is missing or incomplete.
 #[derive(Debug, Serialize)]
 pub struct HostWithIncompleteDenyLog {
     pub host: String,
@@ -44,108 +45,130 @@ pub struct HostWithIncompleteDenyLog {
 }
 
 impl CollectedDenyLogs {
-    fn from_local_log(ctx: &Context, notes: HostDenyLog) -> Result<Self> {
+    fn from_local_log(ctx: &Context, log: HostDenyLog) -> Result<Self> {
         Ok(Self {
             members: TenantAttachmentIndex::read(ctx)?.with_stopped_containers(ctx)?,
-            notes: [(ctx.host.clone(), notes)].into(),
+            notes: [(ctx.host.clone(), log)].into(),
             gaps: Vec::new(),
         })
     }
 
-    /// Asks all hosts, and warns of each gap.
+    /// Collects the deny logs of all hosts, and warns about each log that is missing or incomplete.
     pub fn collect_from_all_hosts(ctx: &Context) -> Result<Self> {
-        let mut survey = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
+        let mut collected = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
+
         if ctx.records.is_offline() {
-            let mut others = mesh::read_fabric_hosts(ctx)?
+            let mut other_hosts = mesh::read_fabric_hosts(ctx)?
                 .0
                 .into_keys()
                 .collect::<BTreeSet<_>>();
-            others.remove(&ctx.host);
-            for host in others {
-                survey.add_gap(&host, "was not asked, because the store does not answer");
+            other_hosts.remove(&ctx.host);
+            for host in other_hosts {
+                collected.add_gap(&host, "was not asked, because the store does not answer");
             }
         } else {
-            survey.fetch_remote_logs(ctx)?;
+            collected.fetch_remote_logs(ctx)?;
         }
-        survey.add_log_limit_gaps();
-        survey.add_ended_containers();
-        for gap in &survey.gaps {
+
+        collected.add_log_limit_gaps();
+        collected.add_ended_containers();
+        for gap in &collected.gaps {
             ctx.warn(gap.why.clone());
         }
-        Ok(survey)
+        Ok(collected)
     }
 
-    fn add_gap(&mut self, host: &str, why: &str) {
+    fn add_gap(&mut self, host: &str, reason: &str) {
         let host = host.to_owned();
-        let why = format!("host `{}` {why}", escape_and_truncate(&host));
-        self.gaps.push(HostWithIncompleteDenyLog { host, why });
+        let reason = format!("host `{}` {reason}", escape_and_truncate(&host));
+        self.gaps
+            .push(HostWithIncompleteDenyLog { host, why: reason });
     }
 
-    /// Only a host with lists has notes. The other hosts of those tenants may have sent probes of `trace`.
+    /// Queries the other hosts of tenants with access lists. Only hosts with a list log denials,
+    /// but the other hosts may have sent probes of `netpipe trace`.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
-        let others = || {
-            let all = self.members.all.iter();
-            all.filter(|member| member.host() != ctx.host)
+        let remote_attachments = || {
+            self.members
+                .all
+                .iter()
+                .filter(|attachment| attachment.host() != ctx.host)
         };
-        let guarding = others().filter(|member| member.has_access_list());
-        let guarding = BTreeSet::from_iter(guarding.map(|member| member.host().to_owned()));
+        let hosts_with_lists: BTreeSet<_> = remote_attachments()
+            .filter(|attachment| attachment.has_access_list())
+            .map(|attachment| attachment.host().to_owned())
+            .collect();
         let tenants = self.members.tenants_with_access_lists();
-        let beside = others().filter(|member| tenants.contains(&member.tenant));
-        let mut asked = BTreeSet::from_iter(beside.map(|member| member.host().to_owned()));
-        if asked.is_empty() {
+        let mut queried_hosts: BTreeSet<_> = remote_attachments()
+            .filter(|attachment| tenants.contains(&attachment.tenant))
+            .map(|attachment| attachment.host().to_owned())
+            .collect();
+        if queried_hosts.is_empty() {
             return Ok(());
         }
+
         let agents = host::list_running_agents(ctx.records.kv()?)?;
-        asked.retain(|host| agents.contains_key(host));
-        let (answers, failure) =
-            match ctx
-                .records
-                .publish_query_and_wait(HostQueryKind::Denied, &asked, &ctx.interrupt)
-            {
-                Ok(answers) => (answers, None),
-                Err(error) => (BTreeMap::new(), Some(error)),
-            };
+        queried_hosts.retain(|host| agents.contains_key(host));
+        let (responses, failure) = match ctx.records.publish_query_and_wait(
+            HostQueryKind::Denied,
+            &queried_hosts,
+            &ctx.interrupt,
+        ) {
+            Ok(responses) => (responses, None),
+            Err(error) => (BTreeMap::new(), Some(error)),
+        };
         ctx.interrupt.fail_if_interrupted()?;
-        for (host, value) in answers {
-            if let Ok(notes) = decode(&keys::query_response_key(&host), &value) {
-                self.notes.insert(host, notes);
+
+        for (host, value) in responses {
+            if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
+                self.notes.insert(host, log);
             }
         }
-        for host in guarding {
-            let why = match &failure {
+
+        for host in hosts_with_lists {
+            let reason = match &failure {
                 _ if self.notes.contains_key(&host) => continue,
-                _ if !asked.contains(&host) => "did not answer, because no agent runs there".into(),
+                _ if !queried_hosts.contains(&host) => {
+                    "did not answer, because no agent runs there".into()
+                }
                 Some(error) => format!("could not be asked: {error}"),
                 None => "did not answer in time".to_owned(),
             };
-            self.add_gap(&host, &format!("{why}; run `netpipe denied` on that host"));
+            self.add_gap(
+                &host,
+                &format!("{reason}; run `netpipe denied` on that host"),
+            );
         }
         Ok(())
     }
 
-    /// Adds the containers that have ended, if a pair has their address or a suggestion has to repeat their labels.
+    /// Adds the containers that have exited, if a logged flow has their address or a suggestion
+    /// must repeat their Compose labels.
     fn add_ended_containers(&mut self) {
-        let pairs = self.notes.values().flat_map(|it| &it.pairs);
-        let mut noted = BTreeSet::new();
-        for pair in pairs {
-            noted.insert((&pair.tenant, pair.own));
-            if let deny_log::LoggedPeer::Member(client) = pair.other {
-                noted.insert((&pair.tenant, client));
+        let flows = self.notes.values().flat_map(|log| &log.pairs);
+        let mut logged_addresses = BTreeSet::new();
+        for flow in flows {
+            logged_addresses.insert((&flow.tenant, flow.own));
+            if let deny_log::LoggedPeer::Member(client) = flow.other {
+                logged_addresses.insert((&flow.tenant, client));
             }
         }
-        let ended = self.notes.values().flat_map(|it| &it.ended);
+
+        let ended = self.notes.values().flat_map(|log| &log.ended);
         self.members.add_ended_containers(ended.filter(|record| {
-            let is_composed = record.dns.as_ref().is_some_and(|it| it.compose.is_some());
-            let is_noted = record.tenant_addresses().any(|it| noted.contains(&it));
-            is_noted || is_composed && !record.own_access_lists().is_empty()
+            let is_compose_service = record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
+            let is_logged = record
+                .tenant_addresses()
+                .any(|address| logged_addresses.contains(&address));
+            is_logged || is_compose_service && !record.own_access_lists().is_empty()
         }));
     }
 
     fn add_log_limit_gaps(&mut self) {
-        let mut all = BTreeSet::new();
-        for (host, notes) in &self.notes {
-            for (tenant, own) in &notes.full {
-                let why = match own {
+        let mut gaps = BTreeSet::new();
+        for (host, log) in &self.notes {
+            for (tenant, container_ip) in &log.full {
+                let reason = match container_ip {
                     None => format!(
                         "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which is the limit, \
                          and records no new ones until some expire"
@@ -156,49 +179,56 @@ impl CollectedDenyLogs {
                         self.members.name_or_address(tenant, *ip)
                     ),
                 };
-                all.insert((host.clone(), why));
+                gaps.insert((host.clone(), reason));
             }
-            if notes.left_out > 0 {
-                let why = format!(
+            if log.left_out > 0 {
+                let reason = format!(
                     "has {} more pairs than fit into its answer; run `netpipe denied` on that host",
-                    notes.left_out
+                    log.left_out
                 );
-                all.insert((host.clone(), why));
+                gaps.insert((host.clone(), reason));
             }
         }
-        for (host, why) in all {
-            self.add_gap(&host, &why);
+
+        for (host, reason) in gaps {
+            self.add_gap(&host, &reason);
         }
     }
 
-    /// Whether any container has a list; with a target, any container of its tenants.
+    /// Returns whether any container has an access list. With a target, only the target's tenants
+    /// count.
     pub fn has_access_lists(&self, target: Option<&Target>) -> bool {
         let tenants = self.members.tenants_with_access_lists();
-        let mut all = self.members.all.iter();
-        all.any(|one| {
-            tenants.contains(&one.tenant) && target.is_none_or(|it| one.matches_target(it))
+        self.members.all.iter().any(|attachment| {
+            tenants.contains(&attachment.tenant)
+                && target.is_none_or(|target| attachment.matches_target(target))
         })
     }
 
-    /// Refuses a target that no tenant has on any host.
+    /// Fails if no tenant on any host has a container or service that matches `target`.
     pub fn require_known_target(&self, target: &Target) -> Result<()> {
         if self
             .members
             .all
             .iter()
-            .any(|one| one.matches_target(target))
+            .any(|attachment| attachment.matches_target(target))
         {
             return Ok(());
         }
-        let word = target.to_string();
-        let names = self.members.all.iter().map(|one| one.label.as_str());
-        let hint = find_similar_name(&word, names).map_or_else(
+
+        let name = target.to_string();
+        let names = self
+            .members
+            .all
+            .iter()
+            .map(|attachment| attachment.label.as_str());
+        let hint = find_similar_name(&name, names).map_or_else(
             || "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
-            |name| format!("did you mean `{name}`?"),
+            |similar| format!("did you mean `{similar}`?"),
         );
-        let word = escape_and_truncate(&word);
+        let name = escape_and_truncate(&name);
         Err(
-            Error::not_found(format!("no tenant has a container or service `{word}`"))
+            Error::not_found(format!("no tenant has a container or service `{name}`"))
                 .with_hint(hint),
         )
     }

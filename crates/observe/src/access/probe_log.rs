@@ -1,7 +1,8 @@
-//! The probes that `trace` has sent from this host past the entries of a list.
+//! A log of the probes that `netpipe trace` sent from this host and that an access list did not
+//! allow.
 //!
-//! A list notes them like any other packets. A mark in the packets would let every container hide its traffic, so
-//! `trace` writes down what it has sent.
+//! Access lists log probes like any other packets. Marking the probe packets would let any
+//! container hide its traffic, so `trace` records what it sent instead.
 
 use std::net::IpAddr;
 
@@ -16,41 +17,43 @@ use netpipe_tenants::access::desired::DENY_LOG_TIMEOUT;
 
 const PROBE_LOG_FILE: &str = "probes.json";
 
-/// The most probes that are remembered.
+/// The maximum number of probes in the log file.
 const MAX_LOGGED_PROBES: usize = 256;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SentTraceProbe {
     pub tenant: TenantName,
-    /// The ends as the list sees them.
+    /// The source address, as the access list sees it.
     pub from: IpAddr,
     pub to: IpAddr,
     pub traffic: TrafficProtocolPort,
-    /// The most packets that the list has noted for it.
+    /// An upper bound of the packets that the access list logged for this probe.
     pub packets: u64,
-    /// Seconds since 1970.
+    /// When the probe was sent, in seconds since the Unix epoch.
     pub at: u64,
 }
 
-/// The probes that a list may still have noted.
+/// Returns the probes that are recent enough to still be in a deny log.
 pub fn read_recent_trace_probes(ctx: &Context) -> Vec<SentTraceProbe> {
-    let (boot, mut all): (String, Vec<SentTraceProbe>) =
+    let (logged_boot_id, mut probes): (String, Vec<SentTraceProbe>) =
         cache_file::read_json(&ctx.state_dir.join(PROBE_LOG_FILE)).unwrap_or_default();
-    // The counters begin anew at a boot.
-    if !ctx.boot_id().is_ok_and(|own| own == boot) {
+    // A reboot resets the deny log's counters, so earlier probes no longer apply.
+    if !ctx.boot_id().is_ok_and(|boot_id| boot_id == logged_boot_id) {
         return Vec::new();
     }
-    all.retain(|probe| unix_now_secs().saturating_sub(probe.at) <= DENY_LOG_TIMEOUT.as_secs());
-    all
+
+    probes.retain(|probe| unix_now_secs().saturating_sub(probe.at) <= DENY_LOG_TIMEOUT.as_secs());
+    probes
 }
 
-pub fn append_sent_trace_probes(ctx: &Context, new: Vec<SentTraceProbe>) {
-    if new.is_empty() {
+pub fn append_sent_trace_probes(ctx: &Context, sent: Vec<SentTraceProbe>) {
+    if sent.is_empty() {
         return;
     }
-    let mut all = read_recent_trace_probes(ctx);
-    all.extend(new);
-    let newest = &all[all.len().saturating_sub(MAX_LOGGED_PROBES)..];
+
+    let mut probes = read_recent_trace_probes(ctx);
+    probes.extend(sent);
+    let newest = &probes[probes.len().saturating_sub(MAX_LOGGED_PROBES)..];
     let boot = ctx.boot_id().unwrap_or_default();
     cache_file::write_json(&ctx.state_dir.join(PROBE_LOG_FILE), &(boot, newest));
 }

@@ -1,4 +1,5 @@
-//! The labels that would allow the traffic seen. Field names are those of `--json`, and are stable.
+//! Suggests access lists that would allow the logged traffic. Field names are the stable `--json`
+//! output.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,103 +16,126 @@ use netpipe_spec::access::{
 use netpipe_spec::{InboundList, OutboundList, Target, TenantName, join_with_commas};
 use netpipe_tenants::access::desired::AccessDirection;
 
-/// The most entries that one note repeats.
+/// The maximum number of list entries quoted in one note.
 const MAX_ENTRIES_PER_NOTE: usize = 8;
 
-/// The complete lists of one service or container.
+/// The complete suggested access lists of one service or container.
 #[derive(Debug, Serialize)]
 pub struct AccessListSuggestion {
     pub tenant: TenantName,
     pub service: String,
-    /// Its Compose project, and its name in that project's file.
+    /// The Compose project of the service, or `None` outside Compose.
     pub project: Option<String>,
     pub compose_service: Option<String>,
-    /// None for a direction without a list, which stays without one.
+    /// The suggested inbound list. `None` if the service has no inbound list; none is suggested
+    /// then.
     #[serde(rename = "in")]
     pub inbound: Option<InboundList>,
     #[serde(rename = "out")]
     pub outbound: Option<OutboundList>,
-    /// For a host that is a member, and so has no labels, the command that gives it the list.
+    /// If the target is a host, which has no labels: the command that sets its inbound list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
     /// The things to review before the lists are applied.
     pub notes: Vec<String>,
-    /// Whether it only repeats a Compose service's lists, which a new override file would otherwise take away.
+    /// Whether the suggestion only repeats a Compose service's current lists, which a new override
+    /// file would otherwise drop.
     #[serde(skip)]
     pub is_repeated: bool,
 }
 
 impl CollectedDenyLogs {
-    /// A suggestion for each service whose lists have `watch` or have denied something, and for each Compose service
-    /// with lists of its own.
+    /// Returns a suggestion for each service whose lists have `watch` or have denied traffic, and
+    /// for each Compose service that has its own lists.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
-        let mut units: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-        for member in &self.members.all {
-            units
-                .entry(member.service_group_key())
+        let mut groups: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        for attachment in &self.members.all {
+            groups
+                .entry(attachment.service_group_key())
                 .or_default()
                 .0
-                .push(member);
+                .push(attachment);
         }
-        for seen in self.still_denied_flows() {
-            if let Some(owner) = seen.owner {
-                units
+        for flow in self.still_denied_flows() {
+            if let Some(owner) = flow.owner {
+                groups
                     .entry(owner.service_group_key())
                     .or_default()
                     .1
-                    .push(seen);
+                    .push(flow);
             }
         }
-        let mut all = Vec::new();
-        for (members, seen) in units.values() {
-            if target.is_none_or(|target| members.iter().any(|it| it.matches_target(target))) {
-                // A label holds for all links, so a service gets the same lists in each of its tenants.
-                let firsts = BTreeMap::from_iter(members.iter().rev().map(|it| (&it.tenant, *it)));
-                all.extend(
-                    firsts
-                        .into_values()
-                        .filter_map(|first| suggest_access_lists_for_service(first, members, seen)),
+
+        let mut suggestions = Vec::new();
+        for (attachments, flows) in groups.values() {
+            if target.is_none_or(|target| {
+                attachments
+                    .iter()
+                    .any(|attachment| attachment.matches_target(target))
+            }) {
+                // A label applies to all of a container's links, so a service gets the same lists
+                // in each of its tenants.
+                let first_by_tenant = BTreeMap::from_iter(
+                    attachments
+                        .iter()
+                        .rev()
+                        .map(|attachment| (&attachment.tenant, *attachment)),
                 );
+                suggestions.extend(first_by_tenant.into_values().filter_map(|first| {
+                    suggest_access_lists_for_service(first, attachments, flows)
+                }));
             }
         }
-        all
+        suggestions
     }
 }
 
 fn suggest_access_lists_for_service(
     first: &AttachmentWithAccessLists,
-    members: &[&AttachmentWithAccessLists],
-    seen: &[DeniedFlowWithContainers<'_>],
+    attachments: &[&AttachmentWithAccessLists],
+    flows: &[DeniedFlowWithContainers<'_>],
 ) -> Option<AccessListSuggestion> {
-    let inbound =
-        merge_current_lists_of_replicas(members.iter().filter_map(|it| it.inbound.as_ref()));
-    let outbound =
-        merge_current_lists_of_replicas(members.iter().filter_map(|it| it.outbound.as_ref()));
+    let inbound = merge_current_lists_of_replicas(
+        attachments
+            .iter()
+            .filter_map(|attachment| attachment.inbound.as_ref()),
+    );
+    let outbound = merge_current_lists_of_replicas(
+        attachments
+            .iter()
+            .filter_map(|attachment| attachment.outbound.as_ref()),
+    );
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
-    let is_repeated = !is_watched && seen.is_empty();
-    if is_repeated && !members.iter().any(|it| it.has_compose_access_labels()) {
+    let is_repeated = !is_watched && flows.is_empty();
+    if is_repeated
+        && !attachments
+            .iter()
+            .any(|attachment| attachment.has_compose_access_labels())
+    {
         return None;
     }
+
     let mut clients = Vec::new();
     let mut destinations = Vec::new();
-    for one in seen.iter().filter(|one| should_suggest_flow(one)) {
-        match &one.peer {
-            FlowClientOrDestination::Client(client) => clients.push((client, one.pair.traffic)),
-            FlowClientOrDestination::Destination(to) => destinations.push((to, one.pair.traffic)),
+    for flow in flows.iter().filter(|flow| should_suggest_flow(flow)) {
+        match &flow.peer {
+            FlowClientOrDestination::Client(client) => clients.push((client, flow.pair.traffic)),
+            FlowClientOrDestination::Destination(to) => destinations.push((to, flow.pair.traffic)),
         }
     }
-    let (inbound, in_fit) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
-    let (outbound, out_fit) = outbound
+    let (inbound, inbound_precision) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
+    let (outbound, outbound_precision) = outbound
         .map(|list| list.extended_to_allow(&destinations))
         .unzip();
-    let mut notes = format_suggestion_caveats(seen);
-    for (list, fit) in [
-        (AccessDirection::In, in_fit),
-        (AccessDirection::Out, out_fit),
+
+    let mut notes = format_suggestion_caveats(flows);
+    for (list, precision) in [
+        (AccessDirection::In, inbound_precision),
+        (AccessDirection::Out, outbound_precision),
     ] {
         let list = list.as_str();
-        notes.extend(match fit {
+        notes.extend(match precision {
             Some(ListExtensionPrecision::Widened) => Some(format!(
                 "`{list}` allows more than was seen, because a list has at most {MAX_ENTRIES} entries"
             )),
@@ -119,16 +143,20 @@ fn suggest_access_lists_for_service(
             Some(ListExtensionPrecision::Exact) | None => None,
         });
     }
-    let host = members.iter().find(|member| member.record.is_host_target());
+
+    let host = attachments
+        .iter()
+        .find(|attachment| attachment.record.is_host_target());
     let command = host.and_then(|host| {
         let network = host.record.network.as_ref()?;
         let list = inbound.as_ref()?;
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
+
     let (project, compose_service) = first
         .record
         .compose_project_and_service()
-        .map(|(one, other)| (one.into(), other.into()))
+        .map(|(project, service)| (project.into(), service.into()))
         .unzip();
     Some(AccessListSuggestion {
         tenant: first.tenant.clone(),
@@ -136,86 +164,98 @@ fn suggest_access_lists_for_service(
         project,
         compose_service,
         inbound,
-        outbound: outbound.filter(|_| host.is_none()),
+        outbound: if host.is_none() { outbound } else { None },
         command,
         notes,
         is_repeated,
     })
 }
 
-/// One list for all links of a service. Their lists differ during an update, and in networks with different defaults.
+/// Merges the access lists of a service's attachments. The lists can differ during an update, and
+/// between networks with different defaults.
 fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     lists: impl Iterator<Item = &'l AccessList<E>>,
 ) -> Option<AccessList<E>> {
-    lists.cloned().reduce(|mut all, mut next| {
-        next.entries.retain(|entry| !all.entries.contains(entry));
-        all.entries.append(&mut next.entries);
-        all.watch |= next.watch;
-        all
+    lists.cloned().reduce(|mut merged, mut next| {
+        next.entries.retain(|entry| !merged.entries.contains(entry));
+        merged.entries.append(&mut next.entries);
+        merged.watch |= next.watch;
+        merged
     })
 }
 
-/// The address of a client that is gone may be any container's tomorrow.
-fn should_suggest_flow(seen: &DeniedFlowWithContainers<'_>) -> bool {
-    !seen.is_only_trace_probes()
-        && !seen.is_client_gone
-        && !seen.peer.is_masqueraded()
-        && !seen.pair.is_searched
+/// Returns whether a suggestion should allow this flow. A removed client is excluded because its
+/// address may be given to any other container.
+fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
+    !flow.is_only_trace_probes()
+        && !flow.is_client_gone
+        && !flow.peer.is_masqueraded()
+        && !flow.pair.is_searched
 }
 
-fn format_suggestion_caveats(seen: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
-    let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| should_suggest_flow(one));
-    // Any entry for the same end allows its lookups, and the pings of a client.
-    let with_ports = taken.iter().filter(|it| it.pair.traffic.ports().is_some());
-    let with_ports = BTreeSet::from_iter(with_ports.map(|it| (it.peer.direction(), &it.peer_name)));
-    let echo = format!("port {PING_PLACEHOLDER_PORT} stands for the pings of");
-    let mut all: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    let mut note = |why, text: String| all.entry(why).or_default().insert(text);
-    for one in left_out {
-        let why = if one.is_only_trace_probes() {
+fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+    let (suggested, left_out): (Vec<_>, Vec<_>) =
+        flows.iter().partition(|flow| should_suggest_flow(flow));
+    // Any entry for a peer also allows DNS lookups of that peer, or its pings if it is a client.
+    let peers_with_ports: BTreeSet<_> = suggested
+        .iter()
+        .filter(|flow| flow.pair.traffic.ports().is_some())
+        .map(|flow| (flow.peer.direction(), &flow.peer_name))
+        .collect();
+
+    let ping_reason = format!("port {PING_PLACEHOLDER_PORT} stands for the pings of");
+    let mut entries_by_reason: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    let mut add_note =
+        |reason, text: String| entries_by_reason.entry(reason).or_default().insert(text);
+    for flow in left_out {
+        let reason = if flow.is_only_trace_probes() {
             "left out, because only `netpipe trace` has sent it:"
-        } else if one.pair.is_searched {
+        } else if flow.pair.is_searched {
             "left out, because a resolver has added a search domain; if the name exists, add:"
-        } else if one.peer.is_masqueraded() {
-            let why =
+        } else if flow.peer.is_masqueraded() {
+            let reason =
                 "left out, because a container or a masqueraded client came by the published port:";
-            note(why, one.pair.traffic.to_string());
+            add_note(reason, flow.pair.traffic.to_string());
             continue;
         } else {
             "left out, because no container has the address any more:"
         };
-        note(why, one.peer.format_allow_entry(one.pair.traffic));
+        add_note(reason, flow.peer.format_allow_entry(flow.pair.traffic));
     }
-    for one in &taken {
-        let list = one.peer.direction();
-        let traffic = one.pair.traffic;
-        let is_alone = !with_ports.contains(&(list, &one.peer_name));
-        let entry = || one.peer.format_allow_entry(traffic);
+
+    for flow in &suggested {
+        let list = flow.peer.direction();
+        let traffic = flow.pair.traffic;
+        let has_no_port_flow = !peers_with_ports.contains(&(list, &flow.peer_name));
+        let entry = || flow.peer.format_allow_entry(traffic);
         match (list, traffic) {
             (AccessDirection::In, TrafficProtocolPort::Ping) | (_, TrafficProtocolPort::Lookup)
-                if !is_alone =>
+                if !has_no_port_flow =>
             {
                 continue;
             }
-            (AccessDirection::In, TrafficProtocolPort::Ping) => note(echo.as_str(), entry()),
+            (AccessDirection::In, TrafficProtocolPort::Ping) => {
+                add_note(ping_reason.as_str(), entry())
+            }
             (_, TrafficProtocolPort::Lookup) => {
-                note("only the name was seen, so add the port:", entry())
+                add_note("only the name was seen, so add the port:", entry())
             }
             (_, TrafficProtocolPort::Port(..)) => false,
-            _ => note("all ports, for pings or another protocol:", entry()),
+            _ => add_note("all ports, for pings or another protocol:", entry()),
         };
-        if one.verdict() == AccessVerdict::Denied {
-            note("denied so far:", entry());
+        if flow.verdict() == AccessVerdict::Denied {
+            add_note("denied so far:", entry());
         }
-        if one.probes > 0 {
-            note("also sent by `netpipe trace`:", entry());
+        if flow.probes > 0 {
+            add_note("also sent by `netpipe trace`:", entry());
         }
     }
-    let line = |(why, entries): (&str, BTreeSet<String>)| {
+
+    let format_note = |(reason, entries): (&str, BTreeSet<String>)| {
         let more = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
         let more = (more > 0).then(|| format!("and {more} more"));
-        let first = entries.into_iter().take(MAX_ENTRIES_PER_NOTE);
-        format!("{why} {}", join_with_commas(first.chain(more)))
+        let shown = entries.into_iter().take(MAX_ENTRIES_PER_NOTE);
+        format!("{reason} {}", join_with_commas(shown.chain(more)))
     };
-    all.into_iter().map(line).collect()
+    entries_by_reason.into_iter().map(format_note).collect()
 }

@@ -9,15 +9,19 @@ use netpipe_sys::netlink::KernelError;
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::{kernel_module, module_blacklist};
 
-/// Returns one check for each kind, probed in a temporary network namespace.
+/// Probes each link kind and queueing discipline in a temporary network namespace, and returns a
+/// finding for each.
 pub fn probe_links_and_qdiscs(used: &UsedKernelFeatures) -> Vec<Finding> {
     match netns::create_unnamed().and_then(ScratchNetns::open) {
         Ok(mut scratch) => {
-            let links = KernelLinkFeature::ALL.map(|one| {
-                probe_link_kind(one, &mut scratch).hidden_unless_used(used.uses_link_kind(one))
+            let links = KernelLinkFeature::ALL.map(|feature| {
+                probe_link_kind(feature, &mut scratch)
+                    .hidden_unless_used(used.uses_link_kind(feature))
             });
-            let shaping = QdiscKind::ALL
-                .map(|one| probe_qdisc(one, &mut scratch).hidden_unless_used(used.uses_qdisc(one)));
+            let shaping = QdiscKind::ALL.map(|discipline| {
+                probe_qdisc(discipline, &mut scratch)
+                    .hidden_unless_used(used.uses_qdisc(discipline))
+            });
             links.into_iter().chain(shaping).collect()
         }
         Err(error) => {
@@ -49,6 +53,7 @@ fn probe_qdisc(discipline: QdiscKind, scratch: &mut ScratchNetns) -> Finding {
             false,
         );
     }
+
     match scratch.try_add_test_qdisc(discipline) {
         Ok(()) => Finding::ok(qdisc_check_label(discipline), "the kernel has it"),
         Err(error) => qdisc_error_finding(discipline, &error),
@@ -61,13 +66,14 @@ fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
         let detail = format!("the kernel refuses to use one: {error}");
         return FindingCode::HostSetup.finding(label, detail);
     }
+
     let (module, option) = discipline.module_and_kconfig();
-    let without = match discipline {
+    let missing_options = match discipline {
         QdiscKind::Tbf => "rates",
         QdiscKind::Netem => "delay, loss and the like",
     };
     let detail = format!(
-        "kernel has no {} support: `netpipe shape` without {without}",
+        "kernel has no {} support: `netpipe shape` without {missing_options}",
         discipline.tc_name()
     );
     FindingCode::HostSetup
@@ -88,13 +94,14 @@ fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Fi
             true,
         );
     }
+
     match scratch.try_create_test_link(feature) {
         Ok(()) => Finding::ok(link_check_label(feature), "the kernel has it"),
         Err(error) => link_error_finding(feature, &error),
     }
 }
 
-/// The check of a module that the kernel has, and has not loaded.
+/// Returns the finding for a kernel module that is installed but not loaded.
 fn unloaded_module_finding(
     code: FindingCode,
     label: String,
@@ -119,7 +126,8 @@ fn blocked_module_finding(
     Some(code.finding(label, detail).with_fix(fix))
 }
 
-/// How bad it is to lack a kind.
+/// Returns the finding code for a missing link kind. Without veth or bridge, netpipe cannot work at
+/// all.
 fn fatal_or_warning_code_if_missing(feature: KernelLinkFeature) -> FindingCode {
     match feature {
         KernelLinkFeature::Veth | KernelLinkFeature::Bridge => FindingCode::HostUnusable,
@@ -133,6 +141,7 @@ fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Findin
         let detail = format!("the kernel refuses to create one: {error}");
         return code.finding(link_check_label(feature), detail);
     }
+
     let (module, option) = feature.module_and_kconfig();
     let detail = format!("kernel has no {} support", feature.name());
     let fix = match feature {
@@ -148,38 +157,46 @@ const TENANTS_CHECK_LABEL: &str = "tenants";
 
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
-    // A probe would load them.
-    let is_loadable =
-        |part: &NftFeature| kernel_module::is_installed_but_unloaded(part.module_and_kconfig().0);
-    let (later, now): (Vec<_>, Vec<_>) = NftFeature::REQUIRED.into_iter().partition(is_loadable);
-    if let Some(check) = later.iter().find_map(|part| {
+    // Do not probe features whose module is not loaded yet, because the probe would load the
+    // module.
+    let is_loadable = |feature: &NftFeature| {
+        kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
+    };
+    let (unloaded, loaded): (Vec<_>, Vec<_>) =
+        NftFeature::REQUIRED.into_iter().partition(is_loadable);
+    if let Some(check) = unloaded.iter().find_map(|feature| {
         blocked_module_finding(
             FindingCode::HostSetup,
             TENANTS_CHECK_LABEL,
-            part.module_and_kconfig().0,
+            feature.module_and_kconfig().0,
             true,
         )
     }) {
         return check;
     }
-    let first_refused = || {
-        let mut parts = now.iter().filter(|_| !later.contains(&NftFeature::Tables));
-        parts.find_map(|part| Some((*part, part.create_test_table().err()?)))
+
+    let find_rejected_feature = || {
+        if unloaded.contains(&NftFeature::Tables) {
+            return None;
+        }
+        loaded
+            .iter()
+            .find_map(|feature| Some((*feature, feature.create_test_table().err()?)))
     };
     let scratch =
         netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
-    match scratch.and_then(|scratch| scratch.run_inside(first_refused)) {
-        // The check of the scratch namespace says why.
+    match scratch.and_then(|scratch| scratch.run_inside(find_rejected_feature)) {
+        // The "scratch namespace" finding already reports this error.
         Err(_) => Finding::info(TENANTS_CHECK_LABEL, "not tried"),
-        Ok(Some((part, error))) => nftables_error_finding(part, &error),
-        Ok(None) if later.is_empty() => Finding::ok(
+        Ok(Some((feature, error))) => nftables_error_finding(feature, &error),
+        Ok(None) if unloaded.is_empty() => Finding::ok(
             TENANTS_CHECK_LABEL,
             "the kernel has nftables with connection tracking and NAT",
         ),
         Ok(None) => {
-            let modules: Vec<_> = later
+            let modules: Vec<_> = unloaded
                 .iter()
-                .map(|part| part.module_and_kconfig().0)
+                .map(|feature| feature.module_and_kconfig().0)
                 .collect();
             let detail = format!(
                 "the kernel loads these modules when they are needed: {}",
@@ -190,18 +207,24 @@ pub fn probe_required_nftables() -> Finding {
     }
 }
 
-/// The parts of nftables that the kernel refuses, and without which tenants are guarded less well.
+/// Returns a finding for each optional nftables feature that the kernel rejects. Without these
+/// features, tenants are less well protected.
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_optional_nftables() -> Vec<Finding> {
-    // A probe would load it.
-    let is_loadable =
-        |part: NftFeature| kernel_module::is_installed_but_unloaded(part.module_and_kconfig().0);
-    let refused = |(part, loss): (NftFeature, &str)| {
-        let error = (!is_loadable(part)).then(|| part.create_test_table().err())??;
+    // Do not probe features whose module is not loaded yet, because the probe would load the
+    // module.
+    let is_loadable = |feature: NftFeature| {
+        kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
+    };
+    let probe_feature = |(feature, loss): (NftFeature, &str)| {
+        if is_loadable(feature) {
+            return None;
+        }
+        let error = feature.create_test_table().err()?;
         let detail = format!("{loss}: the kernel refuses a rule: {error}");
         let fix = match error.errno {
             libc::EPERM => "run netpipe outside a user namespace".to_owned(),
-            _ => format!("use a kernel built with {}", part.module_and_kconfig().1),
+            _ => format!("use a kernel built with {}", feature.module_and_kconfig().1),
         };
         Some(
             FindingCode::HostSetup
@@ -209,21 +232,28 @@ pub fn probe_optional_nftables() -> Vec<Finding> {
                 .with_fix(fix),
         )
     };
-    let all = || {
+
+    let probe_all = || {
         let has_tables =
             !is_loadable(NftFeature::Tables) && NftFeature::Tables.create_test_table().is_ok();
-        let parts = NftFeature::OPTIONAL.into_iter().filter(|_| has_tables);
-        parts.filter_map(refused).collect()
+        if !has_tables {
+            return Vec::new();
+        }
+        NftFeature::OPTIONAL
+            .into_iter()
+            .filter_map(probe_feature)
+            .collect()
     };
+
     let scratch =
         netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     scratch
-        .and_then(|it| it.run_inside(all))
+        .and_then(|scratch| scratch.run_inside(probe_all))
         .unwrap_or_default()
 }
 
-fn nftables_error_finding(part: NftFeature, error: &KernelError) -> Finding {
-    let (module, option) = part.module_and_kconfig();
+fn nftables_error_finding(feature: NftFeature, error: &KernelError) -> Finding {
+    let (module, option) = feature.module_and_kconfig();
     let detail =
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
     let check = FindingCode::HostSetup.finding(TENANTS_CHECK_LABEL, detail);

@@ -1,4 +1,4 @@
-//! Shows each setting with its source, and files that others should not reach.
+//! Reports each setting with its source, and files whose permissions are too open.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -10,13 +10,13 @@ use netpipe_host::setup::{SetupPaths, permission_check, runc_wrapper};
 
 pub fn setting_and_permission_findings(
     ctx: &Context,
-    given: &HostGlobalOptions,
+    options: &HostGlobalOptions,
     file: &SettingsFile,
     paths: &SetupPaths,
 ) -> Vec<Finding> {
     let name = "settings";
     let path = file.path.display();
-    let mut all = vec![match (&file.text, file.path.exists()) {
+    let mut findings = vec![match (&file.text, file.path.exists()) {
         (Some(_), _) => Finding::ok(name, path.to_string()),
         (None, true) => {
             let detail = format!("{path} is for another state directory");
@@ -26,12 +26,13 @@ pub fn setting_and_permission_findings(
             .with_fix("netpipe setup")
             .always_shown(),
     }];
-    let entries = given
+
+    let entries = options
         .with_defaults_from(&file.options)
         .name_value_pairs()
         .into_iter();
-    for ((key, value), (_, own)) in entries.zip(given.name_value_pairs()) {
-        let source = match (&value, own) {
+    for ((key, value), (_, explicit_value)) in entries.zip(options.name_value_pairs()) {
+        let source = match (&value, explicit_value) {
             (_, Some(_)) => name_flag_or_env_that_set_option(key),
             (Some(_), None) => file.places.get(key).cloned().unwrap_or_default(),
             (None, None) => "default".into(),
@@ -44,22 +45,23 @@ pub fn setting_and_permission_findings(
             continue;
         };
         let detail = format!("{value} ({source})");
-        all.push(Finding::info(format!("setting {key}"), detail));
+        findings.push(Finding::info(format!("setting {key}"), detail));
     }
+
     let program = runc_wrapper::current_exe_path().unwrap_or_default();
     let exposed =
         permission_check::find_readable_keys_and_writable_paths(file, paths, &program).into_iter();
-    all.extend(exposed.map(|it| {
+    findings.extend(exposed.map(|exposure| {
         FindingCode::HostSetup
-            .finding("permissions", it.what)
-            .with_fix(it.fix)
+            .finding("permissions", exposure.what)
+            .with_fix(exposure.fix)
     }));
-    all
+    findings
 }
 
 fn format_setting_value(value: &Value) -> String {
     match value {
-        Value::Array(all) => all
+        Value::Array(items) => items
             .iter()
             .map(format_setting_value)
             .collect::<Vec<_>>()
@@ -81,15 +83,16 @@ fn default_of_global_option(ctx: &Context, key: &str) -> Option<String> {
 
 fn name_flag_or_env_that_set_option(key: &str) -> String {
     let option = format!("--{key}");
-    let mut typed = std::env::args_os();
-    let is_typed = typed.any(|word| word.to_string_lossy().split('=').next() == Some(&option));
+    let is_typed =
+        std::env::args_os().any(|arg| arg.to_string_lossy().split('=').next() == Some(&option));
     let command = HostGlobalOptions::augment_args(Command::new("netpipe"));
-    let mut all = command.get_arguments();
-    let variable = all
+    let variable = command
+        .get_arguments()
         .find(|arg| arg.get_long() == Some(key))
         .and_then(|arg| arg.get_env());
-    match variable.filter(|_| !is_typed) {
-        Some(variable) => format!("variable {}", variable.display()),
-        None => format!("option {option}"),
+
+    match variable {
+        Some(variable) if !is_typed => format!("variable {}", variable.display()),
+        _ => format!("option {option}"),
     }
 }

@@ -1,4 +1,5 @@
-//! The optional features of the kernel that this host's records use. The lack of any other does not matter here.
+//! Finds the optional kernel features that this host's records use, so that `doctor` can hide
+//! warnings about all other features.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -10,7 +11,7 @@ use netpipe_tenants::lookup;
 #[derive(Debug, Default)]
 pub struct UsedKernelFeatures {
     attachments: Vec<AttachmentRecord>,
-    /// The kinds of the tunnels' links.
+    /// The kernel link kinds of this host's tunnels, including the fabric's.
     tunnels: Vec<&'static str>,
     has_vlan_network: bool,
     pub has_tenants: bool,
@@ -19,34 +20,44 @@ pub struct UsedKernelFeatures {
 impl UsedKernelFeatures {
     pub fn read(ctx: &Context) -> Result<Self> {
         let registry = ctx.registry()?;
-        let served = lookup::read_managed_networks(ctx)?;
-        let tunnels = registry.tunnels()?.into_iter().filter(|it| !it.ovs);
-        let of_fabric = ctx.fabric_overlay().map(|overlay| match overlay.transport {
+        let managed_networks = lookup::read_managed_networks(ctx)?;
+        let tunnels = registry.tunnels()?.into_iter().filter(|tunnel| !tunnel.ovs);
+        let fabric_kind = ctx.fabric_overlay().map(|overlay| match overlay.transport {
             FabricTransport::Gre => KernelLinkFeature::Gretap.link_kind(),
             _ => KernelLinkFeature::Vxlan.link_kind(),
         });
         let tunnels = tunnels.map(|tunnel| tunnel.encap.link_kind());
+
         Ok(Self {
             attachments: registry.attachments()?.records,
-            tunnels: tunnels.chain(of_fabric).collect(),
-            has_vlan_network: served.networks.values().any(|spec| spec.vlan.is_some()),
-            has_tenants: !served.tenants.is_empty(),
+            tunnels: tunnels.chain(fabric_kind).collect(),
+            has_vlan_network: managed_networks
+                .networks
+                .values()
+                .any(|spec| spec.vlan.is_some()),
+            has_tenants: !managed_networks.tenants.is_empty(),
         })
     }
 
     pub fn uses_link_kind(&self, feature: KernelLinkFeature) -> bool {
-        let any = |uses: fn(&AttachmentRecord) -> bool| self.attachments.iter().any(uses);
+        let any_attachment =
+            |uses: fn(&AttachmentRecord) -> bool| self.attachments.iter().any(uses);
         match feature {
             KernelLinkFeature::Veth | KernelLinkFeature::Bridge => true,
             KernelLinkFeature::VlanFiltering => {
-                self.has_vlan_network || any(|it| it.kind == LinkKind::Bridge && it.vlan.is_some())
+                self.has_vlan_network
+                    || any_attachment(|record| {
+                        record.kind == LinkKind::Bridge && record.vlan.is_some()
+                    })
             }
-            KernelLinkFeature::Vlan => any(|it| it.nic.is_some() && it.vlan.is_some()),
+            KernelLinkFeature::Vlan => {
+                any_attachment(|record| record.nic.is_some() && record.vlan.is_some())
+            }
             KernelLinkFeature::ServiceVlan => {
-                any(|it| it.nic.as_ref().is_some_and(|it| it.svlan.is_some()))
+                any_attachment(|record| record.nic.as_ref().is_some_and(|nic| nic.svlan.is_some()))
             }
             KernelLinkFeature::Macvlan | KernelLinkFeature::Ipvlan | KernelLinkFeature::Dummy => {
-                let mut kinds = self.attachments.iter().map(|it| it.kind.as_str());
+                let mut kinds = self.attachments.iter().map(|record| record.kind.as_str());
                 kinds.any(|kind| kind == feature.link_kind())
             }
             KernelLinkFeature::Gre
@@ -58,7 +69,10 @@ impl UsedKernelFeatures {
     }
 
     pub fn uses_qdisc(&self, discipline: QdiscKind) -> bool {
-        let mut shapes = self.attachments.iter().filter_map(|it| it.shape.as_ref());
+        let mut shapes = self
+            .attachments
+            .iter()
+            .filter_map(|record| record.shape.as_ref());
         shapes.any(|shape| match discipline {
             QdiscKind::Tbf => shape.rate.is_some(),
             QdiscKind::Netem => shape.needs_netem(),

@@ -1,5 +1,5 @@
-//! How long a report waits: for a fabric whose voters are changing, so that it shows no passing fault right after a
-//! join, but not for a store whose managers are dead.
+//! Decides how long a status report waits. It waits while the store's voters are changing, so that
+//! no transient fault shows right after a join, but not for a store that has lost its quorum.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
@@ -12,87 +12,101 @@ use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{Context, ResolvedHostOptions};
 use netpipe_registry::fabric;
 
-/// The time that new managers get to become voters.
+/// How long a status report waits for new managers to become voters.
 pub const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The time that agents get to restart with a new list of voters.
+/// How long agents may take to restart with a new list of voters.
 const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 
-/// Whether problems may end by themselves: the hosts are moving to a restored or recovered store, or all tunnels work
-/// and the voters are changing or have just changed.
-pub fn is_store_restore_or_voter_change_recent(ctx: &Context, found: &FabricStatus) -> bool {
-    let hosts = || found.hosts.iter();
-    let age = || {
+/// Returns whether the current faults may clear without intervention: either the hosts are moving
+/// to a restored or recovered store, or all tunnels work and the voters are changing or have just
+/// changed.
+pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricStatus) -> bool {
+    let hosts = || status.hosts.iter();
+    let membership_age = || {
         let file = FabricFileName::Membership
             .path(&ctx.state_dir)
             .metadata()
             .ok()?;
         file.modified().ok()?.elapsed().ok()
     };
-    // An epoch is the time of its store's creation, and this host may not have heard of it yet.
+
+    // Prefer the store's fabric record: its epoch is the store's creation time, which the local
+    // copy may not have yet.
     let stored = ctx
         .records
         .kv()
         .and_then(fabric::read_fabric_record)
         .ok()
         .flatten();
-    let known = stored.or_else(|| Some(ctx.membership.as_ref()?.fabric.clone()));
-    let is_whole =
+    let fabric_record = stored.or_else(|| Some(ctx.membership.as_ref()?.fabric.clone()));
+    let tunnel_works =
         |host: &super::FabricHostStatus| host.probe.is_none_or(|probe| probe.all_passed());
-    known.is_some_and(|it| unix_now_secs().abs_diff(it.epoch()) < 60)
-        && hosts().all(|host| is_whole(host) || host.agent == Some(true))
-        || found.store == BUILT_IN_STORE_LABEL
-            && !found.faults.is_empty()
-            && hosts().all(is_whole)
-            && (hosts().any(|host| host.role == FabricHostRole::Manager)
-                || hosts().count() > 1 && age().is_some_and(|age| age < AGENT_RESTART_GRACE))
+
+    let is_store_new =
+        fabric_record.is_some_and(|record| unix_now_secs().abs_diff(record.epoch()) < 60);
+    if is_store_new && hosts().all(|host| tunnel_works(host) || host.agent == Some(true)) {
+        return true;
+    }
+
+    status.store == BUILT_IN_STORE_LABEL
+        && !status.faults.is_empty()
+        && hosts().all(tunnel_works)
+        && (hosts().any(|host| host.role == FabricHostRole::Manager)
+            || hosts().count() > 1 && membership_age().is_some_and(|age| age < AGENT_RESTART_GRACE))
 }
 
-/// The state of all hosts. The third host's join gives the store two more voters, and the agents then restart. This
-/// waits for both. `reopen` gives a context with the latest membership.
+/// Probes all hosts, retrying while the voters change. When a third host joins, the store gains two
+/// voters and the agents restart. `reopen` must return a context with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
     membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
     let deadline = (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
-    let mut found = probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)?;
-    while !found.faults.is_empty()
-        && is_store_restore_or_voter_change_recent(ctx, &found)
+    let mut status = probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)?;
+    while !status.faults.is_empty()
+        && is_store_restore_or_voter_change_recent(ctx, &status)
         && deadline.sleep_before_retry()?
     {
         let ctx = reopen()?;
-        let Some(own) = &ctx.membership else { break };
-        found = probe_hosts_and_collect_status(&ctx, own, None, Duration::ZERO)?;
+        let Some(membership) = &ctx.membership else {
+            break;
+        };
+        status = probe_hosts_and_collect_status(&ctx, membership, None, Duration::ZERO)?;
     }
-    Ok(found)
+    Ok(status)
 }
 
-/// A manager that has not accepted a connection after this time counts as dead.
+/// A manager that has not accepted a connection within this time counts as down.
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Shortens the wait for the store if half of its managers are dead, because no election can end it then.
+/// Shortens the store timeout if at least half of the managers are down, because no leader can be
+/// elected then.
 pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
-    let own = settings
+    let membership = settings
         .membership
         .as_ref()
-        .filter(|own| own.etcd.is_none());
-    let (Some(own), Some(remote)) = (own, &mut settings.remote) else {
+        .filter(|membership| membership.etcd.is_none());
+    let (Some(membership), Some(remote)) = (membership, &mut settings.remote) else {
         return;
     };
-    let managers = own.manager_addresses();
-    let (tell, accepted) = mpsc::channel();
+
+    let managers = membership.manager_addresses();
+    let (sender, accepted) = mpsc::channel();
     for &ip in &managers {
-        let to = SocketAddr::new(ip, own.fabric.client_port());
-        let tell = tell.clone();
+        let address = SocketAddr::new(ip, membership.fabric.client_port());
+        let sender = sender.clone();
         std::thread::spawn(move || {
-            TcpStream::connect_timeout(&to, MANAGER_CONNECT_TIMEOUT)
+            TcpStream::connect_timeout(&address, MANAGER_CONNECT_TIMEOUT)
                 .is_ok()
-                .then(|| tell.send(()))
+                .then(|| sender.send(()))
         });
     }
-    drop(tell);
-    // A manager that this host cannot reach may still reach the others, so one short attempt is always made.
+    drop(sender);
+
+    // Even without a majority, make one short attempt: a manager that this host cannot reach may
+    // still reach the other managers.
     let has_majority = accepted.iter().nth(managers.len() / 2).is_some();
     remote.access.answer_within = Some(if has_majority {
         ELECTION_TIMEOUT

@@ -1,4 +1,4 @@
-//! The one table of findings. docs/status.md says what each code means.
+//! The table of all finding codes. docs/status.md explains each code.
 
 use std::time::Duration;
 
@@ -6,21 +6,24 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
-    /// A risk, or something that a person has probably intended.
+    /// A risk, or a state that the user probably intended.
     Warning,
-    /// Something is broken, and `status` fails.
+    /// Something is broken, so `netpipe status` fails.
     Problem,
-    /// A problem with which netpipe cannot work on this host, so `doctor` fails too.
+    /// netpipe cannot work on this host, so `netpipe doctor` fails too.
     Fatal,
 }
 
 pub struct FindingCodeDefinition {
-    /// The released name of its check. If this is empty, the finding's subject is that name.
+    /// The stable name of the check that reports this code. If empty, the finding's subject is used
+    /// as the name.
     pub check: &'static str,
     pub severity: Severity,
-    /// How long it must last to count, because ordinary work causes it for a shorter time.
+    /// How long a finding must persist before it counts, because normal operation causes it
+    /// briefly.
     pub lasts: Duration,
-    /// The codes that hide it: on the same host, and with the same subject or none.
+    /// The codes of root causes that hide this finding, if they are on the same host and have the
+    /// same subject or none.
     pub explained_by: &'static [FindingCode],
 }
 
@@ -41,7 +44,7 @@ macro_rules! define_finding_codes {
 }
 
 define_finding_codes! {
-    // FindingCode               check             severity, seconds, explained by
+    // FindingCode        check             severity, seconds, explained by
     CheckFailed           ""                Problem  5 StoreFailed StoreDown EngineDown DiskFull StoreFull,
     HostUnusable          ""                Fatal    0,
     HostSetup             ""                Warning  0,
@@ -111,6 +114,7 @@ define_finding_codes! {
     PacketsLost           "fabric"          Problem  3,
     ManagersFail          "fabric"          Problem  0,
     FabricAtRisk          "fabric"          Warning  0,
-    // A finding of another release, which has its own check and severity.
+    // A code that only another release knows. Such a finding carries its own check name and
+    // severity.
     #[serde(other)] Other "fabric"          Problem  8,
 }

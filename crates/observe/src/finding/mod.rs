@@ -1,4 +1,4 @@
-//! The result of a check, as all commands, the metrics and the other hosts get it.
+//! The result of a check, in the form that all commands, the metrics and other hosts use.
 
 mod codes;
 
@@ -20,18 +20,20 @@ pub enum FindingStatus {
     Info,
 }
 
-/// The field names are stable: they are those of `doctor --json`, and of an answer to another host.
+/// The result of one check. The field names are stable: `doctor --json` prints them, and hosts send
+/// them to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Finding {
-    /// None if the check has found nothing wrong.
+    /// The kind of problem, or `None` if the check found nothing wrong.
     pub code: Option<FindingCode>,
-    /// The name of the container, service or other thing. Empty for a whole host.
+    /// The name of the affected container, service or other object. Empty if the whole host is
+    /// affected.
     pub subject: String,
-    /// The host that it is about, unless all hosts share it.
+    /// The affected host, or `None` if the finding applies to all hosts.
     pub host: Option<String>,
     pub check: String,
-    /// Together with `is_risk`, this is the severity.
+    /// Together with `is_risk`, the finding's severity.
     pub status: FindingStatus,
     #[serde(rename = "risk")]
     pub is_risk: bool,
@@ -39,17 +41,20 @@ pub struct Finding {
     pub detail: String,
     #[serde(alias = "hint")]
     pub fix: Option<String>,
-    /// Whether it concerns this host as it is used, so that `doctor` shows it without `--all`.
+    /// Whether the finding is relevant to how this host is used. `doctor` shows other findings only
+    /// with `--all`.
     pub matters: bool,
-    /// Whether the check itself knows that it has lasted long enough to count.
+    /// Whether the check already knows that the problem has lasted long enough to count, so that no
+    /// recheck is needed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lasted: bool,
 }
 
-/// The code, host and subject, by which a finding is recognised again.
+/// The code, host and subject, which identify a finding across checks.
 pub type FindingId = (Option<FindingCode>, Option<String>, String);
 
-/// Release 0.4.0 sends no codes, and for a tunnel only `host`, `what` and `hint`.
+/// The defaults for findings from release 0.4.0, which sends no codes, and for a tunnel only
+/// `host`, `what` and `hint`.
 impl Default for Finding {
     fn default() -> Self {
         FindingCode::Other.finding("", "")
@@ -66,19 +71,19 @@ impl FindingCode {
         subject: impl std::fmt::Display,
         text: impl Into<String>,
     ) -> Finding {
-        let rule = self.definition();
+        let definition = self.definition();
         let subject = subject.to_string();
-        let check = Some(rule.check).filter(|it| !it.is_empty());
+        let check = Some(definition.check).filter(|name| !name.is_empty());
         Finding {
             code: Some(self),
             check: check.unwrap_or(&subject).into(),
             subject,
             host: None,
-            status: match rule.severity {
+            status: match definition.severity {
                 Severity::Fatal => FindingStatus::Bad,
                 _ => FindingStatus::Warn,
             },
-            is_risk: rule.severity == Severity::Warning,
+            is_risk: definition.severity == Severity::Warning,
             detail: text.into(),
             fix: None,
             matters: true,
@@ -86,7 +91,7 @@ impl FindingCode {
         }
     }
 
-    /// A finding with the error's hints as its remedy.
+    /// Creates a finding from an error, with the error's hints as the fix.
     pub(crate) fn finding_from_error(self, subject: &str, error: &Error) -> Finding {
         Finding {
             fix: (!error.hints().is_empty()).then(|| error.hints().join("; ")),
@@ -116,11 +121,11 @@ impl Finding {
         finding
     }
 
-    /// The findings of a check, or else the one that it could not run.
+    /// Returns a check's findings, or a `CheckFailed` finding if the check could not run.
     pub(crate) fn from_check_result(check: &str, result: Result<Vec<Self>>) -> Vec<Self> {
-        let cannot = |error: Error| error.with_prefix(&format!("cannot check the {check}"));
+        let add_prefix = |error: Error| error.with_prefix(&format!("cannot check the {check}"));
         result.unwrap_or_else(|error| {
-            vec![FindingCode::CheckFailed.finding_from_error(check, &cannot(error))]
+            vec![FindingCode::CheckFailed.finding_from_error(check, &add_prefix(error))]
         })
     }
 
@@ -128,7 +133,6 @@ impl Finding {
         (self.code, self.host.clone(), self.subject.clone())
     }
 
-    /// Whether it is a problem or a warning.
     pub fn is_problem_or_warning(&self) -> bool {
         self.matters && self.code.is_some()
     }
@@ -149,15 +153,15 @@ impl Finding {
         self.fix.as_deref().unwrap_or("netpipe doctor")
     }
 
-    /// The detail, for a reader on the host `own`.
-    pub fn detail_with_remote_host(&self, own: &str) -> String {
-        match self.host.as_deref().filter(|host| *host != own) {
+    /// Returns the detail, prefixed with the affected host's name unless that is `local_host`.
+    pub fn detail_with_remote_host(&self, local_host: &str) -> String {
+        match self.host.as_deref().filter(|host| *host != local_host) {
             Some(host) => format!("host `{}`: {}", escape_and_truncate(host), self.detail),
             None => self.detail.clone(),
         }
     }
 
-    /// Its form in the JSON of `status` and `fabric`.
+    /// Returns the finding as the JSON of `netpipe status` and `netpipe fabric` shows it.
     pub fn to_brief_json(&self) -> serde_json::Value {
         json!({
             "code": self.code, "subject": self.subject, "host": self.host, "check": self.check,
@@ -165,19 +169,20 @@ impl Finding {
         })
     }
 
-    /// Gives it a host, unless it is about another one.
+    /// Sets the finding's host, unless it already has one.
     pub fn with_default_host(mut self, host: &str) -> Self {
         self.host.get_or_insert_with(|| host.to_owned());
         self
     }
 
-    /// Keeps the released name of a check that shares its code with another check.
+    /// Overrides the check's name. This keeps the released name of a check that shares its code
+    /// with another check.
     pub(crate) fn with_check_name(mut self, check: &str) -> Self {
         check.clone_into(&mut self.check);
         self
     }
 
-    /// Shows the check even if it has found nothing wrong.
+    /// Makes `doctor` show the finding even if the check found nothing wrong.
     pub(crate) fn always_shown(mut self) -> Self {
         self.matters = true;
         self
@@ -196,10 +201,10 @@ impl Finding {
 }
 
 pub(crate) fn serialize_as_brief_json<S: Serializer>(
-    all: &[Finding],
-    to: S,
+    findings: &[Finding],
+    serializer: S,
 ) -> std::result::Result<S::Ok, S::Error> {
-    to.collect_seq(all.iter().map(Finding::to_brief_json))
+    serializer.collect_seq(findings.iter().map(Finding::to_brief_json))
 }
 
 #[cfg(test)]
@@ -220,7 +225,7 @@ mod tests {
         }
     }
 
-    /// Otherwise all findings of a circle would hide each other.
+    /// In a cycle of `explained_by`, all findings would hide each other.
     #[test]
     fn no_code_explains_itself() {
         for (code, rule) in FINDING_CODE_RULES {
@@ -229,7 +234,7 @@ mod tests {
                 causes = Vec::from_iter(
                     causes
                         .iter()
-                        .flat_map(|it| it.definition().explained_by)
+                        .flat_map(|cause| cause.definition().explained_by)
                         .copied(),
                 );
                 causes.sort_unstable();
@@ -241,25 +246,30 @@ mod tests {
 
     #[test]
     fn a_cause_explains_only_its_own_host_and_subject() {
-        let on =
+        let finding_on =
             |code: FindingCode, host, subject| code.finding(subject, "").with_default_host(host);
-        let crash = on(FindingCode::ContainerCrashing, "h1", "web");
-        assert!(crash.is_cause_of(&on(FindingCode::LabelMistake, "h1", "web")));
-        assert!(!crash.is_cause_of(&on(FindingCode::LabelMistake, "h1", "db")));
-        assert!(!crash.is_cause_of(&on(FindingCode::LabelMistake, "h2", "web")));
-        assert!(!crash.is_cause_of(&on(FindingCode::FirewallBlocks, "h1", "web")));
-        assert!(on(FindingCode::EngineDown, "h1", "").is_cause_of(&on(
-            FindingCode::CheckFailed,
-            "h1",
-            "records"
-        )));
+        let crash = finding_on(FindingCode::ContainerCrashing, "h1", "web");
+        assert!(crash.is_cause_of(&finding_on(FindingCode::LabelMistake, "h1", "web")));
+        assert!(!crash.is_cause_of(&finding_on(FindingCode::LabelMistake, "h1", "db")));
+        assert!(!crash.is_cause_of(&finding_on(FindingCode::LabelMistake, "h2", "web")));
+        assert!(!crash.is_cause_of(&finding_on(FindingCode::FirewallBlocks, "h1", "web")));
+        assert!(
+            finding_on(FindingCode::EngineDown, "h1", "").is_cause_of(&finding_on(
+                FindingCode::CheckFailed,
+                "h1",
+                "records"
+            ))
+        );
     }
 
     #[test]
     fn a_check_that_cannot_run_is_a_problem() {
-        let found =
+        let findings =
             Finding::from_check_result("firewall", Err(Error::failed("no rules").with_hint("ask")));
-        assert!(found[0].is_problem());
-        assert_eq!((&*found[0].check, found[0].fix_hint()), ("firewall", "ask"));
+        assert!(findings[0].is_problem());
+        assert_eq!(
+            (&*findings[0].check, findings[0].fix_hint()),
+            ("firewall", "ask")
+        );
     }
 }

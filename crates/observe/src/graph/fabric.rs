@@ -1,4 +1,4 @@
-//! The hosts of a fabric, and the tunnels between them.
+//! Adds a fabric's hosts, and the tunnels between them, to the graph.
 
 use super::GraphBuilder;
 use super::model::{EdgeKind, GraphEdge, GraphElementState, NodeKind};
@@ -9,49 +9,55 @@ use netpipe_tenants::lookup::open_fabric_hub_netns;
 
 pub(super) fn probe_hosts_and_add_to_graph(
     ctx: &Context,
-    draft: &mut GraphBuilder<'_>,
+    builder: &mut GraphBuilder<'_>,
 ) -> Result<()> {
     let Some(overlay) = ctx.fabric_overlay() else {
         return Ok(());
     };
-    let own = match open_fabric_hub_netns(ctx) {
+
+    let hub_state = match open_fabric_hub_netns(ctx) {
         Ok(Some(_)) => GraphElementState::Up,
         Ok(None) => GraphElementState::Missing,
         Err(_) => GraphElementState::Recorded,
     };
-    let here = draft.ensure_node_on_host(NodeKind::Tunnel, &ctx.host, "fabric", own);
-    let here = here.id.clone();
-    let mut others: Vec<String> = Vec::new();
-    for host in fabric::list_and_probe_hosts(ctx, false, |_| own == GraphElementState::Up)? {
+    let local_id = builder
+        .ensure_node_on_host(NodeKind::Tunnel, &ctx.host, "fabric", hub_state)
+        .id
+        .clone();
+
+    let mut remote_ids: Vec<String> = Vec::new();
+    for host in fabric::list_and_probe_hosts(ctx, false, |_| hub_state == GraphElementState::Up)? {
         let state = match host.probe {
             Some(probe) if probe.all_passed() => GraphElementState::Up,
             Some(_) => GraphElementState::Down,
             None => GraphElementState::Recorded,
         };
-        let node = draft.ensure_node_on_host(NodeKind::Tunnel, &host.name, "fabric", state);
+        let node = builder.ensure_node_on_host(NodeKind::Tunnel, &host.name, "fabric", state);
         let transport = overlay.transport;
         let role = host.role.as_str();
         node.about = Some(format!("{transport} at {}, {role}", host.address));
         let id = node.id.clone();
-        let is_silent = host.agent == Some(false) && host.probe.is_some_and(|it| !it.small);
-        let own = draft.node_mut(NodeKind::Host, &format!("host:{}", host.name));
-        if let Some(node) = own.filter(|_| is_silent) {
+
+        let is_silent = host.agent == Some(false) && host.probe.is_some_and(|probe| !probe.small);
+        if is_silent
+            && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{}", host.name))
+        {
             node.state = GraphElementState::Down;
         }
-        let routers = draft
+
+        let router_edges = builder
             .nodes
             .values()
-            .filter(|it| it.kind == NodeKind::Router);
-        let own = routers.filter(|it| it.host.as_ref() == Some(&host.name));
-        draft
-            .edges
-            .extend(own.map(|it| GraphEdge::new(EdgeKind::Port, &id, &it.id, it.state)));
+            .filter(|node| node.kind == NodeKind::Router && node.host.as_ref() == Some(&host.name))
+            .map(|router| GraphEdge::new(EdgeKind::Port, &id, &router.id, router.state));
+        builder.edges.extend(router_edges);
+
         if !host.this_host {
-            draft.add_edge(EdgeKind::Tunnel, &here, &id, state);
-            for other in &others {
-                draft.add_edge(EdgeKind::Tunnel, other, &id, GraphElementState::Recorded);
+            builder.add_edge(EdgeKind::Tunnel, &local_id, &id, state);
+            for other in &remote_ids {
+                builder.add_edge(EdgeKind::Tunnel, other, &id, GraphElementState::Recorded);
             }
-            others.push(id);
+            remote_ids.push(id);
         }
     }
     Ok(())

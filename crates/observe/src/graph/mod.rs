@@ -22,78 +22,83 @@ use netpipe_registry::port::NicPortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortVlanMode};
 
-/// A graph under construction, with its nodes unique by kind and id.
+/// A graph under construction. Nodes are unique by kind and ID.
 struct GraphBuilder<'a> {
     here: &'a str,
     nodes: BTreeMap<(NodeKind, String), GraphNode>,
     edges: Vec<GraphEdge>,
     links: HashMap<String, GraphElementState>,
-    /// The names of the kernel's bridges.
+    /// The names of this host's Linux bridges.
     bridges: HashSet<String>,
     served: &'a TenantAndNatNetworkList,
     services: &'a AllServicesStatus,
 }
 
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
-    let everything = ctx.registry()?.read_all_hosts_records()?;
-    for broken in &everything.broken {
+    let all_records = ctx.registry()?.read_all_hosts_records()?;
+    for broken in &all_records.broken {
         ctx.warn(broken.clone());
     }
-    let served = TenantAndNatNetworkList::read(ctx)?;
+
+    let managed_networks = TenantAndNatNetworkList::read(ctx)?;
     let services = AllServicesStatus::read(ctx)?;
-    let mut draft = GraphBuilder::new(ctx, &served, &services)?;
+    let mut builder = GraphBuilder::new(ctx, &managed_networks, &services)?;
     let bridges = bridge::list(ctx)?;
     for bridge in bridges.iter().filter(|bridge| bridge.is_owned_by_netpipe()) {
-        draft.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
+        builder.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
+
     for listed in list::local_attachments(ctx, None)? {
         let kernel = match listed.far {
             Some((_, KernelLinkState::Missing)) => KernelLinkState::Missing,
             _ => listed.kernel,
         };
-        draft.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel));
+        builder.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel));
     }
-    let elsewhere = |record: &&AttachmentRecord| record.owner.host != ctx.host;
-    for record in everything.attachments.records.iter().filter(elsewhere) {
-        draft.add_attachment_edge(record, GraphElementState::Recorded);
+    let is_remote = |record: &&AttachmentRecord| record.owner.host != ctx.host;
+    for record in all_records.attachments.records.iter().filter(is_remote) {
+        builder.add_attachment_edge(record, GraphElementState::Recorded);
     }
-    for broken in everything.attachments.broken {
+    for broken in all_records.attachments.broken {
         // `local_attachments` has already warned about this host's broken records.
         let owner = broken.owner.as_ref();
         if owner.is_none_or(|owner| owner.host != ctx.host) {
             ctx.warn(broken.to_string());
         }
     }
-    routers::add_routers_and_uplinks(ctx, &mut draft);
-    services
-        .all
-        .iter()
-        .for_each(|one| draft.add_service_nodes(one));
-    everything
-        .ports
-        .iter()
-        .for_each(|port| draft.add_bridge_port_edge(port));
-    let ends = tunnels::list_ends_of_all_hosts(ctx, everything.tunnels)?;
-    tunnels::add_tunnel_nodes_and_edges(&mut draft, &ends);
-    fabric::probe_hosts_and_add_to_graph(ctx, &mut draft)?;
+
+    routers::add_routers_and_uplinks(ctx, &mut builder);
+    for service in &services.all {
+        builder.add_service_nodes(service);
+    }
+    for port in &all_records.ports {
+        builder.add_bridge_port_edge(port);
+    }
+    let tunnel_ends = tunnels::list_ends_of_all_hosts(ctx, all_records.tunnels)?;
+    tunnels::add_tunnel_nodes_and_edges(&mut builder, &tunnel_ends);
+    fabric::probe_hosts_and_add_to_graph(ctx, &mut builder)?;
+
     for bridge in &bridges {
         let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
-        if let Some(node) = draft.node_mut(NodeKind::Bridge, &id) {
-            let given = bridge.addresses.iter().filter(|held| !held.link_scope);
-            node.addresses = given.map(|held| held.ip.to_string()).collect();
+        if let Some(node) = builder.node_mut(NodeKind::Bridge, &id) {
+            let addresses = bridge
+                .addresses
+                .iter()
+                .filter(|address| !address.link_scope);
+            node.addresses = addresses.map(|address| address.ip.to_string()).collect();
         }
     }
-    let hosts = ctx
-        .records
-        .is_shared()
-        .then(|| host_list::list_with_agents(ctx))
-        .transpose()?;
-    for (name, _) in hosts.iter().flatten().filter(|(_, agent)| agent.is_none()) {
-        if let Some(node) = draft.node_mut(NodeKind::Host, &format!("host:{name}")) {
-            node.about = Some("no agent".into());
+
+    if ctx.records.is_shared() {
+        for (name, agent) in host_list::list_with_agents(ctx)? {
+            if agent.is_none()
+                && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{name}"))
+            {
+                node.about = Some("no agent".into());
+            }
         }
     }
-    Ok(draft.into_graph())
+    Ok(builder.into_graph())
 }
 
 fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
@@ -108,35 +113,44 @@ fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
 impl<'a> GraphBuilder<'a> {
     fn new(
         ctx: &'a Context,
-        served: &'a TenantAndNatNetworkList,
+        managed_networks: &'a TenantAndNatNetworkList,
         services: &'a AllServicesStatus,
     ) -> Result<Self> {
-        let up = |up: bool| {
-            if up {
+        let state_of = |is_up: bool| {
+            if is_up {
                 GraphElementState::Up
             } else {
                 GraphElementState::Down
             }
         };
+
         let links = links::list(&mut ctx.open_host_netlink()?)?;
-        let bridges = links.iter().filter(|link| link.is_bridge());
-        let bridges = bridges.map(|link| link.name.clone()).collect();
+        let bridges = links
+            .iter()
+            .filter(|link| link.is_bridge())
+            .map(|link| link.name.clone())
+            .collect();
         let links = links.into_iter().map(|link| {
-            // The other end of a router's link is netpipe's too, so it must have carrier.
-            let of_router = link
+            // netpipe manages both ends of a router's link, so a missing carrier means that the
+            // link is down.
+            let is_router_link = link
                 .alias
                 .as_deref()
                 .and_then(names::parse_router_owner_mark)
                 .is_some();
-            (link.name, up(link.up && (link.running || !of_router)))
+            (
+                link.name,
+                state_of(link.up && (link.running || !is_router_link)),
+            )
         });
+
         Ok(Self {
             here: &ctx.host,
             nodes: BTreeMap::new(),
             edges: Vec::new(),
             links: links.collect(),
             bridges,
-            served,
+            served: managed_networks,
             services,
         })
     }
@@ -159,8 +173,8 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn ensure_host_node(&mut self, host: &str) {
-        let here = host == self.here;
-        let state = if here {
+        let is_local = host == self.here;
+        let state = if is_local {
             GraphElementState::Up
         } else {
             GraphElementState::Recorded
@@ -265,17 +279,18 @@ impl<'a> GraphBuilder<'a> {
         let network = record.network.as_ref().map(|name| name.as_str());
         let from = self.ensure_container_node(record);
         let link = record.link.as_str();
+
         let parent = match record.kind {
             LinkKind::Dummy | LinkKind::Veth => None,
             LinkKind::Bridge | LinkKind::Ovs => {
                 Some(self.ensure_bridge_node(&host, link, record.kind))
             }
             LinkKind::Routed => {
-                let served = self.served;
+                let managed_networks = self.served;
                 let network = record
                     .network
                     .as_ref()
-                    .and_then(|name| served.find_by_name(name));
+                    .and_then(|name| managed_networks.find_by_name(name));
                 network.and_then(|network| {
                     self.ensure_network_node(&host, network, GraphElementState::Recorded)
                 })
@@ -283,35 +298,42 @@ impl<'a> GraphBuilder<'a> {
             LinkKind::Phys => Some(self.ensure_moved_nic_node(&host, link, state)),
             _ => Some(self.ensure_nic_node(&host, link)),
         };
-        let texts = |all: &[ipnetwork::IpNetwork]| all.iter().map(ToString::to_string).collect();
+
+        let to_strings = |addresses: &[ipnetwork::IpNetwork]| {
+            addresses.iter().map(ToString::to_string).collect()
+        };
         let leased = record.leasing.addresses();
-        let held: Vec<_> = record.addresses.iter().chain(leased).copied().collect();
+        let addresses: Vec<_> = record.addresses.iter().chain(leased).copied().collect();
         let mut edge = GraphEdge {
             link: Some(record.kind.as_str()),
             ifname: Some(record.owner.ifname.to_string()),
-            addresses: texts(&held),
+            addresses: to_strings(&addresses),
             vlan: record.vlan.as_ref().map(ToString::to_string),
             network: network.map(str::to_owned),
             shape: record.shape.as_ref().map(ToString::to_string),
             publish: record.publish.iter().map(ToString::to_string).collect(),
-            services: record.services().map(|it| it.name.to_string()).collect(),
+            services: record
+                .services()
+                .map(|service| service.name.to_string())
+                .collect(),
             backend: self
                 .services
                 .backend_state(&record.owner)
-                .map(|it| it.as_str()),
+                .map(|state| state.as_str()),
             ..GraphEdge::new(EdgeKind::Attachment, &from, "", state)
         };
+
         edge.to = match (&parent, &record.vlan) {
             (Some(parent), Some(PortVlanMode::Access(id))) => {
                 Some(self.ensure_vlan_node(parent, &host, &id.to_string(), network))
             }
             _ => parent,
         };
-        if let Some(far) = record.peer_view() {
+        if let Some(peer) = record.peer_view() {
             edge.kind = EdgeKind::Wire;
-            edge.to = Some(self.ensure_container_node(&far));
-            edge.peer_ifname = Some(far.owner.ifname.to_string());
-            edge.peer_addresses = texts(&far.addresses);
+            edge.to = Some(self.ensure_container_node(&peer));
+            edge.peer_ifname = Some(peer.owner.ifname.to_string());
+            edge.peer_addresses = to_strings(&peer.addresses);
         }
         self.edges.push(edge);
     }
@@ -319,33 +341,36 @@ impl<'a> GraphBuilder<'a> {
     /// Finishes the graph. A bridge without VLANs gets the network of its attachments, if they
     /// agree.
     fn into_graph(mut self) -> NetworkGraph {
-        let mut of_parents: HashMap<String, Vec<&str>> = HashMap::new();
+        let mut networks_by_parent: HashMap<String, Vec<&str>> = HashMap::new();
         for edge in &self.edges {
             if let (EdgeKind::Attachment, Some(to), Some(network)) =
                 (edge.kind, &edge.to, &edge.network)
             {
-                of_parents.entry(to.clone()).or_default().push(network);
+                networks_by_parent
+                    .entry(to.clone())
+                    .or_default()
+                    .push(network);
             }
         }
+
         for node in self.nodes.values_mut() {
-            let networks = of_parents
+            let networks = networks_by_parent
                 .get(&node.id)
                 .map(Vec::as_slice)
                 .unwrap_or_default();
-            let agree = networks.windows(2).all(|pair| pair[0] == pair[1]);
-            if let Some(network) = networks.first().filter(|_| agree && node.network.is_none()) {
+            let all_equal = networks.windows(2).all(|pair| pair[0] == pair[1]);
+            if all_equal
+                && node.network.is_none()
+                && let Some(network) = networks.first()
+            {
                 node.network = Some((*network).to_owned());
             }
         }
+
         self.mark_missing_containers();
         tunnels::set_tunnel_node_networks(&mut self.nodes, &self.edges);
-        self.edges.sort_by(|one, other| {
-            (one.kind, &one.from, &one.ifname, &one.to).cmp(&(
-                other.kind,
-                &other.from,
-                &other.ifname,
-                &other.to,
-            ))
+        self.edges.sort_by(|a, b| {
+            (a.kind, &a.from, &a.ifname, &a.to).cmp(&(b.kind, &b.from, &b.ifname, &b.to))
         });
         NetworkGraph {
             nodes: self.nodes.into_values().collect(),
@@ -355,11 +380,14 @@ impl<'a> GraphBuilder<'a> {
 
     /// Marks a container as missing if all its edges are missing.
     fn mark_missing_containers(&mut self) {
-        let containers = self.nodes.values_mut();
-        for node in containers.filter(|node| node.kind == NodeKind::Container) {
+        for node in self
+            .nodes
+            .values_mut()
+            .filter(|node| node.kind == NodeKind::Container)
+        {
             let mut edges = self.edges.iter().filter(|edge| {
-                let far = edge.kind == EdgeKind::Wire && edge.to.as_ref() == Some(&node.id);
-                edge.from == node.id || far
+                let is_peer_end = edge.kind == EdgeKind::Wire && edge.to.as_ref() == Some(&node.id);
+                edge.from == node.id || is_peer_end
             });
             if edges.all(|edge| edge.state == GraphElementState::Missing) {
                 node.state = GraphElementState::Missing;

@@ -1,18 +1,18 @@
-//! The graph's data. Field names and values are those of `--json`, and are stable.
+//! The network graph's data model. Field names and values are the stable `--json` output.
 
 use serde::{Serialize, Serializer};
 
-/// The `about` of an uplink on the terminal.
+/// The description (`about`) of an uplink node in drawings.
 pub(super) const OUTBOUND_NAT_LABEL: &str = "outbound NAT";
 
-/// Scripts may match the `about` of an uplink, so JSON keeps its released value.
+/// Serialises `about`, keeping the released wording for an uplink, because scripts may match it.
 fn serialize_with_legacy_nat_label<S: Serializer>(
     about: &Option<String>,
-    out: S,
+    serializer: S,
 ) -> Result<S::Ok, S::Error> {
     match about.as_deref() {
-        Some(OUTBOUND_NAT_LABEL) => out.serialize_some("way out, by NAT"),
-        other => other.serialize(out),
+        Some(OUTBOUND_NAT_LABEL) => serializer.serialize_some("way out, by NAT"),
+        other => other.serialize(serializer),
     }
 }
 
@@ -34,18 +34,18 @@ pub enum NodeKind {
     /// A remote tunnel endpoint that is not a host of this store.
     Peer,
     Container,
-    /// A tenant's router, under the tenant's name.
+    /// A tenant's router, named after the tenant.
     Router,
-    /// A network of a router.
+    /// A tenant network, drawn inside its router.
     Network,
-    /// The way out of a router, or of a bridge with NAT.
+    /// The outbound connection of a router, or of a bridge with NAT.
     Uplink,
     /// A tenant's service, in the router of one host.
     Service,
 }
 
 impl NodeKind {
-    /// The name shown to users.
+    /// Returns the kind's name as shown to users.
     pub fn label(self) -> &'static str {
         match self {
             Self::Nic => "interface",
@@ -53,7 +53,7 @@ impl NodeKind {
         }
     }
 
-    /// The name in ids and in JSON.
+    /// Returns the kind's name as used in node IDs and JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Host => "host",
@@ -77,7 +77,7 @@ pub enum GraphElementState {
     Up,
     Down,
     Missing,
-    /// Known only from the record, since it is on another host.
+    /// Known only from the records, for example because it is on another host.
     #[default]
     Recorded,
 }
@@ -98,22 +98,22 @@ pub struct GraphNode {
     pub id: String,
     pub kind: NodeKind,
     pub name: String,
-    /// None for a peer.
+    /// The node's host. `None` for a remote tunnel endpoint.
     pub host: Option<String>,
-    /// For a VLAN, its bridge or NIC; for a network, its router.
+    /// The ID of the enclosing node: a VLAN's bridge or NIC, or a network's router.
     pub parent: Option<String>,
     pub state: GraphElementState,
     /// Further details, such as a tunnel's kind and ends.
     #[serde(serialize_with = "serialize_with_legacy_nat_label")]
     pub about: Option<String>,
     pub network: Option<String>,
-    /// Those of a bridge of this host, or of a service.
+    /// The IP addresses of a local bridge or of a service. Empty for other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
 }
 
 impl GraphNode {
-    /// A node without optional details.
+    /// Creates a node without optional details.
     pub fn new(
         kind: NodeKind,
         id: String,
@@ -141,19 +141,20 @@ pub enum EdgeKind {
     /// From a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
     #[default]
     Attachment,
+    /// A veth pair between two containers.
     Wire,
     Port,
     Tunnel,
-    /// From a router's network to the VLAN that it is.
+    /// From a router's network to the bridge VLAN that carries the network.
     Leg,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct GraphEdge {
     pub kind: EdgeKind,
-    /// The source node: the container, for an attachment or a veth pair.
+    /// The source node's ID. For an attachment or a veth pair, this is the container.
     pub from: String,
-    /// The destination node; none for an unconnected interface.
+    /// The destination node's ID. `None` for an unconnected interface.
     pub to: Option<String>,
     pub state: GraphElementState,
     pub link: Option<&'static str>,
@@ -172,13 +173,13 @@ pub struct GraphEdge {
     /// The services that an attachment is a backend of.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<String>,
-    /// Its state in them.
+    /// The attachment's state as a backend of `services`, such as `healthy`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<&'static str>,
 }
 
 impl GraphEdge {
-    /// An edge without optional details.
+    /// Creates an edge without optional details.
     pub fn new(kind: EdgeKind, from: &str, to: &str, state: GraphElementState) -> Self {
         Self {
             kind,
@@ -189,7 +190,8 @@ impl GraphEdge {
         }
     }
 
-    /// Such as `service api: healthy`, for a backend.
+    /// Formats a backend's state, such as `service api: healthy`. Returns `None` if the edge is no
+    /// backend.
     pub fn format_backend_state(&self) -> Option<String> {
         let state = self.backend?;
         Some(format!("service {}: {state}", self.services.join(", ")))
@@ -201,21 +203,22 @@ impl NetworkGraph {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    /// The nodes of one kind on one host, in order.
+    /// Returns the nodes of one kind on one host.
     pub fn nodes_on_host<'g>(
         &'g self,
         host: &'g str,
         kind: NodeKind,
     ) -> impl Iterator<Item = &'g GraphNode> {
-        let all = self.nodes.iter();
-        all.filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))
+        self.nodes
+            .iter()
+            .filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))
     }
 
-    /// The names of all networks, in order.
+    /// Returns the names of all networks, sorted.
     pub fn network_names(&self) -> Vec<&str> {
-        let of_nodes = self.nodes.iter().filter_map(|node| node.network.as_deref());
-        let of_edges = self.edges.iter().filter_map(|edge| edge.network.as_deref());
-        let mut names: Vec<&str> = of_nodes.chain(of_edges).collect();
+        let node_networks = self.nodes.iter().filter_map(|node| node.network.as_deref());
+        let edge_networks = self.edges.iter().filter_map(|edge| edge.network.as_deref());
+        let mut names: Vec<&str> = node_networks.chain(edge_networks).collect();
         names.sort_unstable();
         names.dedup();
         names

@@ -1,4 +1,4 @@
-//! Routers with their networks and legs, and the ways out.
+//! Adds tenants' routers to the graph, with their networks, VLAN links and uplinks.
 
 use super::GraphBuilder;
 use super::model::{
@@ -11,40 +11,47 @@ use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
 use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
-/// Adds the served networks of this host, also those without containers.
-pub(super) fn add_routers_and_uplinks(ctx: &Context, draft: &mut GraphBuilder<'_>) {
-    let here = draft.here;
-    let served = draft.served;
-    for tenant in served.tenants() {
+/// Adds this host's managed networks, including those without containers, and the uplinks of all
+/// hosts' routers.
+pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
+    let local_host = builder.here;
+    let managed_networks = builder.served;
+
+    for tenant in managed_networks.tenants() {
         let state = match open_router_netns(ctx, tenant) {
             Ok(Some(_)) => GraphElementState::Up,
             Ok(None) if matches!(host_needs_tenant_router(ctx, tenant), Ok(false)) => continue,
             Ok(None) => GraphElementState::Missing,
             Err(_) => GraphElementState::Recorded,
         };
-        for network in served.networks_of_tenant(tenant) {
-            if let Some(id) = draft.ensure_network_node(here, network, state) {
-                draft.add_vlan_link_edge(ctx, &id, network);
+        for network in managed_networks.networks_of_tenant(tenant) {
+            if let Some(id) = builder.ensure_network_node(local_host, network, state) {
+                builder.add_vlan_link_edge(ctx, &id, network);
             }
         }
-        if let Some(uplink) = served.tenant_uplink_name(tenant) {
-            let router = draft.ensure_node_on_host(NodeKind::Router, here, tenant.as_str(), state);
+
+        if let Some(uplink) = managed_networks.tenant_uplink_name(tenant) {
+            let router =
+                builder.ensure_node_on_host(NodeKind::Router, local_host, tenant.as_str(), state);
             let router = router.id.clone();
-            let state = draft.link_state(uplink.as_str());
-            draft.add_uplink_node(here, uplink.as_str(), &router, state, None);
+            let state = builder.link_state(uplink.as_str());
+            builder.add_uplink_node(local_host, uplink.as_str(), &router, state, None);
         }
     }
-    let is_far = |it: &&GraphNode| it.kind == NodeKind::Router && it.host.as_deref() != Some(here);
-    for router in Vec::from_iter(draft.nodes.values().filter(is_far).cloned()) {
-        let tenant = served
+
+    let is_remote_router = |node: &&GraphNode| {
+        node.kind == NodeKind::Router && node.host.as_deref() != Some(local_host)
+    };
+    for router in Vec::from_iter(builder.nodes.values().filter(is_remote_router).cloned()) {
+        let tenant = managed_networks
             .tenants()
             .into_iter()
-            .find(|it| it.as_str() == router.name);
+            .find(|tenant| tenant.as_str() == router.name);
         if let (Some(uplink), Some(host)) = (
-            tenant.and_then(|it| served.tenant_uplink_name(it)),
+            tenant.and_then(|tenant| managed_networks.tenant_uplink_name(tenant)),
             &router.host,
         ) {
-            draft.add_uplink_node(
+            builder.add_uplink_node(
                 host,
                 uplink.as_str(),
                 &router.id,
@@ -53,12 +60,15 @@ pub(super) fn add_routers_and_uplinks(ctx: &Context, draft: &mut GraphBuilder<'_
             );
         }
     }
-    for network in served.0.iter().filter(|network| network.spec.nat) {
+
+    for network in managed_networks.0.iter().filter(|network| network.spec.nat) {
         if let Some(bridge) = &network.spec.bridge {
-            let id = draft.ensure_network_bridge_node(ctx, bridge.as_str());
-            let state = draft.node_mut(NodeKind::Bridge, &id).map(|node| node.state);
+            let id = builder.ensure_network_bridge_node(ctx, bridge.as_str());
+            let state = builder
+                .node_mut(NodeKind::Bridge, &id)
+                .map(|node| node.state);
             let name = network.name.as_str();
-            draft.add_uplink_node(here, name, &id, state.unwrap_or_default(), Some(name));
+            builder.add_uplink_node(local_host, name, &id, state.unwrap_or_default(), Some(name));
         }
     }
 }
@@ -77,6 +87,7 @@ impl GraphBuilder<'_> {
         let router = self.ensure_node_on_host(NodeKind::Router, host, tenant.as_str(), state);
         (router.state, router.about) = (state, Some("router".into()));
         let router = router.id.clone();
+
         let internal = spec.internal.then(|| "internal".to_owned());
         let subnets = spec.subnets.iter().map(ToString::to_string);
         let about: Vec<_> = internal.into_iter().chain(subnets).collect();
@@ -88,12 +99,15 @@ impl GraphBuilder<'_> {
         Some(node.id.clone())
     }
 
-    /// The bridge of a network, whose record does not tell of which kind that is.
+    /// Adds a network's bridge. The record does not say whether it is a Linux or an Open vSwitch
+    /// bridge, so look that up.
     fn ensure_network_bridge_node(&mut self, ctx: &Context, name: &str) -> String {
-        let is_switched = !self.bridges.contains(name)
+        let is_ovs = !self.bridges.contains(name)
             && ctx.has_ovs()
-            && completion::list_bridges(ctx).iter().any(|it| it == name);
-        let kind = if is_switched {
+            && completion::list_bridges(ctx)
+                .iter()
+                .any(|bridge| bridge == name);
+        let kind = if is_ovs {
             LinkKind::Ovs
         } else {
             LinkKind::Bridge
@@ -105,13 +119,14 @@ impl GraphBuilder<'_> {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;
         };
+
         let name = network.name.as_str();
-        let leg = names::vlan_link_ifname(&network.name);
+        let vlan_link = names::vlan_link_ifname(&network.name);
         let bridge = self.ensure_network_bridge_node(ctx, bridge.as_str());
         let to = self.ensure_vlan_node(&bridge, self.here, &vlan.to_string(), Some(name));
-        let state = self.link_state(leg.as_str());
+        let state = self.link_state(vlan_link.as_str());
         self.edges.push(GraphEdge {
-            ifname: Some(leg.to_string()),
+            ifname: Some(vlan_link.to_string()),
             addresses: network
                 .spec
                 .gateways
@@ -128,7 +143,7 @@ impl GraphBuilder<'_> {
         &mut self,
         host: &str,
         name: &str,
-        of: &str,
+        parent_id: &str,
         state: GraphElementState,
         network: Option<&str>,
     ) {
@@ -136,6 +151,6 @@ impl GraphBuilder<'_> {
         node.about = Some(OUTBOUND_NAT_LABEL.into());
         node.network = network.map(str::to_owned);
         let id = node.id.clone();
-        self.add_edge(EdgeKind::Port, &id, of, state);
+        self.add_edge(EdgeKind::Port, &id, parent_id, state);
     }
 }

@@ -1,4 +1,4 @@
-//! Services, on each host that has one of their backends.
+//! Adds each service to the graph, on every host that has one of its backends.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,21 @@ use super::model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind};
 use crate::service::ServiceView;
 
 impl GraphBuilder<'_> {
-    /// Adds a service beside its network. One without backends is drawn on this host.
+    /// Adds a service's nodes next to its network. A service without backends is drawn on this
+    /// host.
     pub(super) fn add_service_nodes(&mut self, service: &ServiceView) {
-        let mut hosts = BTreeSet::from_iter(service.backends.iter().map(|one| one.host.as_str()));
+        let mut hosts =
+            BTreeSet::from_iter(service.backends.iter().map(|backend| backend.host.as_str()));
         if hosts.is_empty() {
             hosts.insert(self.here);
         }
-        let served = self.served;
+
+        let managed_networks = self.served;
         let network = service
             .network
             .as_ref()
-            .and_then(|name| served.find_by_name(name));
+            .and_then(|name| managed_networks.find_by_name(name));
+
         for host in hosts {
             let state = match service.healthy_backends().next() {
                 None => GraphElementState::Down,
@@ -33,15 +37,18 @@ impl GraphBuilder<'_> {
                 addresses: service.addresses.iter().map(ToString::to_string).collect(),
                 ..GraphNode::new(NodeKind::Service, id.clone(), name, Some(host), state)
             });
+
             let Some(network) = network else {
                 continue;
             };
-            let known = format!("network:{host}/{}", network.name);
-            let router = format!("router:{host}/{}", service.tenant);
-            let of_router = self.node_mut(NodeKind::Router, &router).map(|it| it.state);
-            let to = match self.node_mut(NodeKind::Network, &known) {
-                Some(_) => Some(known),
-                None => self.ensure_network_node(host, network, of_router.unwrap_or_default()),
+            let network_id = format!("network:{host}/{}", network.name);
+            let router_id = format!("router:{host}/{}", service.tenant);
+            let router_state = self
+                .node_mut(NodeKind::Router, &router_id)
+                .map(|node| node.state);
+            let to = match self.node_mut(NodeKind::Network, &network_id) {
+                Some(_) => Some(network_id),
+                None => self.ensure_network_node(host, network, router_state.unwrap_or_default()),
             };
             let edge = to.map(|to| GraphEdge::new(EdgeKind::Port, &id, &to, state));
             self.edges.extend(edge);

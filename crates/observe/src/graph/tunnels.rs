@@ -31,7 +31,7 @@ impl GraphTunnelEnd {
         };
         let trunk = record
             .port_vlans()
-            .and_then(|all| Some(PortVlanMode::Trunk(all.as_trunk()?)));
+            .and_then(|vlans| Some(PortVlanMode::Trunk(vlans.as_trunk()?)));
         Self {
             host: record.host,
             name: record.name.to_string(),
@@ -42,7 +42,7 @@ impl GraphTunnelEnd {
                 .vlan
                 .map(PortVlanMode::Access)
                 .or(trunk)
-                .map(|it| it.to_string()),
+                .map(|mode| mode.to_string()),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             state,
         }
@@ -59,7 +59,7 @@ impl GraphTunnelEnd {
             .chain(self.peers.iter().copied())
     }
 
-    /// Whether `other` is on another host and has the same kind and key or VNI.
+    /// Returns whether `other` is on another host and has the same kind and the same key or VNI.
     fn can_pair_with(&self, other: &Self) -> bool {
         self.host != other.host
             && self.encap.to_kernel_form().kind == other.encap.to_kernel_form().kind
@@ -74,101 +74,115 @@ impl GraphTunnelEnd {
             id,
             ..
         } = &self.encap;
-        let word = if kind.is_gre() { "key" } else { "VNI" };
-        let mut words = vec![kind.as_str().to_owned()];
-        words.extend(id.map(|id| format!("{word} {id}")));
-        words.extend(local.map(|ip| format!("from {ip}")));
-        words.extend(remote.map(|ip| format!("to {ip}")));
-        words.extend(self.peers.iter().map(|ip| format!("to {ip}")));
-        words.extend(self.addresses.iter().cloned());
-        words.join(" ")
+        let id_label = if kind.is_gre() { "key" } else { "VNI" };
+        let mut parts = vec![kind.as_str().to_owned()];
+        parts.extend(id.map(|id| format!("{id_label} {id}")));
+        parts.extend(local.map(|ip| format!("from {ip}")));
+        parts.extend(remote.map(|ip| format!("to {ip}")));
+        parts.extend(self.peers.iter().map(|ip| format!("to {ip}")));
+        parts.extend(self.addresses.iter().cloned());
+        parts.join(" ")
     }
 }
 
-/// All tunnel ends: this host's with their kernel state, other hosts' as recorded.
+/// Lists the tunnel ends of all hosts. This host's ends have their kernel state; other hosts' ends
+/// are `Recorded`.
 pub(super) fn list_ends_of_all_hosts(
     ctx: &Context,
     recorded: Vec<TunnelRecord>,
 ) -> Result<Vec<GraphTunnelEnd>> {
     let mut ends = Vec::new();
-    let own = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
-    for listed in tunnel::list_recorded_and_foreign(ctx)? {
-        let of_port = listed.port.as_ref().map(|port| port.error.is_none());
-        let state = match listed.found.as_ref().map(|found| found.link.up).or(of_port) {
+    let local_records = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
+    for entry in tunnel::list_recorded_and_foreign(ctx)? {
+        let ovs_port_is_up = entry.port.as_ref().map(|port| port.error.is_none());
+        let state = match entry
+            .found
+            .as_ref()
+            .map(|kernel_tunnel| kernel_tunnel.link.up)
+            .or(ovs_port_is_up)
+        {
             Some(true) => GraphElementState::Up,
             Some(false) => GraphElementState::Down,
             None => GraphElementState::Missing,
         };
-        let record = own.iter().find(|one| one.name.as_str() == listed.name());
+        let record = local_records
+            .iter()
+            .find(|record| record.name.as_str() == entry.name());
         ends.extend(record.map(|record| GraphTunnelEnd::from_record(record.clone(), state)));
     }
-    let others = recorded
+
+    let remote_records = recorded
         .into_iter()
         .filter(|record| record.host != ctx.host);
     ends.extend(
-        others.map(|record| GraphTunnelEnd::from_record(record, GraphElementState::Recorded)),
+        remote_records
+            .map(|record| GraphTunnelEnd::from_record(record, GraphElementState::Recorded)),
     );
     Ok(ends)
 }
 
 /// Adds a tunnel end, and the edge to its bridge or VLAN.
-fn add_end_to_graph(draft: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
-    let node = draft.ensure_node_on_host(NodeKind::Tunnel, &end.host, &end.name, end.state);
+fn add_end_to_graph(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
+    let node = builder.ensure_node_on_host(NodeKind::Tunnel, &end.host, &end.name, end.state);
     node.about = Some(end.description());
     if let Some((name, kind)) = &end.bridge {
-        let bridge = draft.ensure_bridge_node(&end.host, name, *kind);
+        let bridge = builder.ensure_bridge_node(&end.host, name, *kind);
         let to = match &end.vlan {
-            Some(vlan) => draft.ensure_vlan_node(&bridge, &end.host, vlan, None),
+            Some(vlan) => builder.ensure_vlan_node(&bridge, &end.host, vlan, None),
             None => bridge,
         };
         let mut edge = GraphEdge::new(EdgeKind::Port, &end.node_id(), &to, end.state);
         edge.vlan.clone_from(&end.vlan);
-        draft.edges.push(edge);
+        builder.edges.push(edge);
     }
 }
 
 /// Adds the tunnels with the edges to their bridges and remote ends.
-pub(super) fn add_tunnel_nodes_and_edges(draft: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
-    ends.iter().for_each(|end| add_end_to_graph(draft, end));
-    for (at, end) in ends.iter().enumerate() {
+pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &[GraphTunnelEnd]) {
+    for end in ends {
+        add_end_to_graph(builder, end);
+    }
+
+    for (index, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {
             let is_reached = |other: &&GraphTunnelEnd| tunnel_reaches_end(end, remote, other, ends);
             let reached: Vec<&GraphTunnelEnd> = ends.iter().filter(is_reached).collect();
-            // Draw each pair only once.
-            let first = |other: &&GraphTunnelEnd| {
-                let back = other
+            // Draw each pair of ends only once, from the end that comes first.
+            let is_first_of_pair = |other: &&GraphTunnelEnd| {
+                let points_back = other
                     .remote_addresses()
                     .any(|ip| tunnel_reaches_end(other, ip, end, ends));
-                !back
-                    || ends[..at]
+                !points_back
+                    || ends[..index]
                         .iter()
-                        .all(|before| before.node_id() != other.node_id())
+                        .all(|earlier| earlier.node_id() != other.node_id())
             };
-            for other in reached.iter().copied().filter(first) {
+            for other in reached.iter().copied().filter(is_first_of_pair) {
                 let state = worse_state(end.state, other.state);
-                draft.add_edge(EdgeKind::Tunnel, &end.node_id(), &other.node_id(), state);
+                builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &other.node_id(), state);
             }
+
             if reached.is_empty() {
                 let kind = NodeKind::Peer;
                 let name = remote.to_string();
                 let id = format!("{}:{name}", kind.as_str());
-                draft.insert_node_if_absent(GraphNode {
+                builder.insert_node_if_absent(GraphNode {
                     about: remote.is_multicast().then(|| "multicast group".to_owned()),
                     ..GraphNode::new(kind, id.clone(), &name, None, GraphElementState::Recorded)
                 });
-                draft.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
+                builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
             }
         }
     }
 }
 
-/// Whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host has
-/// `remote` as its local address, or both ends are in the same multicast group.
+/// Returns whether packets that `end` sends to `remote` arrive at `other`: some tunnel of that host
+/// has `remote` as its local address, or both ends are in the same multicast group.
 fn tunnel_reaches_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,
     other: &GraphTunnelEnd,
-    all: &[GraphTunnelEnd],
+    ends: &[GraphTunnelEnd],
 ) -> bool {
     if !end.can_pair_with(other) {
         return false;
@@ -178,20 +192,20 @@ fn tunnel_reaches_end(
     }
     match other.encap.local {
         Some(local) => local == remote,
-        None => all
+        None => ends
             .iter()
-            .any(|one| one.host == other.host && one.encap.local == Some(remote)),
+            .any(|candidate| candidate.host == other.host && candidate.encap.local == Some(remote)),
     }
 }
 
-fn worse_state(one: GraphElementState, other: GraphElementState) -> GraphElementState {
+fn worse_state(a: GraphElementState, b: GraphElementState) -> GraphElementState {
     let rank = |state: &GraphElementState| match state {
         GraphElementState::Missing => 3,
         GraphElementState::Down => 2,
         GraphElementState::Recorded => 1,
         GraphElementState::Up => 0,
     };
-    std::cmp::max_by_key(one, other, rank)
+    std::cmp::max_by_key(a, b, rank)
 }
 
 /// Gives each tunnel the network of the bridge or VLAN that it is a port of.
@@ -201,8 +215,8 @@ pub(super) fn set_tunnel_node_networks(
 ) {
     for edge in edges.iter().filter(|edge| edge.kind == EdgeKind::Port) {
         let to = edge.to.as_deref();
-        let found = nodes.values().find(|node| Some(node.id.as_str()) == to);
-        let network = found.and_then(|node| node.network.clone());
+        let parent = nodes.values().find(|node| Some(node.id.as_str()) == to);
+        let network = parent.and_then(|node| node.network.clone());
         if let Some(node) = nodes.get_mut(&(NodeKind::Tunnel, edge.from.clone())) {
             node.network = network;
         }

@@ -1,4 +1,4 @@
-//! Finds labels without effect, doubtful entries of access lists, and what the lists have just denied.
+//! Finds labels that have no effect, doubtful entries in access lists, and recently denied traffic.
 
 use crate::access::CollectedDenyLogs;
 use crate::finding::{Finding, FindingCode};
@@ -8,7 +8,7 @@ use netpipe_attach::access::{
 use netpipe_base::Result;
 use netpipe_context::Context;
 
-/// How long a denial is reported, in seconds.
+/// How long denied traffic is reported after its last packet.
 const RECENT_DENIAL_SECS: u64 = 300;
 
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
@@ -31,11 +31,11 @@ pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
     ))
 }
 
-/// The containers that Podman has started without netpipe finding their labels.
+/// Finds containers that Podman started, but whose labels netpipe could not read.
 pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "restart it with its lists as options, or as annotations with a device: --network NETWORK:in=LIST,out=LIST; \
                `in=any` states that it needs none";
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for record in ctx.registry()?.attachments()?.records {
         if record.labels_unknown
             && record.own_access_lists().is_empty()
@@ -45,38 +45,46 @@ pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
             let detail = format!(
                 "container `{name}` is not in Podman's database, so access lists in its labels have no effect"
             );
-            all.push(
+            findings.push(
                 FindingCode::LabelsUnknown
                     .finding(name, detail)
                     .with_fix(fix),
             );
         }
     }
-    Ok(all)
+    Ok(findings)
 }
 
 fn warnings_to_findings(
-    all: Vec<LabelOrAccessListWarning>,
-    [doubt, mistake]: [FindingCode; 2],
+    warnings: Vec<LabelOrAccessListWarning>,
+    [doubtful_code, mistake_code]: [FindingCode; 2],
     fix: &str,
 ) -> Vec<Finding> {
-    let code = |it: &LabelOrAccessListWarning| doubt.replaced_if(it.is_mistake, mistake);
-    let convert =
-        |it: LabelOrAccessListWarning| code(&it).finding(it.subject, it.text).with_fix(fix);
-    all.into_iter().map(convert).collect()
+    let code_of = |warning: &LabelOrAccessListWarning| {
+        doubtful_code.replaced_if(warning.is_mistake, mistake_code)
+    };
+    let convert = |warning: LabelOrAccessListWarning| {
+        code_of(&warning)
+            .finding(warning.subject, warning.text)
+            .with_fix(fix)
+    };
+    warnings.into_iter().map(convert).collect()
 }
 
-/// Only denials among a tenant's own containers count. Those of other clients are what the lists are for.
+/// Finds recent denials between a tenant's own containers. Denying other clients is the purpose of
+/// access lists, and is not reported.
 pub fn find_recent_intra_tenant_denials(ctx: &Context) -> Result<Vec<Finding>> {
     let rows = CollectedDenyLogs::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
-    let all = rows.take(8).map(|row| {
-        let of = row.of;
+    let findings = rows.take(8).map(|row| {
+        let owner = row.of;
         let from = row.from;
         let traffic = row.traffic;
         let entry = row.entry;
-        let detail = format!("the list `in` of `{of}` has just denied {traffic} from `{from}`");
+        let detail = format!("the list `in` of `{owner}` has just denied {traffic} from `{from}`");
         let fix = format!("correct the port that `{from}` uses, or add `{entry}` to that list");
-        FindingCode::TrafficDenied.finding(of, detail).with_fix(fix)
+        FindingCode::TrafficDenied
+            .finding(owner, detail)
+            .with_fix(fix)
     });
-    Ok(all.collect())
+    Ok(findings.collect())
 }

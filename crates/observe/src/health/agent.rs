@@ -1,4 +1,5 @@
-//! Checks that the agent and its DNS server answer, and passes on what the agent itself has found.
+//! Checks that the agent and its DNS server respond, and reports the problems that the agent has
+//! found.
 
 use std::time::Duration;
 
@@ -12,25 +13,28 @@ use netpipe_reconcile::ObjectKind;
 use netpipe_spec::escape_and_truncate;
 use netpipe_tenants::lookup;
 
-/// The agent asks each engine for a second before it answers.
+/// The timeout for a query to the agent, which waits up to a second for each container engine
+/// before it responds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 const REPAIR_HINT: &str = "remove that cause, then: netpipe check --repair";
 const AGENT_LOG_HINT: &str = "journalctl -p warning -u netpipe-agent";
 
-/// None if there is no answer in time. The usual clients would wait longer than another host waits for this one.
+/// Runs `query` in a thread, and returns `None` if it does not finish within `QUERY_TIMEOUT`. The
+/// clients' usual timeouts are longer than another host waits for this host's findings.
 pub fn run_in_thread_with_timeout<T: Send + 'static>(
-    ask: impl FnOnce() -> T + Send + 'static,
+    query: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let (tell, ended) = std::sync::mpsc::channel();
-    std::thread::spawn(move || drop(tell.send(ask())));
-    ended.recv_timeout(QUERY_TIMEOUT).ok()
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || drop(sender.send(query())));
+    receiver.recv_timeout(QUERY_TIMEOUT).ok()
 }
 
 pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -> Vec<Finding> {
     let name = "agent";
     let state_dir = &ctx.state_dir;
-    let has_tenants = || lookup::read_managed_networks(ctx).is_ok_and(|it| !it.tenants.is_empty());
+    let has_tenants =
+        || lookup::read_managed_networks(ctx).is_ok_and(|networks| !networks.tenants.is_empty());
     let mut status = match agent::query_status_with_timeout(state_dir, QUERY_TIMEOUT) {
         Ok(status) => status,
         Err(_) if agent::running_pid(state_dir).is_some() => {
@@ -49,8 +53,8 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
             ];
         }
         Err(_) if paths.is_host && systemd::is_init_system() => {
-            let found = FindingCode::HostSetup.finding(name, "this host is not set up");
-            return vec![found.with_fix("netpipe setup")];
+            let finding = FindingCode::HostSetup.finding(name, "this host is not set up");
+            return vec![finding.with_fix("netpipe setup")];
         }
         Err(error) => {
             let fix = error.hints().join("; ");
@@ -61,9 +65,10 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
             ];
         }
     };
+
     let process = format!("process {}", status.pid);
     let store = status.store;
-    let mut all = vec![
+    let mut findings = vec![
         if store.is_empty() || store == ctx.settings.describe_store() {
             Finding::ok(name, process).always_shown()
         } else {
@@ -75,43 +80,55 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
             )
         },
     ];
-    let own = state_dir.clone();
-    let ask_dns = move || {
-        agent::call_dns_server(&own, &DnsControlRequest::Identity).filter(|it| !it.is_empty())
+
+    let dns_state_dir = state_dir.clone();
+    let query_dns = move || {
+        agent::call_dns_server(&dns_state_dir, &DnsControlRequest::Identity)
+            .filter(|identity| !identity.is_empty())
     };
     if status.dns
         && !agent::is_old_agent_serving_dns(state_dir)
-        && run_in_thread_with_timeout(ask_dns).flatten().is_none()
+        && run_in_thread_with_timeout(query_dns).flatten().is_none()
     {
         let detail = "the DNS server does not answer, so containers resolve no names";
         let fix = "systemctl restart netpipe-dns";
-        all.push(FindingCode::DnsDown.finding("", detail).with_fix(fix));
+        findings.push(FindingCode::DnsDown.finding("", detail).with_fix(fix));
     }
+
     for pause in status.paused {
-        let thing = pause
+        let paused_object = pause
             .name
             .as_ref()
-            .map(|it| format!("`{}`", escape_and_truncate(it)));
-        let thing = thing.as_deref().unwrap_or("this host");
-        let detail = format!("the repairs of {thing} are paused");
-        let found = FindingCode::AgentPaused.finding(pause.name.unwrap_or_default(), detail);
-        all.push(found.with_fix("netpipe agent resume"));
+            .map(|name| format!("`{}`", escape_and_truncate(name)));
+        let paused_object = paused_object.as_deref().unwrap_or("this host");
+        let detail = format!("the repairs of {paused_object} are paused");
+        let finding = FindingCode::AgentPaused.finding(pause.name.unwrap_or_default(), detail);
+        findings.push(finding.with_fix("netpipe agent resume"));
     }
-    let convert = |code: FindingCode, it: UnrepairedProblemReport, fix: &str| Finding {
-        has_lasted: it.kind != "store"
-            && it.since + code.definition().lasts.as_secs() < unix_now_secs(),
-        fix: it.hint.or_else(|| Some(fix.into())),
-        ..code.finding(it.name, it.detail)
+
+    let to_finding = |code: FindingCode, report: UnrepairedProblemReport, fix: &str| Finding {
+        has_lasted: report.kind != "store"
+            && report.since + code.definition().lasts.as_secs() < unix_now_secs(),
+        fix: report.hint.or_else(|| Some(fix.into())),
+        ..code.finding(report.name, report.detail)
     };
-    // The store's outage has a finding of its own, and the agent notices its end a moment late.
+
+    // Ignore the agent's store problem during an outage, which has its own finding.
     let is_online = has_store && !ctx.records.is_offline();
-    status.problems.retain(|it| is_online || it.kind != "store");
-    for mut it in status.problems {
-        it.detail = format!("the agent cannot repair {}: {}", it.name, it.detail);
-        let is_recorded = ObjectKind::ALL.iter().any(|kind| kind.as_str() == it.kind);
-        all.push(convert(
+    status
+        .problems
+        .retain(|problem| is_online || problem.kind != "store");
+    for mut problem in status.problems {
+        problem.detail = format!(
+            "the agent cannot repair {}: {}",
+            problem.name, problem.detail
+        );
+        let is_recorded = ObjectKind::ALL
+            .iter()
+            .any(|kind| kind.as_str() == problem.kind);
+        findings.push(to_finding(
             FindingCode::RepairFailed,
-            it,
+            problem,
             if is_recorded {
                 REPAIR_HINT
             } else {
@@ -119,9 +136,10 @@ pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -
             },
         ));
     }
-    for it in status.warnings {
-        let code = FindingCode::AgentWarning.replaced_if(it.kind == "dns", FindingCode::DnsDown);
-        all.push(convert(code, it, AGENT_LOG_HINT));
+    for warning in status.warnings {
+        let code =
+            FindingCode::AgentWarning.replaced_if(warning.kind == "dns", FindingCode::DnsDown);
+        findings.push(to_finding(code, warning, AGENT_LOG_HINT));
     }
-    all
+    findings
 }

@@ -1,4 +1,5 @@
-//! The settings that endanger a bridge's VLANs.
+//! Finds bridge settings that break VLANs: multicast snooping, and connection tracking by
+//! br_netfilter.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
@@ -40,7 +41,7 @@ pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Findin
     Ok(findings)
 }
 
-/// The cause and its remedy.
+/// Returns the cause and a fix if the bridge's trunks lose fragmented datagrams.
 fn explain_trunk_fragment_loss(
     bridge: &VlanFilteringBridge,
     has_table: bool,
@@ -50,6 +51,7 @@ fn explain_trunk_fragment_loss(
         if !bridge.has_trunk || !firewall::is_bridge_netfilter_on(family, bridge.link.nf_call)? {
             continue;
         }
+
         let (cause, command) = if vlan_bridges::is_br_netfilter_on_for_vlans() {
             (
                 "it is set to filter tagged frames",
@@ -73,6 +75,7 @@ fn explain_trunk_fragment_loss(
         } else {
             continue;
         };
+
         let fix = format!(
             "if the host need not filter bridged frames, exempt them permanently, as in: {command} && {REPAIR_HINT}"
         );

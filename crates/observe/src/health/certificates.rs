@@ -1,4 +1,4 @@
-//! Finds the certificates that expire soon. Only the store and a fabric use TLS.
+//! Finds certificates that have expired or expire soon. Only the store and the fabric use TLS.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +26,8 @@ struct CertificateFile {
 }
 
 impl CertificateFile {
-    /// Whoever needs a file reports that it is unreadable.
+    /// Reads a certificate file. An unreadable file counts as empty here; the code that needs the
+    /// file reports the error.
     fn read(path: &Path, is_ca: bool) -> Self {
         Self {
             path: path.into(),
@@ -37,60 +38,70 @@ impl CertificateFile {
     }
 }
 
-/// One finding for this host's expired files, and one for those that expire soon.
+/// Returns at most two findings: one for this host's expired certificate files, and one for files
+/// that expire soon.
 pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     let files = read_all_certificate_files(ctx);
-    let chains = files.iter().filter(|file| !file.is_ca);
-    let used: Vec<_> = chains.flat_map(|file| file.contents.clone()).collect();
+    let used_certs: Vec<_> = files
+        .iter()
+        .filter(|file| !file.is_ca)
+        .flat_map(|file| file.contents.clone())
+        .collect();
 
-    let report = |code| {
+    let finding_for_code = |code| {
         let mut details = BTreeSet::new();
         let mut remedies = BTreeSet::new();
         for file in &files {
             let expiry = if file.is_ca {
-                earliest_expiry_of_used_cas(&file.contents, &used)
+                earliest_expiry_of_used_cas(&file.contents, &used_certs)
             } else {
                 earliest_expiry(&file.contents)
             };
-            if let Some((found, when)) = expiry.and_then(|at| classify_expiry(at, unix_now_secs()))
-                && found == code
+            if let Some((file_code, when)) =
+                expiry.and_then(|expires_at| classify_expiry(expires_at, unix_now_secs()))
+                && file_code == code
             {
                 details.insert(format!("certificate {} {when}", file.path.display()));
                 remedies.insert(file.remedy.as_str());
             }
         }
+
         let finding = FindingCode::finding(code, "", Vec::from_iter(details).join("; "));
         (!remedies.is_empty()).then(|| finding.with_fix(Vec::from_iter(remedies).join("; ")))
     };
+
     let codes = [
         FindingCode::CertificateExpired,
         FindingCode::CertificateExpiring,
     ];
-    codes.into_iter().filter_map(report).collect()
+    codes.into_iter().filter_map(finding_for_code).collect()
 }
 
-/// Checks the certificates that the members present, because their machines may not run netpipe.
+/// Checks the certificates that the store's members present, because their machines may not run
+/// netpipe.
 pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
     if ctx
         .membership
         .as_ref()
-        .is_some_and(|own| own.etcd.is_none())
+        .is_some_and(|membership| membership.etcd.is_none())
     {
         return Vec::new();
     }
+
     let files = read_local_member_cert_files(ctx);
     let is_local =
         |member: &MemberCertsAndQuota| files.iter().any(|file| file.contents == member.chain);
-    let report = |member: &MemberCertsAndQuota| {
+    let to_finding = |member: &MemberCertsAndQuota| {
         let (code, when) = classify_expiry(earliest_expiry(&member.chain)?, unix_now_secs())?;
         let detail = format!("the certificate of the store at {} {when}", member.url);
         let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
         Some(code.finding(&member.url, detail).with_fix(remedy))
     };
+
     members
         .iter()
-        .filter(|it| !is_local(it))
-        .filter_map(report)
+        .filter(|member| !is_local(member))
+        .filter_map(to_finding)
         .collect()
 }
 
@@ -99,8 +110,10 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     let has_own_store = ctx
         .membership
         .as_ref()
-        .is_some_and(|own| own.etcd.is_none());
-    if let Some(remote) = ctx.records.shared_store_config().filter(|_| !has_own_store) {
+        .is_some_and(|membership| membership.etcd.is_none());
+    if let Some(remote) = ctx.records.shared_store_config()
+        && !has_own_store
+    {
         let tls = &remote.access.tls;
         files.extend(tls.ca.iter().map(|path| CertificateFile::read(path, true)));
         files.extend(
@@ -109,42 +122,44 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
                 .map(|path| CertificateFile::read(path, false)),
         );
     }
-    let Some(own) = &ctx.membership else {
+
+    let Some(membership) = &ctx.membership else {
         return files;
     };
 
-    let copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
-    for file in files.iter_mut().filter(|file| file.path == copy) {
-        let source = own
+    let etcd_cert_copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
+    for file in files.iter_mut().filter(|file| file.path == etcd_cert_copy) {
+        let source = membership
             .etcd
             .as_ref()
             .and_then(|etcd| etcd.sources.certificate.as_ref());
-        let other_way =
-            source.map(|it| format!(", or as root to {}, which netpipe follows", it.display()));
+        let alternative =
+            source.map(|path| format!(", or as root to {}, which netpipe follows", path.display()));
         file.remedy = format!(
             "copy the renewed certificate and its key to that file and etcd.key beside it{}",
-            other_way.unwrap_or_default()
+            alternative.unwrap_or_default()
         );
     }
 
-    let overdue = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
+    let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
     for (name, remedy) in [
         (FabricFileName::Ca, "on a manager: netpipe fabric rotate-ca"),
-        (FabricFileName::Certificate, overdue),
-        (FabricFileName::ManagerCertificate, overdue),
+        (FabricFileName::Certificate, renewal_hint),
+        (FabricFileName::ManagerCertificate, renewal_hint),
     ] {
         let mut file =
             CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFileName::Ca);
         file.remedy = remedy.into();
-        // These are renewed even after they have expired, and the outage until then has its own finding.
+        // Ignore expired host certificates: they are still renewed automatically, and the outage
+        // until then has its own finding.
         file.contents
-            .retain(|it| name == FabricFileName::Ca || it.expires_at >= unix_now_secs());
+            .retain(|cert| name == FabricFileName::Ca || cert.expires_at >= unix_now_secs());
         files.push(file);
     }
     files
 }
 
-/// The files of the member that `setup --member` has configured.
+/// Reads the certificate files of the store member that `setup --member` configured.
 fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     let options = HostGlobalOptions {
         state_dir: Some(ctx.state_dir.clone()),
@@ -152,10 +167,11 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     };
     let settings = options.read_settings_file().ok();
     let member = settings.and_then(|file| file.member).unwrap_or_default();
+
     let yaml = member
         .get("config-file")
         .and_then(|path| fs::read_to_string(path).ok());
-    let in_yaml = yaml
+    let yaml_options = yaml
         .iter()
         .flat_map(|text| text.lines())
         .filter_map(|line| {
@@ -163,38 +179,39 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
             Some((key, value.trim().trim_matches(['"', '\''])))
         });
 
-    let in_settings = member.iter().map(|(key, value)| (*key, value.as_str()));
-    in_settings
-        .chain(in_yaml)
+    let settings_options = member.iter().map(|(key, value)| (*key, value.as_str()));
+    settings_options
+        .chain(yaml_options)
         .filter(|(key, _)| key.ends_with("cert-file") || key.ends_with("ca-file"))
         .map(|(key, path)| CertificateFile::read(Path::new(path), key.ends_with("ca-file")))
         .collect()
 }
 
-/// A bundle may keep unrelated CAs, and a CA beside its renewal. So only the newest CA of each used certificate
-/// counts, or the newest of all if none is known to be used.
+/// Returns the earliest expiry among the CAs in use. A bundle may contain unrelated CAs, or a CA
+/// and its renewal, so only the newest issuer of each used certificate counts. If no issuer
+/// matches, the newest CA of the bundle counts.
 fn earliest_expiry_of_used_cas(
     bundle: &[CertNamesAndExpiry],
     used: &[CertNamesAndExpiry],
 ) -> Option<u64> {
-    let of_issuers = used.iter().filter_map(|certificate| {
+    let issuer_expiries = used.iter().filter_map(|certificate| {
         let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
         issuers.map(|ca| ca.expires_at).max()
     });
-    of_issuers
+    issuer_expiries
         .min()
         .or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
 }
 
 fn classify_expiry(expires_at: u64, now: u64) -> Option<(FindingCode, String)> {
-    let Some(left) = expires_at.checked_sub(now) else {
+    let Some(seconds_left) = expires_at.checked_sub(now) else {
         return Some((FindingCode::CertificateExpired, "has expired".into()));
     };
-    let when = match left.div_ceil(SECONDS_PER_DAY) {
+    let when = match seconds_left.div_ceil(SECONDS_PER_DAY) {
         0 | 1 => "expires within a day".into(),
         days => format!("expires in {days} days"),
     };
-    (left <= EXPIRY_WARNING_SECS).then_some((FindingCode::CertificateExpiring, when))
+    (seconds_left <= EXPIRY_WARNING_SECS).then_some((FindingCode::CertificateExpiring, when))
 }
 
 #[cfg(test)]
@@ -203,14 +220,14 @@ mod tests {
 
     #[test]
     fn the_warning_begins_30_days_before_the_end() {
-        let judge = |now| classify_expiry(100 * SECONDS_PER_DAY, now).map(|(code, _)| code);
-        assert_eq!(judge(70 * SECONDS_PER_DAY - 1), None);
+        let classify = |now| classify_expiry(100 * SECONDS_PER_DAY, now).map(|(code, _)| code);
+        assert_eq!(classify(70 * SECONDS_PER_DAY - 1), None);
         assert_eq!(
-            judge(70 * SECONDS_PER_DAY),
+            classify(70 * SECONDS_PER_DAY),
             Some(FindingCode::CertificateExpiring)
         );
         assert_eq!(
-            judge(100 * SECONDS_PER_DAY + 1),
+            classify(100 * SECONDS_PER_DAY + 1),
             Some(FindingCode::CertificateExpired)
         );
     }

@@ -9,18 +9,19 @@ use netpipe_context::Context;
 use netpipe_registry::compose_hooks::{HookTarget, RecordedHook, SidecarRun};
 use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
-/// Earlier hooks stay in effect after a failed or unfinished run, so no container shows the fault.
+/// Finds Compose projects whose last run of hooks failed or did not finish. The earlier hooks stay
+/// in effect then, so no container shows the fault.
 pub(super) fn find_failed_or_unfinished_hooks(
     ctx: &Context,
     containers: &[ListedContainer],
 ) -> Result<Vec<Finding>> {
     let mut causes = BTreeMap::new();
     for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
-        let is_member = |it: &ListedContainer| {
-            compose_project_and_service(&it.labels)
+        let is_in_project = |container: &ListedContainer| {
+            compose_project_and_service(&container.labels)
                 .is_some_and(|(project, _)| project == record.project)
         };
-        if containers.iter().any(is_member)
+        if containers.iter().any(is_in_project)
             && let Some(run) = find_unfinished_run(&record.hooks, containers)
         {
             causes.insert(
@@ -29,7 +30,11 @@ pub(super) fn find_failed_or_unfinished_hooks(
             );
         }
     }
-    for sidecar in containers.iter().filter(|it| has_failed_hook(it)) {
+
+    for sidecar in containers
+        .iter()
+        .filter(|container| has_failed_hook(container))
+    {
         causes.extend(
             compose_project_and_service(&sidecar.labels)
                 .map(|names| (names, "a hook has failed or was skipped")),
@@ -47,16 +52,18 @@ pub(super) fn find_failed_or_unfinished_hooks(
     Ok(findings.collect())
 }
 
-/// After a failed hook, the sidecar's main process exits with 2, or `netpipe-hook` ends it with SIGUSR1.
+/// Returns whether this is a sidecar whose hook failed: its main process then exits with 2, or
+/// `netpipe-hook` kills it with SIGUSR1 (status 138).
 fn has_failed_hook(container: &ListedContainer) -> bool {
     ["Exited (2)", "Exited (138)"]
         .iter()
-        .any(|it| container.status.starts_with(it))
+        .any(|status| container.status.starts_with(status))
         && container.command.contains("NETPIPE_SIDECAR")
         && !is_one_off(&container.labels)
 }
 
-/// A run that has neither repeated nor undone an earlier hook, although its sidecar has stopped or has had a minute.
+/// Finds a sidecar run that has left hooks of an earlier run neither repeated nor undone, although
+/// the sidecar has stopped or has been running for a minute.
 fn find_unfinished_run<'h>(
     hooks: &'h [RecordedHook],
     containers: &[ListedContainer],
@@ -69,8 +76,10 @@ fn find_unfinished_run<'h>(
     };
     runs().find(|run| {
         let siblings = || runs().filter(|other| other.service == run.service);
-        let is_starting = |it: &ListedContainer| {
-            it.id == run.container && it.state == "running" && it.status.contains("second")
+        let is_starting = |container: &ListedContainer| {
+            container.id == run.container
+                && container.state == "running"
+                && container.status.contains("second")
         };
         siblings().all(|other| other.number <= run.number)
             && siblings().any(|other| other.number < run.number)
@@ -78,7 +87,7 @@ fn find_unfinished_run<'h>(
     })
 }
 
-/// The first container of each service that Compose hooks should have attached.
+/// Returns the name of the first container of each service that Compose hooks should have attached.
 pub(super) fn list_hook_target_containers(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -96,7 +105,8 @@ pub(super) fn list_hook_target_containers(
         }
     }
 
-    // The record lacks the hooks after a failed one, which stops the sidecar, and all hooks of 0.5.0's files.
+    // Also use the sidecar's `depends_on`, because the record lacks the hooks after a failed hook
+    // (which stops the sidecar), and all hooks of release 0.5.0's files.
     for container in containers {
         let is_rebooted = compose_project_and_service(&container.labels)
             .is_some_and(|(project, _)| rebooted.contains(&project));
@@ -109,11 +119,16 @@ pub(super) fn list_hook_target_containers(
     Ok(names)
 }
 
-/// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
+/// For the sidecar of a Compose project, returns the name of the first container of each service in
+/// its `depends_on`. Returns `None` for other containers.
 fn list_sidecar_depends_on_containers(container: &ListedContainer) -> Option<Vec<String>> {
-    let (project, _) =
-        compose_project_and_service(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
-    let all = container.labels.get("com.docker.compose.depends_on")?;
-    let services = all.split(',').filter_map(|it| it.split(':').next());
-    Some(services.map(|it| format!("{project}-{it}-1")).collect())
+    let (project, _) = compose_project_and_service(&container.labels)
+        .filter(|(_, service)| service.as_str() == "netpipe")?;
+    let depends_on = container.labels.get("com.docker.compose.depends_on")?;
+    let names = depends_on
+        .split(',')
+        .filter_map(|dependency| dependency.split(':').next())
+        .map(|service| format!("{project}-{service}-1"))
+        .collect();
+    Some(names)
 }

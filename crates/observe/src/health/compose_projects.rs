@@ -1,5 +1,5 @@
-//! Finds names that lead to several Compose projects, or to several copies of a database. Each can be intended, as in a
-//! blue-green deployment, so these findings are warnings.
+//! Finds DNS names that resolve to several Compose projects, or to several copies of a database.
+//! Either can be intended, as in a blue-green deployment, so these findings are warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ const SEPARATE_TENANTS_HINT: &str =
     "unless that is intended, give each project a network in a tenant of its own";
 
 pub fn check_service_name_clashes(ctx: &Context) -> Result<Vec<Finding>> {
-    let all = ctx.registry()?.read_all_hosts_records()?;
-    Ok(find_service_name_clashes(&all.attachments.records))
+    let records = ctx.registry()?.read_all_hosts_records()?;
+    Ok(find_service_name_clashes(&records.attachments.records))
 }
 
-/// Sets of names, by a tenant or a network, and a name in it.
+/// Sets of names, keyed by a scope (a tenant or a network) and a name within that scope.
 type NamesByScopedName<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
 
 fn add_name_to_multimap<'r>(
@@ -29,12 +29,20 @@ fn add_name_to_multimap<'r>(
 }
 
 fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
-    let [mut backers, mut in_tenant, mut in_network] = [const { NamesByScopedName::new() }; 3];
-    let [mut members, mut hosts] = [const { NamesByScopedName::new() }; 2];
-    // A container is a backend on only one of its links in a tenant.
-    let backends = records.iter().filter(|it| it.backend.is_some());
-    let backends =
-        BTreeSet::from_iter(backends.filter_map(AttachmentRecord::compose_project_and_service));
+    let [
+        mut backing_projects,
+        mut projects_in_tenant,
+        mut projects_in_network,
+    ] = [const { NamesByScopedName::new() }; 3];
+    let [mut project_services, mut volume_hosts] = [const { NamesByScopedName::new() }; 2];
+    // Collect the backends by project and service, because a container is a backend on only one of
+    // its links in a tenant.
+    let backends: BTreeSet<_> = records
+        .iter()
+        .filter(|record| record.backend.is_some())
+        .filter_map(AttachmentRecord::compose_project_and_service)
+        .collect();
+
     for record in records {
         let (Some((project, service)), Some(network)) =
             (record.compose_project_and_service(), &record.network)
@@ -42,55 +50,70 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
             continue;
         };
         let network = network.as_str();
-        let tenant = record.tenant.as_ref().map_or("", |it| it.as_str());
-        for backed in record.services() {
-            add_name_to_multimap(&mut backers, (tenant, backed.name.as_str()), project);
+        let tenant = record.tenant.as_ref().map_or("", |tenant| tenant.as_str());
+        for backed_service in record.services() {
+            add_name_to_multimap(
+                &mut backing_projects,
+                (tenant, backed_service.name.as_str()),
+                project,
+            );
         }
-        add_name_to_multimap(&mut members, (network, project), service);
+
+        add_name_to_multimap(&mut project_services, (network, project), service);
         if !backends.contains(&(project, service))
             && record.dns_names().contains(&service.to_ascii_lowercase())
         {
-            add_name_to_multimap(&mut in_tenant, (tenant, service), project);
-            add_name_to_multimap(&mut in_network, (network, service), project);
-            if record.compose.as_ref().is_some_and(|it| it.has_volume) {
-                add_name_to_multimap(&mut hosts, (network, service), &record.owner.host);
+            add_name_to_multimap(&mut projects_in_tenant, (tenant, service), project);
+            add_name_to_multimap(&mut projects_in_network, (network, service), project);
+            if record
+                .compose
+                .as_ref()
+                .is_some_and(|compose| compose.has_volume)
+            {
+                add_name_to_multimap(&mut volume_hosts, (network, service), &record.owner.host);
             }
         }
     }
-    let quoted = |all: &BTreeSet<&str>| {
+
+    let quote_all = |names: &BTreeSet<&str>| {
         join_with_commas(
-            all.iter()
-                .map(|it| format!("`{}`", escape_and_truncate(it))),
+            names
+                .iter()
+                .map(|name| format!("`{}`", escape_and_truncate(name))),
         )
     };
-    let mut found = Vec::new();
-    for (key @ (tenant, name), mut projects) in backers {
-        // A service hides the containers that have its name.
-        projects.extend(in_tenant.remove(&key).unwrap_or_default());
+
+    let mut findings = Vec::new();
+    for (key @ (tenant, name), mut projects) in backing_projects {
+        // A service's name takes precedence over containers with that name, so count their projects
+        // too.
+        projects.extend(projects_in_tenant.remove(&key).unwrap_or_default());
         if projects.len() > 1 {
             let detail = format!(
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
-                quoted(&projects)
+                quote_all(&projects)
             );
-            found.push(
+            findings.push(
                 FindingCode::NameShared
                     .finding(name, detail)
                     .with_fix(SEPARATE_TENANTS_HINT),
             );
         }
     }
-    for (key @ (network, name), projects) in in_network {
-        // On a proxy's network, many projects have a `web`, and none of them asks for that name.
+
+    for (key @ (network, name), projects) in projects_in_network {
+        // Report a clash only if some project has a possible client in the network. On a proxy's
+        // network, many projects have a `web`, and none looks up that name.
         let has_client = projects
             .iter()
-            .any(|project| members[&(network, *project)].len() > 1);
-        let hosts = hosts.remove(&key).unwrap_or_default();
-        let owners = quoted(&projects);
+            .any(|project| project_services[&(network, *project)].len() > 1);
+        let hosts = volume_hosts.remove(&key).unwrap_or_default();
+        let owners = quote_all(&projects);
         if projects.len() > 1 && has_client {
             let detail = format!(
                 "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
             );
-            found.push(
+            findings.push(
                 FindingCode::NameShared
                     .finding(name, detail)
                     .with_fix(SEPARATE_TENANTS_HINT),
@@ -98,16 +121,16 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         } else if projects.len() == 1 && hosts.len() > 1 {
             let detail = format!(
                 "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name resolves to all",
-                quoted(&hosts)
+                quote_all(&hosts)
             );
             let fix = format!(
                 "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps to \
                                `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount with :ro"
             );
-            found.push(FindingCode::NameShared.finding(name, detail).with_fix(fix));
+            findings.push(FindingCode::NameShared.finding(name, detail).with_fix(fix));
         }
     }
-    found
+    findings
 }
 
 #[cfg(test)]
@@ -116,25 +139,25 @@ mod tests {
 
     use super::{AttachmentRecord, find_service_name_clashes};
 
-    /// From `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
+    /// Builds a record from `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
     fn parse_test_attachment(text: &str) -> AttachmentRecord {
-        let words = Vec::from_iter(text.split(' '));
+        let fields = Vec::from_iter(text.split(' '));
         let mut record: AttachmentRecord = serde_json::from_value(json!({
-            "version": 1, "host": words[0], "target": "c", "ifname": "eth0", "state": "active", "boot_id": "b",
+            "version": 1, "host": fields[0], "target": "c", "ifname": "eth0", "state": "active", "boot_id": "b",
             "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
-            "tenant": "acme", "network": words[1], "service": (!words.contains(&"job")).then_some(words[3]),
-            "compose": {"project": words[2], "service": words[3], "has_volume": words.contains(&"volume")},
+            "tenant": "acme", "network": fields[1], "service": (!fields.contains(&"job")).then_some(fields[3]),
+            "compose": {"project": fields[2], "service": fields[3], "has_volume": fields.contains(&"volume")},
         }))
         .unwrap();
-        if words.contains(&"backend") {
-            record.set_services(&[words[3].parse().unwrap()]);
+        if fields.contains(&"backend") {
+            record.set_services(&[fields[3].parse().unwrap()]);
         }
         record
     }
 
     #[test]
     fn only_names_that_mislead_a_client_are_reported() {
-        for (records, wanted) in [
+        for (records, expected) in [
             (
                 "h1 a live api backend|h1 b test api backend",
                 Some("share the service `api`"),
@@ -160,13 +183,13 @@ mod tests {
                 None,
             ),
         ] {
-            let found = find_service_name_clashes(&Vec::from_iter(
+            let findings = find_service_name_clashes(&Vec::from_iter(
                 records.split('|').map(parse_test_attachment),
             ));
-            assert_eq!(found.len(), usize::from(wanted.is_some()), "{records}");
+            assert_eq!(findings.len(), usize::from(expected.is_some()), "{records}");
             assert!(
-                wanted.is_none_or(|it| found[0].detail.contains(it)),
-                "{found:?}"
+                expected.is_none_or(|text| findings[0].detail.contains(text)),
+                "{findings:?}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Checks the table of tracked connections, and the tenants' limits.
+//! Checks the usage of the conntrack table, and the tenants' connection limits.
 
 use crate::conntrack_usage::{
     RouterConntrackCounters, enlarge_table_hint, raise_tenant_limit_hint, table_full_message,
@@ -14,50 +14,60 @@ use netpipe_tenants::managed_network::ManagedNetworks;
 
 const CHECK_NAME: &str = "connections";
 
-/// A host without tenants gets a line only if its table is full.
+/// Checks the conntrack table and each tenant's limit. A host without tenants gets a finding only
+/// if its table is full.
 pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
-    let served = lookup::read_managed_networks(ctx)?;
-    let mut all = Vec::from_iter(
-        conntrack::read_table_usage().and_then(|usage| check_host_table_usage(usage, &served)),
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let mut findings = Vec::from_iter(
+        conntrack::read_table_usage()
+            .and_then(|usage| check_host_table_usage(usage, &managed_networks)),
     );
-    if served.tenants.is_empty() {
-        return Ok(all);
+    if managed_networks.tenants.is_empty() {
+        return Ok(findings);
     }
-    let on_host = connection_rate_limit::read_drops_by_uplink()
+
+    let drops_by_uplink = connection_rate_limit::read_drops_by_uplink()
         .or_fail_with(|| "cannot read the counters".into())?;
-    for (tenant, number) in &served.tenants {
+    for (tenant, number) in &managed_networks.tenants {
         let router = lookup::open_router_netns(ctx, tenant)?;
-        let counts = router.as_ref().and_then(RouterConntrackCounters::read);
-        let usage = counts.as_ref().and_then(|it| it.usage);
+        let counters = router.as_ref().and_then(RouterConntrackCounters::read);
+        let usage = counters.as_ref().and_then(|counters| counters.usage);
         if let Some(usage) = usage.filter(|usage| usage.is_nearly_full()) {
             let detail = format!(
                 "in the router of tenant `{tenant}`, {}",
                 table_full_message(usage)
             );
-            let found = FindingCode::ConnectionsDropped.finding(tenant, detail);
-            all.push(found.with_fix(enlarge_table_hint(usage)));
+            let finding = FindingCode::ConnectionsDropped.finding(tenant, detail);
+            findings.push(finding.with_fix(enlarge_table_hint(usage)));
         }
-        let limit = format!(
+
+        let limit_text = format!(
             "has reached its limit of {} connections",
-            served.max_connections(tenant)
+            managed_networks.max_connections(tenant)
         );
-        let open = counts.map(|it| it.refused).filter(|refused| *refused > 0);
-        let open = open.map(|refused| format!("{limit}: {refused} were dropped"));
-        let lately = on_host.get(names::host_uplink_ifname(*number).as_str()).map(|refused| match refused {
-            0 => format!("{limit} in the last day"),
+        let limit_message = counters
+            .map(|counters| counters.refused)
+            .filter(|refused| *refused > 0)
+            .map(|refused| format!("{limit_text}: {refused} were dropped"));
+        let recent_message = drops_by_uplink.get(names::host_uplink_ifname(*number).as_str()).map(|refused| match refused {
+            0 => format!("{limit_text} in the last day"),
             _ => format!("opens connections too fast for the conntrack table: {refused} were dropped lately"),
         });
-        // The counters outlast the drops.
-        let is_full = usage.is_some_and(|it| it.entries >= served.max_connections(tenant));
-        let is_now = is_full || on_host.get(names::host_uplink_ifname(*number).as_str()) > Some(&0);
-        for what in open.into_iter().chain(lately) {
-            let code =
-                FindingCode::ConnectionsAtRisk.replaced_if(is_now, FindingCode::ConnectionsDropped);
-            let found = code.finding(tenant, format!("tenant `{tenant}` {what}"));
-            all.push(found.with_fix(raise_tenant_limit_hint(tenant.as_str())));
+
+        // The drop counters stay above zero after the drops have ended, so check separately whether
+        // connections are being dropped now.
+        let is_full =
+            usage.is_some_and(|usage| usage.entries >= managed_networks.max_connections(tenant));
+        let is_dropping =
+            is_full || drops_by_uplink.get(names::host_uplink_ifname(*number).as_str()) > Some(&0);
+        for message in limit_message.into_iter().chain(recent_message) {
+            let code = FindingCode::ConnectionsAtRisk
+                .replaced_if(is_dropping, FindingCode::ConnectionsDropped);
+            let finding = code.finding(tenant, format!("tenant `{tenant}` {message}"));
+            findings.push(finding.with_fix(raise_tenant_limit_hint(tenant.as_str())));
         }
     }
-    Ok(all)
+    Ok(findings)
 }
 
 fn check_host_table_usage(
@@ -65,24 +75,26 @@ fn check_host_table_usage(
     managed_networks: &ManagedNetworks,
 ) -> Option<Finding> {
     if usage.is_nearly_full() {
-        let found = FindingCode::ConnectionsDropped.finding("", table_full_message(usage));
-        return Some(found.with_fix(enlarge_table_hint(usage)));
+        let finding = FindingCode::ConnectionsDropped.finding("", table_full_message(usage));
+        return Some(finding.with_fix(enlarge_table_hint(usage)));
     }
-    let limits = managed_networks.tenants.keys();
-    let (most, tenant) = limits
-        .map(|it| (managed_networks.max_connections(it), it))
+
+    let (max_connections, tenant) = managed_networks
+        .tenants
+        .keys()
+        .map(|tenant| (managed_networks.max_connections(tenant), tenant))
         .max()?;
     let ConntrackUsage { entries, size } = usage;
     let table = format!("the conntrack table has {entries} of {size} entries");
-    Some(if size > 0 && most > size / 2 {
-        let detail = format!("{table}, and tenant `{tenant}` alone may take {most}");
+    Some(if size > 0 && max_connections > size / 2 {
+        let detail = format!("{table}, and tenant `{tenant}` alone may take {max_connections}");
         FindingCode::ConnectionsAtRisk
             .finding(tenant, detail)
             .with_fix(enlarge_table_hint(usage))
     } else {
         Finding::ok(
             CHECK_NAME,
-            format!("{table}; no tenant may take more than {most}"),
+            format!("{table}; no tenant may take more than {max_connections}"),
         )
     })
 }
@@ -96,9 +108,12 @@ mod tests {
     fn a_full_table_and_a_limit_that_could_fill_it_are_warnings() {
         let status = |entries, limit: Option<u32>| {
             let tenant = || "acme".parse().unwrap();
-            let served = ManagedNetworks {
+            let managed_networks = ManagedNetworks {
                 tenants: limit.iter().map(|_| (tenant(), 1)).collect(),
-                limits: limit.iter().map(|most| (tenant(), *most)).collect(),
+                limits: limit
+                    .iter()
+                    .map(|max_connections| (tenant(), *max_connections))
+                    .collect(),
                 ..ManagedNetworks::default()
             };
             check_host_table_usage(
@@ -106,7 +121,7 @@ mod tests {
                     entries,
                     size: 1000,
                 },
-                &served,
+                &managed_networks,
             )
             .map(|check| check.status)
         };

@@ -1,4 +1,5 @@
-//! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
+//! Finds containers on netpipe's networks that should be running, but have crashed, stopped or lost
+//! their network.
 
 use super::compose_hooks::{find_failed_or_unfinished_hooks, list_hook_target_containers};
 use super::listening_ports::probe_and_describe_closed_tcp_port;
@@ -23,45 +24,56 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let mut networks = engine
         .list_networks_using_plugin(DRIVER_NAME, interrupt)
         .unwrap_or_default();
-    let served = lookup::read_managed_networks(ctx)?.networks;
-    networks.extend(served.keys().map(ToString::to_string));
+    let managed_networks = lookup::read_managed_networks(ctx)?.networks;
+    networks.extend(managed_networks.keys().map(ToString::to_string));
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
-    let mut all = Vec::new();
+
+    let mut findings = Vec::new();
     let mut stopped = Vec::new();
     let containers = engine.list_containers(&[], interrupt)?;
-    let hooked = list_hook_target_containers(ctx, &containers)?;
-    all.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
+    let hook_targets = list_hook_target_containers(ctx, &containers)?;
+    findings.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();
-        let is_its = |it: &&AttachmentRecord| Some(&it.owner.target) == target.as_ref();
-        let links = Vec::from_iter(records.iter().filter(is_its));
-        let joined = container.endpoints.iter().map(|it| &it.network);
-        let mut joined = joined.chain([&container.network_mode]);
-        let network = joined.find(|it| networks.contains(it));
-        let is_labelled = container.labels.keys().any(|it| is_netpipe_label(it));
-        // The list's text saves a request for each container that has run well for some time.
-        let is_steady = container.state == "running"
-            && unhealthy.iter().all(|it| it.id != container.id)
-            && !status.contains("second");
-        let is_hooked = container.network_mode == "none" && hooked.contains(name);
-        let closed = links
+        let is_of_container =
+            |record: &&AttachmentRecord| Some(&record.owner.target) == target.as_ref();
+        let attachments = Vec::from_iter(records.iter().filter(is_of_container));
+        let network = container
+            .endpoints
             .iter()
-            .find_map(|it| probe_and_describe_closed_tcp_port(ctx, it));
-        let is_skipped = if links.is_empty() {
+            .map(|endpoint| &endpoint.network)
+            .chain([&container.network_mode])
+            .find(|network| networks.contains(network));
+        let is_labelled = container.labels.keys().any(|label| is_netpipe_label(label));
+
+        // Judge by the status text in the list where possible. This saves an engine request for
+        // each container that has been running well for a while.
+        let is_steady = container.state == "running"
+            && unhealthy.iter().all(|other| other.id != container.id)
+            && !status.contains("second");
+        let is_hooked = container.network_mode == "none" && hook_targets.contains(name);
+        let closed_port = attachments
+            .iter()
+            .find_map(|record| probe_and_describe_closed_tcp_port(ctx, record));
+        let is_skipped = if attachments.is_empty() {
             network.is_none() && !is_labelled && !is_hooked
         } else {
-            is_steady && closed.is_none()
+            is_steady && closed_port.is_none()
         };
         if is_skipped {
             continue;
         }
+
         match engine.query_run_state(&container.id, interrupt) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            // One that has kept its links is among the differences from the records.
-            Ok(ContainerRunState::Stopped) if links.is_empty() => stopped.push(container.name),
+            // A stopped container that still has attachments is reported as a difference from the
+            // records instead.
+            Ok(ContainerRunState::Stopped) if attachments.is_empty() => {
+                stopped.push(container.name)
+            }
             Ok(ContainerRunState::Running(..))
-                if links.is_empty() && container.endpoints.is_empty() =>
+                if attachments.is_empty() && container.endpoints.is_empty() =>
             {
                 let fix = match network {
                     Some(network) => {
@@ -71,17 +83,21 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                     None => continue,
                 };
                 let detail = format!("container `{name}` is connected to no network");
-                all.push(
+                findings.push(
                     FindingCode::ContainerDisconnected
                         .finding(name, detail)
                         .with_fix(fix),
                 );
             }
-            condition => all.extend(crashed_or_unhealthy_finding(
-                name, condition?, closed, &links,
+            run_state => findings.extend(crashed_or_unhealthy_finding(
+                name,
+                run_state?,
+                closed_port,
+                &attachments,
             )),
         }
     }
+
     stopped.truncate(8);
     stopped.sort_unstable();
     let detail = format!(
@@ -90,27 +106,30 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     );
     let names = stopped.join(" ");
     let fix = format!("if they are needed: docker start {names}");
-    all.extend((!stopped.is_empty()).then(|| {
-        FindingCode::ContainerStopped
-            .finding(names, detail)
-            .with_fix(fix)
-    }));
-    Ok(all)
+    if !stopped.is_empty() {
+        findings.push(
+            FindingCode::ContainerStopped
+                .finding(names, detail)
+                .with_fix(fix),
+        );
+    }
+    Ok(findings)
 }
 
-/// The running targets that netpipe itself has disconnected, and that are not in that network again.
+/// Finds running targets that netpipe disconnected from a network, and that have not been
+/// reconnected.
 pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
-    let describe = |note: TargetMissingItsNetwork| {
+    let to_finding = |entry: TargetMissingItsNetwork| {
         let TargetMissingItsNetwork {
             target,
             network,
             reason,
             ..
-        } = &note;
+        } = &entry;
         let detail = format!(
             "netpipe has disconnected `{target}` from network `{network}`, because {reason}"
         );
-        let connect = match note.format_restart_command() {
+        let connect = match entry.format_restart_command() {
             Some(restart) => restart,
             None => format!("netpipe attach {target} net:{network}"),
         };
@@ -123,41 +142,46 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
     };
     Ok(disconnected::list_still_disconnected(ctx)?
         .into_iter()
-        .map(describe)
+        .map(to_finding)
         .collect())
 }
 
 fn crashed_or_unhealthy_finding(
     name: &str,
-    condition: ContainerRunState,
-    closed: Option<String>,
-    links: &[&AttachmentRecord],
+    run_state: ContainerRunState,
+    closed_port: Option<String>,
+    attachments: &[&AttachmentRecord],
 ) -> Option<Finding> {
-    let logs = format!("correct the error that `docker logs {name}` shows");
-    let start = format!("then: docker start {name}; if it is not needed: docker rm {name}");
-    // The finding about its service says whether other backends take over.
-    let is_backend = links.iter().any(|it| it.backend.is_some());
-    let (code, what, fix) = match condition {
-        ContainerRunState::Running(_) if closed.is_none() => return None,
+    let logs_hint = format!("correct the error that `docker logs {name}` shows");
+    let start_hint = format!("then: docker start {name}; if it is not needed: docker rm {name}");
+    // An unhealthy or paused backend is reported with its service, whose finding says whether other
+    // backends take over.
+    let is_backend = attachments.iter().any(|record| record.backend.is_some());
+
+    let (code, problem, fix) = match run_state {
+        ContainerRunState::Running(_) if closed_port.is_none() => return None,
         ContainerRunState::Crashing(count) | ContainerRunState::Running(Some(count)) => {
-            let what = format!("keeps crashing, and was restarted {count} times");
-            let fix = format!("{logs}, then: docker restart {name}");
-            (FindingCode::ContainerCrashing, what, fix)
+            let problem = format!("keeps crashing, and was restarted {count} times");
+            let fix = format!("{logs_hint}, then: docker restart {name}");
+            (FindingCode::ContainerCrashing, problem, fix)
         }
-        ContainerRunState::CannotStart(why) => {
-            let what = format!("cannot start: {:.400}", why.replace(char::is_control, " "));
+        ContainerRunState::CannotStart(reason) => {
+            let problem = format!(
+                "cannot start: {:.400}",
+                reason.replace(char::is_control, " ")
+            );
             (
                 FindingCode::ContainerFailed,
-                what,
-                format!("resolve it, {start}"),
+                problem,
+                format!("resolve it, {start_hint}"),
             )
         }
         ContainerRunState::Ended(code) => {
-            let what = format!("has ended with exit code {code}, and is not restarted");
+            let problem = format!("has ended with exit code {code}, and is not restarted");
             (
                 FindingCode::ContainerFailed,
-                what,
-                format!("{logs}, {start}"),
+                problem,
+                format!("{logs_hint}, {start_hint}"),
             )
         }
         ContainerRunState::Unhealthy if !is_backend => {
@@ -171,11 +195,12 @@ fn crashed_or_unhealthy_finding(
         ContainerRunState::Running(None) => {
             let fix = "use the same port in both places, and let its program listen on 0.0.0.0; \
                        if it only starts slowly, give it a health check";
-            (FindingCode::PortClosed, closed?, fix.into())
+            (FindingCode::PortClosed, closed_port?, fix.into())
         }
         _ => return None,
     };
-    let detail = format!("container `{name}` {what}");
+
+    let detail = format!("container `{name}` {problem}");
     Some(code.finding(name, detail).with_fix(fix))
 }
 

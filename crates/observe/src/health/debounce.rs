@@ -1,49 +1,70 @@
-//! Decides whether problems have lasted long enough to count. Nothing is stored, so each run watches for itself.
+//! Decides whether problems have lasted long enough to count. No state is stored, so each command
+//! observes the problems itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
 
-/// After this time and so many looks, no new problem is waited for: on a busy host one passing problem may follow another.
+/// After both this time and this number of rounds, newly appearing problems no longer extend the
+/// wait. On a busy host, one transient problem may follow another.
 const NEW_PROBLEM_WINDOW: (Duration, usize) = (Duration::from_secs(10), 4);
 
-/// The time of the first look since which all looks have had a problem.
+/// Tracks how long each problem has persisted across rounds of checks.
 #[derive(Default)]
 pub struct ProblemDebouncer {
+    /// When each problem was first seen, in an unbroken series of rounds.
     since: BTreeMap<FindingId, Duration>,
     looks: usize,
+    /// The time of the latest round whose new problems extend the wait.
     admitted: Duration,
 }
 
 impl ProblemDebouncer {
-    /// Returns the pause before the next look, if one is needed. If the last look has only problems that are too new to
-    /// count, they become warnings.
-    pub fn record_check_round(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
-        // A look that lacks an answer ends no problem, and must not be the last one of a run that succeeds.
-        let lacks = [
+    /// Records a round of checks, and returns the pause before the next round, or `None` if the
+    /// result is final. If the final round has only problems that are too new to count, they become
+    /// warnings.
+    pub fn record_check_round(
+        &mut self,
+        findings: &mut [Finding],
+        now: Duration,
+    ) -> Option<Duration> {
+        // A round with a failed check clears no problem, and must not be the last round of a
+        // successful run.
+        let incomplete_codes = [
             FindingCode::CheckFailed,
             FindingCode::AgentHangs,
             FindingCode::EngineDown,
         ]
         .map(Some);
-        let is_partial = all.iter().any(|it| lacks.contains(&it.code));
+        let is_partial = findings
+            .iter()
+            .any(|finding| incomplete_codes.contains(&finding.code));
         self.looks += 1;
         if is_partial || now <= NEW_PROBLEM_WINDOW.0 || self.looks <= NEW_PROBLEM_WINDOW.1 {
             self.admitted = now;
         }
-        (self.since)
-            .retain(|id, _| is_partial || all.iter().any(|it| it.is_problem() && it.id() == *id));
-        for one in all.iter().filter(|it| it.is_problem()) {
-            let since = *self.since.entry(one.id()).or_insert(now);
-            if one.has_lasted || since + one.code?.definition().lasts <= now {
+
+        (self.since).retain(|id, _| {
+            is_partial
+                || findings
+                    .iter()
+                    .any(|finding| finding.is_problem() && finding.id() == *id)
+        });
+        for problem in findings.iter().filter(|finding| finding.is_problem()) {
+            let since = *self.since.entry(problem.id()).or_insert(now);
+            if problem.has_lasted || since + problem.code?.definition().lasts <= now {
                 return None;
             }
         }
+
         if self.since.values().any(|since| *since <= self.admitted) {
             return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
         }
-        all.iter_mut().for_each(|it| it.is_risk |= it.is_problem());
+
+        for finding in findings.iter_mut() {
+            finding.is_risk |= finding.is_problem();
+        }
         None
     }
 }
@@ -52,24 +73,25 @@ impl ProblemDebouncer {
 mod tests {
     use super::*;
 
-    /// Each word is a look, a second after the last, with a letter for each subject, or `?` for a failed check.
-    /// Returns the number of looks that were needed, and whether a problem has counted.
-    fn simulate_check_rounds(code: FindingCode, looks: &str) -> (u64, bool) {
-        let mut ages = ProblemDebouncer::default();
-        for (second, look) in (0..).zip(looks.split(' ')) {
-            let subjects = look.chars().filter(|it| *it != '-');
-            let mut all = Vec::from_iter(subjects.map(|it| {
-                code.replaced_if(it == '?', FindingCode::CheckFailed)
-                    .finding(it, format!("at {second}"))
+    /// Simulates rounds of checks, one second apart. Each word of `rounds` is a round, with a
+    /// letter for each problem's subject, `-` for none, or `?` for a failed check. Returns the
+    /// number of rounds needed, and whether a problem counted.
+    fn simulate_check_rounds(code: FindingCode, rounds: &str) -> (u64, bool) {
+        let mut debouncer = ProblemDebouncer::default();
+        for (second, round) in (0..).zip(rounds.split(' ')) {
+            let subjects = round.chars().filter(|subject| *subject != '-');
+            let mut findings = Vec::from_iter(subjects.map(|subject| {
+                code.replaced_if(subject == '?', FindingCode::CheckFailed)
+                    .finding(subject, format!("at {second}"))
             }));
-            if ages
-                .record_check_round(&mut all, Duration::from_secs(second))
+            if debouncer
+                .record_check_round(&mut findings, Duration::from_secs(second))
                 .is_none()
             {
-                return (second + 1, all.iter().any(Finding::is_problem));
+                return (second + 1, findings.iter().any(Finding::is_problem));
             }
         }
-        unreachable!("undecided after {looks}")
+        unreachable!("undecided after {rounds}")
     }
 
     #[test]

@@ -8,28 +8,33 @@ use netpipe_tenants::exit::diagnose;
 const CHECK_NAME: &str = "exit";
 
 pub fn check_tenant_exits_usable(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for report in diagnose::diagnose_exits_on_this_host(ctx, None)? {
         let tenant = report.tenant;
-        let ways = report.ways.join(", and ");
-        if !ways.is_empty() {
-            all.push(
-                Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {ways}")).always_shown(),
+        let routes = report.ways.join(", and ");
+        if !routes.is_empty() {
+            findings.push(
+                Finding::ok(CHECK_NAME, format!("tenant `{tenant}` leaves {routes}"))
+                    .always_shown(),
             );
         }
-        let faults = report.faults.into_iter();
-        all.extend(faults.map(|it| {
-            FindingCode::ExitDown
-                .finding(&tenant, it.what)
-                .with_fix(it.hint)
-        }));
-        // The containers may have their own servers.
-        let dns = report.dns.into_iter();
-        all.extend(dns.map(|it| {
-            Finding::info(CHECK_NAME, it.what)
-                .with_fix(it.hint)
-                .always_shown()
-        }));
+
+        for fault in report.faults {
+            findings.push(
+                FindingCode::ExitDown
+                    .finding(&tenant, fault.what)
+                    .with_fix(fault.hint),
+            );
+        }
+
+        // A DNS issue is only informational, because the containers may have their own DNS servers.
+        if let Some(issue) = report.dns {
+            findings.push(
+                Finding::info(CHECK_NAME, issue.what)
+                    .with_fix(issue.hint)
+                    .always_shown(),
+            );
+        }
     }
-    Ok(all)
+    Ok(findings)
 }

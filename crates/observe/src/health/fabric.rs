@@ -1,4 +1,5 @@
-//! The findings about a fabric. Its faults are warnings of `doctor`, because this host still works.
+//! The findings about a fabric. `doctor` shows the fabric's faults only as warnings, because this
+//! host still works.
 
 use crate::fabric;
 use crate::finding::{Finding, FindingCode};
@@ -9,27 +10,30 @@ use netpipe_tenants::{access, address_reuse};
 
 const CHECK_NAME: &str = "fabric";
 
-/// The hosts that do not enforce access lists, or keep addresses from being used again.
+/// Finds hosts whose release does not enforce access lists, and hosts that block the reuse of
+/// addresses.
 pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut checks = Vec::new();
+    let mut findings = Vec::new();
     if ctx.membership.is_none() {
-        return Ok(checks);
+        return Ok(findings);
     }
+
     for host in access::validate::find_hosts_on_older_release(ctx)? {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
             escape_and_truncate(&host)
         );
-        let found = FindingCode::AgentOutdated
+        let finding = FindingCode::AgentOutdated
             .finding(host, detail)
             .with_check_name(CHECK_NAME);
-        checks.push(found.with_fix("upgrade netpipe on that host"));
+        findings.push(finding.with_fix("upgrade netpipe on that host"));
     }
+
     for block in address_reuse::describe_ips_cut_off_from_hosts(ctx)? {
-        let found = FindingCode::FabricAtRisk.finding("addresses", block);
-        checks.push(found.with_fix("on that host: netpipe doctor"));
+        let finding = FindingCode::FabricAtRisk.finding("addresses", block);
+        findings.push(finding.with_fix("on that host: netpipe doctor"));
     }
-    Ok(checks)
+    Ok(findings)
 }
 
 pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding> {
@@ -37,9 +41,10 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
         Ok(status) => status,
         Err(error) => return vec![FindingCode::CheckFailed.finding_from_error(CHECK_NAME, error)],
     };
-    let mut all = status.faults.clone();
-    all.extend(status.hosts.iter().filter_map(fabric::packet_loss_finding));
-    if all.is_empty() {
+
+    let mut findings = status.faults.clone();
+    findings.extend(status.hosts.iter().filter_map(fabric::packet_loss_finding));
+    if findings.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),
             count => format!(
@@ -47,19 +52,20 @@ pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding>
                 status.transport
             ),
         };
-        all.push(Finding::ok(CHECK_NAME, detail).always_shown());
+        findings.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }
-    all.extend_from_slice(&status.warnings);
-    let addresses = Vec::from_iter(status.hosts.iter().map(|it| it.address));
-    let exposed = status
-        .transport
-        .unencrypted_traffic_warning(&addresses)
-        .filter(|_| addresses.len() > 1);
-    let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add --transport wireguard HOST";
-    all.extend(exposed.map(|it| {
-        FindingCode::FabricAtRisk
-            .finding("encryption", it)
-            .with_fix(fix)
-    }));
-    all
+    findings.extend_from_slice(&status.warnings);
+
+    let addresses = Vec::from_iter(status.hosts.iter().map(|host| host.address));
+    if let Some(warning) = status.transport.unencrypted_traffic_warning(&addresses)
+        && addresses.len() > 1
+    {
+        let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add --transport wireguard HOST";
+        findings.push(
+            FindingCode::FabricAtRisk
+                .finding("encryption", warning)
+                .with_fix(fix),
+        );
+    }
+    findings
 }

@@ -23,19 +23,20 @@ fn missing_capability_impact(capability: Capability) -> (FindingCode, &'static s
 }
 
 pub fn check_process_capabilities() -> Vec<Finding> {
-    let held = match capability::read_effective_set() {
-        Ok(held) => held,
+    let effective = match capability::read_effective_set() {
+        Ok(effective) => effective,
         Err(error) => {
             return vec![FindingCode::HostUnusable.finding_from_error("capabilities", &error)];
         }
     };
+
     let check = |capability: Capability| {
         let name = capability.name();
-        if held.contains(&capability) {
+        if effective.contains(&capability) {
             return Finding::ok(name, "in effect");
         }
-        let (code, lack) = missing_capability_impact(capability);
-        code.finding(name, format!("missing: {lack}"))
+        let (code, impact) = missing_capability_impact(capability);
+        code.finding(name, format!("missing: {impact}"))
             .with_fix("run as root")
     };
     Capability::ALL.into_iter().map(check).collect()
@@ -57,13 +58,15 @@ pub fn check_netns_cookie_and_mount() -> Vec<Finding> {
 
 fn check_netns_dir_mount() -> Finding {
     let name = "named namespaces";
-    let point = Path::new(NETNS_DIR);
-    let to_come = || {
+    let mount_point = Path::new(NETNS_DIR);
+    let not_mounted_yet = || {
         let detail = format!("{NETNS_DIR} is made a shared mount by the first `netpipe netns add`");
         Finding::info(name, detail)
     };
-    let found = mounts::list().and_then(|all| Ok(mounts::find_mount_at(&all, point)?.cloned()));
-    match found {
+    let mount =
+        mounts::list().and_then(|mounts| Ok(mounts::find_mount_at(&mounts, mount_point)?.cloned()));
+
+    match mount {
         Ok(Some(MountInfo { shared: true, .. })) => {
             Finding::ok(name, format!("{NETNS_DIR} is shared"))
         }
@@ -73,23 +76,28 @@ fn check_netns_dir_mount() -> Finding {
                 format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
             )
             .with_fix(format!("mount --make-shared {NETNS_DIR}")),
-        Ok(None) => to_come(),
-        Err(error) if error.kind() == ErrorKind::NotFound => to_come(),
+        Ok(None) => not_mounted_yet(),
+        Err(error) if error.kind() == ErrorKind::NotFound => not_mounted_yet(),
         Err(error) => FindingCode::HostSetup.finding(name, format!("{NETNS_DIR}: {error}")),
     }
 }
 
-/// The policies of FORWARD, and whether frames between two ports of a bridge meet them.
+/// Reports the policies of the FORWARD chain, and whether they apply to frames between two ports of
+/// a bridge.
 pub fn forward_policy_info_findings() -> Vec<Finding> {
     let state = match ForwardFilterState::read() {
         Ok(state) => state,
         Err(error) => return vec![FindingCode::HostSetup.finding_from_error("firewall", &error)],
     };
-    let warnings = state.families.iter().filter_map(|one| one.unread.clone());
-    let warnings = warnings.map(|warning| Finding {
-        fix: warning.fix,
-        ..FindingCode::HostSetup.finding("firewall", warning.detail)
-    });
+
+    let warnings = state
+        .families
+        .iter()
+        .filter_map(|family| family.unread.clone())
+        .map(|warning| Finding {
+            fix: warning.fix,
+            ..FindingCode::HostSetup.finding("firewall", warning.detail)
+        });
     state
         .families
         .iter()
@@ -110,15 +118,18 @@ fn forward_policy_info_for_family(state: &IpFamilyFilterState) -> Finding {
     } else {
         policies.join(", ")
     };
-    let own = state.bridges.join(", ");
+
+    let bridges = state.bridges.join(", ");
     let bridged = match state.bridge_netfilter {
-        false if own.is_empty() => {
+        false if bridges.is_empty() => {
             return Finding::ok(
                 name,
                 format!("br_netfilter is off: bridged frames pass; {policies}"),
             );
         }
-        false => format!("br_netfilter is on for these bridges only, by their own setting: {own}"),
+        false => {
+            format!("br_netfilter is on for these bridges only, by their own setting: {bridges}")
+        }
         true => "br_netfilter is on: netpipe adds a rule where a bridge needs one".to_owned(),
     };
     Finding::info(name, format!("{bridged}; {policies}"))
@@ -143,36 +154,39 @@ pub fn check_rp_filter_and_forwarding() -> Vec<Finding> {
     } else {
         Finding::ok("rp_filter", "not strict on all links")
     };
-    let value = |key: &str| sysctl::get(key).unwrap_or_else(|| "none".into());
+
+    let read_sysctl = |key: &str| sysctl::get(key).unwrap_or_else(|| "none".into());
     let forward = Finding::info(
         "ip_forward",
         format!(
             "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
-            value("net/ipv4/ip_forward"),
-            value("net/ipv6/conf/all/forwarding")
+            read_sysctl("net/ipv4/ip_forward"),
+            read_sysctl("net/ipv6/conf/all/forwarding")
         ),
     );
     vec![rp_filter, forward]
 }
 
-/// Checks the kernel's tables of ARP and neighbour discovery. All namespaces share each, so containers
-/// that talk to many others fill them, and then packets are dropped.
+/// Checks the kernel's ARP and neighbour discovery tables. All namespaces share these tables, so
+/// containers with many peers can fill them, and then packets are dropped.
 pub fn check_neighbour_tables() -> Vec<Finding> {
-    let of = |(family, file)| {
+    let check_table = |(family, file)| {
         let text = std::fs::read_to_string(format!("/proc/net/stat/{file}"));
         neighbour_overflow_finding(family, &text.ok()?)
     };
     let tables = [("ipv4", "arp_cache"), ("ipv6", "ndisc_cache")];
-    tables.into_iter().filter_map(of).collect()
+    tables.into_iter().filter_map(check_table).collect()
 }
 
-/// The statistics have a line of names, and one of hexadecimal numbers for each processor.
+/// Returns a finding if a neighbour table has overflowed. `statistics` is a file of /proc/net/stat:
+/// a line of column names, then a line of hexadecimal numbers for each CPU.
 fn neighbour_overflow_finding(family: &str, statistics: &str) -> Option<Finding> {
     let mut lines = statistics.lines().map(str::split_whitespace);
     let column = lines.next()?.position(|name| name == "table_fulls")?;
     let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(column)?, 16).ok());
-    let full = Some(counts.sum::<u64>()).filter(|full| *full > 0)?;
-    let detail = format!("the table of {family} has been full {full} times since the boot");
+    let overflows = Some(counts.sum::<u64>()).filter(|overflows| *overflows > 0)?;
+
+    let detail = format!("the table of {family} has been full {overflows} times since the boot");
     let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
     Some(
         FindingCode::HostSetup
@@ -188,16 +202,16 @@ mod tests {
     #[test]
     fn only_a_table_that_has_overflowed_is_named_with_its_setting() {
         let table = |fulls: [&str; 2]| {
-            let [one, other] = fulls;
-            format!("entries  allocs table_fulls\n00000400 00000abc {one}\n00000400 1 {other}\n")
+            let [cpu0, cpu1] = fulls;
+            format!("entries  allocs table_fulls\n00000400 00000abc {cpu0}\n00000400 1 {cpu1}\n")
         };
         assert_eq!(
             neighbour_overflow_finding("ipv4", &table(["00000000"; 2])),
             None
         );
-        let found = neighbour_overflow_finding("ipv6", &table(["00000010", "00000001"])).unwrap();
-        assert!(found.detail.contains("full 17 times"), "{found:?}");
+        let finding = neighbour_overflow_finding("ipv6", &table(["00000010", "00000001"])).unwrap();
+        assert!(finding.detail.contains("full 17 times"), "{finding:?}");
         let setting = "net.ipv6.neigh.default.gc_thresh3";
-        assert!(found.fix.unwrap().contains(setting));
+        assert!(finding.fix.unwrap().contains(setting));
     }
 }

@@ -1,4 +1,4 @@
-//! Compares the ports that lead to a container with those on which its program listens.
+//! Compares a container's published and allowed ports with the ports on which it listens.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,60 +8,84 @@ use netpipe_spec::{InboundList, PortMapping, PortProtocol, join_with_commas};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
-/// The reason why a link's TCP clients are refused. None also if the container has just ended.
+/// Returns a description if the container refuses TCP connections on a port that it publishes or
+/// allows. Also returns `None` if the container has just exited.
 pub fn probe_and_describe_closed_tcp_port(
     ctx: &Context,
-    link: &AttachmentRecord,
+    record: &AttachmentRecord,
 ) -> Option<String> {
-    let list = link.inbound.as_ref().filter(|it| !it.watch);
-    if link.publish.is_empty() && list.is_none() {
+    let list = record.inbound.as_ref().filter(|list| !list.watch);
+    if record.publish.is_empty() && list.is_none() {
         return None;
     }
-    let own = link.static_and_leased_addresses().first()?.ip();
-    let look = || {
-        let mut open = listeners::list_listen_addresses(L4Protocol::Tcp);
-        // That is the DNS server.
-        open.retain(|it| it.ip() != IpAddr::from([127, 0, 0, 11]));
-        let (port, role) = find_port_without_listener(&link.publish, list, &open)?;
-        let others = (!open.is_empty())
-            .then(|| format!(", only on {}", join_with_commas(open.iter().take(4))));
-        let others = others.unwrap_or_default();
-        // The container may redirect the port. A connection would appear in its log, so this comes last.
+
+    let container_ip = record.static_and_leased_addresses().first()?.ip();
+    let probe = || {
+        let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
+        // Ignore 127.0.0.11, where the embedded DNS server listens.
+        listening.retain(|address| address.ip() != IpAddr::from([127, 0, 0, 11]));
+        let (port, role) = find_port_without_listener(&record.publish, list, &listening)?;
+        let other_ports = (!listening.is_empty())
+            .then(|| format!(", only on {}", join_with_commas(listening.iter().take(4))));
+        let other_ports = other_ports.unwrap_or_default();
+
+        // Confirm with a real connection, because the container may redirect the port. This comes
+        // last, because the connection may appear in the container's log.
         let is_refused =
-            reachability::probe_tcp_port((own, port).into()) == TcpProbeResult::Refused;
-        is_refused.then(|| format!("does not listen on {own} port {port}, which {role}{others}"))
+            reachability::probe_tcp_port((container_ip, port).into()) == TcpProbeResult::Refused;
+        is_refused.then(|| {
+            format!("does not listen on {container_ip} port {port}, which {role}{other_ports}")
+        })
     };
-    let netns = Netns::open(&ctx.find_netns_path(link.netns_cookie)?).ok()?;
-    netns.run_inside(look).ok()?
+
+    let netns = Netns::open(&ctx.find_netns_path(record.netns_cookie)?).ok()?;
+    netns.run_inside(probe).ok()?
 }
 
-/// Many containers publish or allow more ports than they use, so one closed port proves nothing.
+/// Returns a port that is certainly needed but has no listener, and why it is needed. Many
+/// containers publish or allow more ports than they use, so a single closed port proves nothing.
 fn find_port_without_listener(
     published: &[PortMapping],
     list: Option<&InboundList>,
-    open: &[SocketAddr],
+    listening: &[SocketAddr],
 ) -> Option<(u16, &'static str)> {
-    let reachable = open.iter().filter(|it| !it.ip().is_loopback());
-    let ports = Vec::from_iter(reachable.map(SocketAddr::port));
-    let is_closed = |it: &&PortMapping| {
-        it.protocol == PortProtocol::Tcp
-            && ports.iter().all(|port| it.host_port_for(*port).is_none())
+    let ports: Vec<_> = listening
+        .iter()
+        .filter(|address| !address.ip().is_loopback())
+        .map(SocketAddr::port)
+        .collect();
+    let is_closed = |mapping: &&PortMapping| {
+        mapping.protocol == PortProtocol::Tcp
+            && ports
+                .iter()
+                .all(|port| mapping.host_port_for(*port).is_none())
     };
-    // As with `443:8443` for a program at 443.
-    let is_mixed_up =
-        |port| ports.contains(&port) && published.iter().all(|it| it.host_port_for(port).is_none());
+    // Detect swapped ports, such as `443:8443` for a program that listens on 443.
+    let is_mixed_up = |port| {
+        ports.contains(&port)
+            && published
+                .iter()
+                .all(|mapping| mapping.host_port_for(port).is_none())
+    };
     let closed = Vec::from_iter(published.iter().filter(is_closed));
-    let are_all = closed.len() == published.len();
-    if let Some(one) = closed.iter().find(|it| are_all || is_mixed_up(it.host)) {
-        return Some((one.port, "it publishes"));
+    let all_closed = closed.len() == published.len();
+    if let Some(mapping) = closed
+        .iter()
+        .find(|mapping| all_closed || is_mixed_up(mapping.host))
+    {
+        return Some((mapping.port, "it publishes"));
     }
-    // A worker may have a server's labels. An entry without ports allows all.
-    let entries = &list.filter(|_| !open.is_empty())?.entries;
-    let mut allowed = entries.iter().flat_map(|it| &it.ports);
-    let is_cut_off = entries.iter().all(|it| !it.ports.is_empty())
-        && allowed.clone().all(|it| {
-            it.protocol == PortProtocol::Tcp
-                && !ports.iter().any(|port| it.contains(it.protocol, *port))
+
+    // Skip a container without listeners: a worker may share a server's labels. An entry without
+    // ports allows all ports.
+    let entries = &list.filter(|_| !listening.is_empty())?.entries;
+    let mut allowed = entries.iter().flat_map(|entry| &entry.ports);
+    let is_cut_off = entries.iter().all(|entry| !entry.ports.is_empty())
+        && allowed.clone().all(|range| {
+            range.protocol == PortProtocol::Tcp
+                && !ports
+                    .iter()
+                    .any(|port| range.contains(range.protocol, *port))
         });
     is_cut_off.then_some((allowed.next()?.first, "its list `in` allows"))
 }
@@ -70,7 +94,7 @@ fn find_port_without_listener(
 mod tests {
     #[test]
     fn only_a_port_that_is_surely_needed_is_reported() {
-        for (published, list, open, wanted) in [
+        for (published, list, listening, expected) in [
             ("80:80", "any", "", Some(80)),
             ("80:80 443:443", "any", "0.0.0.0:80", None),
             ("80:80 443:8443", "any", "[::]:80 [::]:443", Some(8443)),
@@ -81,15 +105,25 @@ mod tests {
             ("", "80 from proxy", "", None),
             ("", "none", "0.0.0.0:80", None),
         ] {
-            let published =
-                Vec::from_iter(published.split_whitespace().map(|it| it.parse().unwrap()));
-            let open = Vec::from_iter(open.split_whitespace().map(|it| it.parse().unwrap()));
-            let found =
-                super::find_port_without_listener(&published, Some(&list.parse().unwrap()), &open);
+            let published = Vec::from_iter(
+                published
+                    .split_whitespace()
+                    .map(|text| text.parse().unwrap()),
+            );
+            let listening = Vec::from_iter(
+                listening
+                    .split_whitespace()
+                    .map(|text| text.parse().unwrap()),
+            );
+            let closed = super::find_port_without_listener(
+                &published,
+                Some(&list.parse().unwrap()),
+                &listening,
+            );
             assert_eq!(
-                found.map(|it| it.0),
-                wanted,
-                "{published:?} {list} {open:?}"
+                closed.map(|closed| closed.0),
+                expected,
+                "{published:?} {list} {listening:?}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! The one judgement of health: of `status`, `doctor`, `check`, `top`, `fabric status`, `fabric upgrade` and the metrics.
+//! The health checks shared by `status`, `doctor`, `check`, `top`, `fabric status`,
+//! `fabric upgrade` and the metrics.
 
 mod access_lists;
 mod agent;
@@ -48,65 +49,93 @@ use netpipe_sys::signal::Interrupt;
 use remote_hosts::{HealthResponses, join_thread};
 
 pub struct HealthReport {
-    /// The fabric as this host sees it, if it is in one.
+    /// The fabric's status as this host sees it, or `None` if the host is in no fabric.
     pub fabric: Option<Result<FabricStatus>>,
-    /// All findings, those about the fabric first.
+    /// All findings, starting with the fabric's.
     pub findings: Vec<Finding>,
-    /// Empty without the store.
+    /// The status of all services. Empty while the store is unreachable.
     pub services: AllServicesStatus,
 }
 
 impl HealthReport {
-    /// Examines this host, probes the other hosts and asks their agents, all at the same time, so that a dead host
-    /// costs one timeout.
-    pub fn collect(ctx: &Context, paths: &SetupPaths, extent: HealthCheckScope) -> Self {
+    /// Checks this host, probes the other hosts and queries their agents. These run concurrently,
+    /// so that a dead host costs only one timeout.
+    pub fn collect(ctx: &Context, paths: &SetupPaths, check_scope: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
-        let silent = &OnceLock::new();
-        let open = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
-        let probe = |own| {
-            let found = probe_hosts_and_collect_status(&open()?, own, None, Duration::ZERO)?;
-            let hosts = found.hosts.iter();
-            let lost = hosts.filter(|host| host.probe.is_some_and(|it| !it.small));
-            silent.get_or_init(|| lost.map(|host| host.name.clone()).collect());
-            Ok(found)
-        };
-        let ((own, services), probed, answers) = thread::scope(|scope| {
-            let membership = settings.membership.as_deref();
-            let probing = membership.map(|own| scope.spawn(move || probe(own)));
-            let asking = scope.spawn(|| match extent {
-                HealthCheckScope::OwnView => Ok(HealthResponses::default()),
-                _ => remote_hosts::request_health_from_agents(&open()?, silent),
+        let unreachable_hosts = &OnceLock::new();
+        let open_context = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
+        let probe_fabric = |membership| {
+            let status =
+                probe_hosts_and_collect_status(&open_context()?, membership, None, Duration::ZERO)?;
+            unreachable_hosts.get_or_init(|| {
+                status
+                    .hosts
+                    .iter()
+                    .filter(|host| host.probe.is_some_and(|probe| !probe.small))
+                    .map(|host| host.name.clone())
+                    .collect()
             });
-            // A member that is off would delay each command that only adds warnings.
+            Ok(status)
+        };
+
+        let ((local_findings, services), fabric_status, responses) = thread::scope(|scope| {
+            let membership = settings.membership.as_deref();
+            let probe_thread =
+                membership.map(|membership| scope.spawn(move || probe_fabric(membership)));
+            let query_thread = scope.spawn(|| match check_scope {
+                HealthCheckScope::OwnView => Ok(HealthResponses::default()),
+                _ => remote_hosts::request_health_from_agents(&open_context()?, unreachable_hosts),
+            });
+
+            // Skip the store's members for commands that only add warnings, because a member that
+            // is down would delay them.
             let remote = ctx
                 .records
                 .shared_store_config()
-                .filter(|_| extent != HealthCheckScope::WithoutRecords);
-            let inspecting = remote.map(|it| scope.spawn(|| it.access.fetch_certs_and_quotas()));
-            let (mut own, services) = check_host_and_shared_state(ctx, paths, extent);
+                .filter(|_| check_scope != HealthCheckScope::WithoutRecords);
+            let members_thread =
+                remote.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
+            let (mut local_findings, services) =
+                check_host_and_shared_state(ctx, paths, check_scope);
 
-            let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
-            own.extend(store_capacity::check_quota_usage(ctx, &members));
-            own.extend(certificates::check_store_server_expiry(ctx, &members));
+            let members = members_thread
+                .and_then(|thread| thread.join().ok())
+                .unwrap_or_default();
+            local_findings.extend(store_capacity::check_quota_usage(ctx, &members));
+            local_findings.extend(certificates::check_store_server_expiry(ctx, &members));
             (
-                (own, services),
-                probing.map(join_thread),
-                join_thread(asking),
+                (local_findings, services),
+                probe_thread.map(join_thread),
+                join_thread(query_thread),
             )
         });
+
         let mut sources = vec![
-            probed.iter().flat_map(fabric::status_to_findings).collect(),
-            own,
+            fabric_status
+                .iter()
+                .flat_map(fabric::status_to_findings)
+                .collect(),
+            local_findings,
         ];
-        let faults = probed.iter().flatten().next().map(|it| &it.faults[..]);
-        let examined = answers.iter().flat_map(HealthResponses::responding_hosts);
-        let examined = Vec::from_iter(examined.chain([&ctx.host]).cloned().map(Some));
-        // Each thread has its own connection, and a slow store may answer only some of them.
-        match ctx.records.outage_error().map_or(answers, Err) {
-            Ok(answers) => sources
-                .extend(answers.into_findings_per_host(&ctx.host, faults.unwrap_or_default())),
-            Err(_) if probed.iter().flatten().any(|it| !it.store_answers) => {}
+        let faults = fabric_status
+            .iter()
+            .flatten()
+            .next()
+            .map(|status| &status.faults[..]);
+        let examined_hosts = responses.iter().flat_map(HealthResponses::responding_hosts);
+        let examined_hosts = Vec::from_iter(examined_hosts.chain([&ctx.host]).cloned().map(Some));
+
+        // Each thread has its own store connection, so a slow store may respond to only some of the
+        // threads.
+        match ctx.records.outage_error().map_or(responses, Err) {
+            Ok(responses) => sources
+                .extend(responses.into_findings_per_host(&ctx.host, faults.unwrap_or_default())),
+            Err(_)
+                if fabric_status
+                    .iter()
+                    .flatten()
+                    .any(|status| !status.store_answers) => {}
             Err(error) => {
                 let error = error.with_prefix("cannot ask the other hosts");
                 let fix = "run `netpipe status` on each manager";
@@ -117,15 +146,18 @@ impl HealthReport {
                 ]);
             }
         }
-        // One source may have several findings about a subject. A later source only repeats them.
-        let fabric = probed;
+
+        // Drop findings that an earlier source has already reported. Within one source, several
+        // findings may share an ID.
+        let fabric = fabric_status;
         let mut findings = Vec::new();
-        for mut found in sources {
-            let known = BTreeSet::from_iter(findings.iter().map(Finding::id));
-            found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
-            findings.extend(found);
+        for mut source in sources {
+            let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
+            source.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
+            findings.extend(source);
         }
-        tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined);
+
+        tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
         Self {
             fabric,
             findings,
@@ -133,7 +165,8 @@ impl HealthReport {
         }
     }
 
-    /// The same, after new managers have taken up their role. `ctx` is replaced if that has changed the store's addresses.
+    /// Like `collect`, but retries while new managers are taking up their role. `ctx` is rebuilt
+    /// for each retry, because the store's addresses may change.
     pub fn collect_when_settled(
         options: &HostGlobalOptions,
         ctx: &mut Context,
@@ -141,117 +174,134 @@ impl HealthReport {
     ) -> Result<Self> {
         let deadline =
             (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
-        // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
+        // Repeat the whole report, not only the fabric probe: the agents may restart just after a
+        // probe without faults.
         loop {
             let health = Self::collect(ctx, paths, HealthCheckScope::Full);
-            let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
-            let found = found.filter(|_| health.findings.iter().any(Finding::is_problem));
-            if !found.is_some_and(|it| is_store_restore_or_voter_change_recent(ctx, it))
-                || !deadline.sleep_before_retry()?
-            {
+            let is_settling = match &health.fabric {
+                Some(Ok(status)) => {
+                    health.findings.iter().any(Finding::is_problem)
+                        && is_store_restore_or_voter_change_recent(ctx, status)
+                }
+                _ => false,
+            };
+            if !is_settling || !deadline.sleep_before_retry()? {
                 return Ok(health);
             }
             *ctx = options.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
         }
     }
 
-    /// Looks again until a problem has lasted long enough to count, or all have passed. Each look replaces `ctx`, which
-    /// remembers what it has read.
+    /// Repeats the checks until a problem has lasted long enough to count, or all problems have
+    /// cleared. Each round rebuilds `ctx`, because a context caches what it has read.
     pub fn recheck_until_confirmed(
         mut self,
         ctx: &mut Context,
-        extent: HealthCheckScope,
+        check_scope: HealthCheckScope,
     ) -> Result<Self> {
-        let began = Instant::now();
-        let mut ages = ProblemDebouncer::default();
-        while let Some(pause) = ages.record_check_round(&mut self.findings, began.elapsed()) {
+        let started = Instant::now();
+        let mut debouncer = ProblemDebouncer::default();
+        while let Some(pause) = debouncer.record_check_round(&mut self.findings, started.elapsed())
+        {
             ctx.interrupt.sleep_for(pause)?;
             *ctx = (ctx.settings).build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
-            self = Self::collect(ctx, &SetupPaths::for_this_host(), extent);
+            self = Self::collect(ctx, &SetupPaths::for_this_host(), check_scope);
         }
         Ok(self)
     }
 
-    /// The causes of a confirmed judgement, for a program that keeps running.
+    /// Runs the checks until they are confirmed, and returns the root causes. Meant for
+    /// long-running programs.
     pub fn collect_confirmed_findings(
         settings: &ResolvedHostOptions,
-        extent: HealthCheckScope,
+        check_scope: HealthCheckScope,
     ) -> Vec<Finding> {
         let ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default());
         let health = ctx.and_then(|mut ctx| {
-            Self::collect(&ctx, &SetupPaths::for_this_host(), extent)
-                .recheck_until_confirmed(&mut ctx, extent)
+            Self::collect(&ctx, &SetupPaths::for_this_host(), check_scope)
+                .recheck_until_confirmed(&mut ctx, check_scope)
         });
-        Finding::from_check_result("host", health.map(|it| it.root_causes()))
+        Finding::from_check_result("host", health.map(|report| report.root_causes()))
     }
 
-    /// Each problem with its remedy, for a command that has just changed or compared this host's records.
+    /// Returns a message with a fix for each problem. Skips the comparison of records, which the
+    /// calling command has just done.
     pub fn collect_problem_messages(ctx: &Context) -> Vec<String> {
-        let all = Self::collect(
+        let findings = Self::collect(
             ctx,
             &SetupPaths::for_this_host(),
             HealthCheckScope::WithoutRecords,
         )
         .root_causes();
-        let text = |it: &Finding| {
+        let format_message = |finding: &Finding| {
             format!(
                 "{}; {}",
-                it.detail_with_remote_host(&ctx.host),
-                it.fix_hint()
+                finding.detail_with_remote_host(&ctx.host),
+                finding.fix_hint()
             )
         };
-        all.iter().filter(|it| it.is_problem()).map(text).collect()
+        findings
+            .iter()
+            .filter(|finding| finding.is_problem())
+            .map(format_message)
+            .collect()
     }
 
-    /// The findings that no other one explains.
+    /// Returns the findings that no other finding explains.
     pub fn root_causes(&self) -> Vec<Finding> {
-        let mut all = self.findings.clone();
-        all.retain(|one| !self.findings.iter().any(|it| it.is_cause_of(one)));
-        // The lists of all replicas on all hosts name the same missing client.
-        let lists = [FindingCode::ListMistake, FindingCode::ListDoubtful];
-        let mut seen = BTreeSet::new();
-        all.retain(|it| {
-            !lists.map(Some).contains(&it.code) || seen.insert((it.code, it.subject.clone()))
+        let mut causes = self.findings.clone();
+        causes.retain(|effect| !self.findings.iter().any(|cause| cause.is_cause_of(effect)));
+
+        // Report a missing client only once, although the access lists of all replicas on all hosts
+        // name it.
+        let list_codes = [FindingCode::ListMistake, FindingCode::ListDoubtful];
+        let mut reported = BTreeSet::new();
+        causes.retain(|finding| {
+            !list_codes.map(Some).contains(&finding.code)
+                || reported.insert((finding.code, finding.subject.clone()))
         });
-        all
+        causes
     }
 }
 
-/// The findings about this host, and about the things that all hosts share.
+/// Checks this host, and the state that all hosts share. Also returns the services' status.
 fn check_host_and_shared_state(
     ctx: &Context,
     paths: &SetupPaths,
-    extent: HealthCheckScope,
+    check_scope: HealthCheckScope,
 ) -> (Vec<Finding>, AllServicesStatus) {
-    let failure = ctx.records.kv().err();
-    let mut read = AllServicesStatus::default();
-    let mut all = this_host::run_all_checks(ctx, paths, failure.is_none(), extent);
-    match (failure, ctx.records.outage_error()) {
-        // The faults of the fabric have the remedy.
+    let store_error = ctx.records.kv().err();
+    let mut services_status = AllServicesStatus::default();
+    let mut findings = this_host::run_all_checks(ctx, paths, store_error.is_none(), check_scope);
+
+    match (store_error, ctx.records.outage_error()) {
+        // In a fabric, the fabric's findings already report the outage with a fix.
         (None, Some(_)) if ctx.membership.is_some() => {}
         (None, Some(error)) => {
-            let refusal = ctx
+            let tls_failure = ctx
                 .records
                 .shared_store_config()
-                .and_then(|it| probe_store_and_explain_tls_failure(it, &ctx.host));
+                .and_then(|config| probe_store_and_explain_tls_failure(config, &ctx.host));
             let (detail, fix) =
-                refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
-            all.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
+                tls_failure.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
+            findings.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
         }
-        (Some(error), _) => all.push(FindingCode::StoreFailed.finding_from_error("", &error)),
+        (Some(error), _) => findings.push(FindingCode::StoreFailed.finding_from_error("", &error)),
         (None, None) => {
-            let found = AllServicesStatus::read(ctx).map(|it| read = it);
-            let found = found.map(|()| services::check_backends_and_drained_hosts(&read));
-            all.extend(Finding::from_check_result("services", found));
-            all.extend(Finding::from_check_result(
+            let service_findings = AllServicesStatus::read(ctx).map(|status| {
+                services_status = status;
+                services::check_backends_and_drained_hosts(&services_status)
+            });
+            findings.extend(Finding::from_check_result("services", service_findings));
+            findings.extend(Finding::from_check_result(
                 "projects",
                 compose_projects::check_service_name_clashes(ctx),
             ));
-            all.extend(Finding::from_check_result(
+            findings.extend(Finding::from_check_result(
                 "fabric",
                 fabric::find_old_hosts_and_ip_reuse_blocks(ctx),
             ));
         }
     }
-    (all, read)
+    (findings, services_status)
 }

@@ -11,51 +11,60 @@ use netpipe_registry::keys;
 const CHECK_NAME: &str = "network manager";
 
 pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
-    let check = |advice: NetworkManagerAdvice| Finding {
+    let to_finding = |advice: NetworkManagerAdvice| Finding {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
         ..FindingCode::HostSetup.finding(CHECK_NAME, advice.problem)
     };
     Ok(collect_advice_to_unmanage_links(ctx)?
         .into_iter()
-        .map(check)
+        .map(to_finding)
         .collect())
 }
 
 fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
-    let mut all = Vec::new();
-    let mut with_addresses = Vec::new();
+    let mut advice = Vec::new();
+    let mut bridges_with_moved_addresses = Vec::new();
     let ports = registry.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
     for record in ports.into_iter().flatten() {
-        all.extend(port::build_network_manager_advice(ctx, &record)?);
-        with_addresses.extend(record.moved.is_some().then_some(record.bridge));
+        advice.extend(port::build_network_manager_advice(ctx, &record)?);
+        bridges_with_moved_addresses.extend(record.moved.is_some().then_some(record.bridge));
     }
+
     let bridges =
         registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
-    bridges
-        .retain(|bridge| bridge.records_bridge_itself() && !with_addresses.contains(&bridge.name));
+    bridges.retain(|bridge| {
+        bridge.records_bridge_itself() && !bridges_with_moved_addresses.contains(&bridge.name)
+    });
     for bridge in &bridges {
-        for nic in bridge.made.iter().flat_map(|made| &made.ports) {
-            all.extend(port::build_unmanage_advice_by_nic_name(
+        for nic in bridge.made.iter().flat_map(|created| &created.ports) {
+            advice.extend(port::build_unmanage_advice_by_nic_name(
                 ctx,
                 &bridge.name,
                 nic,
             ));
         }
     }
+
     let tunnels = registry.tunnels()?;
-    let mut own = vec![
+    let mut link_patterns = vec![
         network_manager::VETH_LINK_PATTERN,
         network_manager::SHIM_LINK_PATTERN,
     ];
-    own.extend(bridges.iter().map(|it| (it.name.as_str(), "bridge")));
-    own.extend(
+    link_patterns.extend(
+        bridges
+            .iter()
+            .map(|bridge| (bridge.name.as_str(), "bridge")),
+    );
+    link_patterns.extend(
         tunnels
             .iter()
-            .filter(|it| !it.ovs)
-            .map(|it| (it.name.as_str(), it.encap.link_kind())),
+            .filter(|tunnel| !tunnel.ovs)
+            .map(|tunnel| (tunnel.name.as_str(), tunnel.encap.link_kind())),
     );
-    all.extend(network_manager::advice_for_catch_all_network_file(&own));
-    Ok(all)
+    advice.extend(network_manager::advice_for_catch_all_network_file(
+        &link_patterns,
+    ));
+    Ok(advice)
 }

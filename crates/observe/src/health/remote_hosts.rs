@@ -1,4 +1,4 @@
-//! Asks the agents of the other hosts for their findings, and gives this host's answer.
+//! Queries the other hosts' agents for their findings, and responds to their queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -19,10 +19,11 @@ use netpipe_registry::host::AgentRecord;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::escape_and_truncate;
 
-/// How long a host that no packet reaches is waited for. If only its tunnel is blocked, its answer has the cause.
+/// How long to wait for the response of a host that no probe reaches. If only its tunnel is
+/// blocked, the response names the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 
-/// The most findings in an answer.
+/// The maximum number of findings in a response.
 const MAX_FINDINGS_PER_RESPONSE: usize = 64;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -30,7 +31,7 @@ const MAX_FINDINGS_PER_RESPONSE: usize = 64;
 struct HealthResponse {
     version: u32,
     checks: Vec<Finding>,
-    /// The faults of the host's own tunnels to the others.
+    /// The faults of the responding host's tunnels to the other hosts.
     #[serde(serialize_with = "serialize_as_brief_json")]
     tunnels: Vec<Finding>,
 }
@@ -40,7 +41,8 @@ pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) ->
     thread.join().unwrap_or_else(crashed)
 }
 
-/// Writes this host's findings to the store, for the hosts that have asked.
+/// Runs this host's checks and publishes the findings in the store, in response to other hosts'
+/// queries.
 pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
     let settings = &*ctx.settings;
     let interrupt = &ctx.interrupt;
@@ -49,31 +51,36 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
             &settings.build_context(StoreAccessMode::Report, interrupt.clone())?,
         )
     };
-    let mut answer = thread::scope(|scope| {
-        let probing = scope.spawn(probe);
+
+    let mut response = thread::scope(|scope| {
+        let probe_thread = scope.spawn(probe);
         let mut checks = this_host::run_all_checks(
             ctx,
             &SetupPaths::for_this_host(),
             true,
             HealthCheckScope::Full,
         );
-        let probed = Finding::from_check_result("fabric", join_thread(probing)).into_iter();
-        let (tunnels, failed): (_, Vec<_>) = probed.partition(|it| it.host.is_some());
-        checks.extend(failed);
+        let tunnel_findings =
+            Finding::from_check_result("fabric", join_thread(probe_thread)).into_iter();
+        let (tunnels, probe_failures): (_, Vec<_>) =
+            tunnel_findings.partition(|finding| finding.host.is_some());
+        checks.extend(probe_failures);
         HealthResponse {
             version: RECORD_VERSION,
             checks,
             tunnels,
         }
     });
-    answer.checks.retain(Finding::is_problem_or_warning);
-    answer.checks.sort_by_key(|it| it.is_risk);
-    answer.checks.truncate(MAX_FINDINGS_PER_RESPONSE);
+
+    response.checks.retain(Finding::is_problem_or_warning);
+    response.checks.sort_by_key(|finding| finding.is_risk);
+    response.checks.truncate(MAX_FINDINGS_PER_RESPONSE);
     ctx.records
-        .publish_query_response(HostQueryKind::Health, encode(&answer)?)
+        .publish_query_response(HostQueryKind::Health, encode(&response)?)
 }
 
-/// Each other host, with its agent if one runs, and its answer if it has given one.
+/// For each other host: its agent's record if the agent is running, and its response if it sent
+/// one.
 #[derive(Default)]
 pub struct HealthResponses(BTreeMap<String, (Option<AgentRecord>, Option<HealthResponse>)>);
 
@@ -82,27 +89,37 @@ fn is_too_old_to_respond(agent: &AgentRecord) -> bool {
     release.is_empty() || release.starts_with("0.2.") || release.starts_with("0.3.")
 }
 
-/// `silent` gets the hosts that no packet reaches, once that is known.
+/// Queries the other hosts' agents for their findings. Another thread fills `unreachable_hosts`
+/// with the hosts that no probe reaches, which are then not waited for.
 pub fn request_health_from_agents(
     ctx: &Context,
-    silent: &OnceLock<BTreeSet<String>>,
+    unreachable_hosts: &OnceLock<BTreeSet<String>>,
 ) -> Result<HealthResponses> {
-    let began = Instant::now();
+    let started = Instant::now();
     if !ctx.records.is_shared() || ctx.records.up_to_date_registry()?.is_none() {
         return ctx
             .records
             .outage_error()
             .map_or(Ok(HealthResponses::default()), Err);
     }
+
     let mut agents = host_list::list_with_agents(ctx)?;
     agents.remove(&ctx.host);
-    let able = agents
+    let hosts = agents
         .iter()
-        .filter(|(_, agent)| agent.as_ref().is_some_and(|it| !is_too_old_to_respond(it)));
-    let hosts = able.map(|(name, _)| name.clone()).collect();
+        .filter(|(_, agent)| {
+            agent
+                .as_ref()
+                .is_some_and(|agent| !is_too_old_to_respond(agent))
+        })
+        .map(|(name, _)| name.clone())
+        .collect();
+
     let is_lost = |host: &str| {
-        began.elapsed() > UNREACHABLE_HOST_TIMEOUT
-            && silent.get().is_some_and(|all| all.contains(host))
+        started.elapsed() > UNREACHABLE_HOST_TIMEOUT
+            && unreachable_hosts
+                .get()
+                .is_some_and(|hosts| hosts.contains(host))
     };
     let values = ctx.records.publish_query_and_wait_unless_lost(
         HostQueryKind::Health,
@@ -110,44 +127,56 @@ pub fn request_health_from_agents(
         &ctx.interrupt,
         &is_lost,
     )?;
-    let with_answer = |(name, agent): (String, Option<AgentRecord>)| {
+
+    let with_response = |(name, agent): (String, Option<AgentRecord>)| {
         let key = HostQueryKind::Health.response_key(&name);
-        let answer = values.get(&name).and_then(|value| decode(&key, value).ok());
-        (name, (agent, answer))
+        let response = values.get(&name).and_then(|value| decode(&key, value).ok());
+        (name, (agent, response))
     };
     Ok(HealthResponses(
-        agents.into_iter().map(with_answer).collect(),
+        agents.into_iter().map(with_response).collect(),
     ))
 }
 
 impl HealthResponses {
     pub fn responding_hosts(&self) -> impl Iterator<Item = &String> {
-        let all = self.0.iter();
-        all.filter_map(|(host, it)| it.1.is_some().then_some(host))
+        self.0
+            .iter()
+            .filter_map(|(host, (_, response))| response.is_some().then_some(host))
     }
 
-    /// The findings of each other host, without those that repeat the `faults` that this host has found itself.
-    pub fn into_findings_per_host(self, own: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
-        let is_known = |host: &str| faults.iter().any(|it| it.host.as_deref() == Some(host));
-        let mut all = Vec::new();
-        for (host, (agent, answer)) in self.0 {
-            let mut found = Vec::new();
-            match answer {
-                Some(answer) => {
-                    found = answer.checks;
-                    let uncoded = found
-                        .iter_mut()
-                        .filter(|it| it.code == Some(FindingCode::Other));
-                    uncoded.for_each(|it| it.subject.insert_str(0, &it.check));
-                    for mut it in answer.tunnels {
-                        it.subject = it.host.take().unwrap_or_default();
-                        it.detail = format!(
+    /// Returns the findings of each other host, omitting those that repeat the `faults` that this
+    /// host found itself.
+    pub fn into_findings_per_host(self, local_host: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
+        let has_known_fault = |host: &str| {
+            faults
+                .iter()
+                .any(|finding| finding.host.as_deref() == Some(host))
+        };
+        let mut per_host = Vec::new();
+        for (host, (agent, response)) in self.0 {
+            let mut findings = Vec::new();
+            match response {
+                Some(response) => {
+                    findings = response.checks;
+                    for finding in &mut findings {
+                        if finding.code == Some(FindingCode::Other) {
+                            finding.subject.insert_str(0, &finding.check);
+                        }
+                    }
+
+                    for mut finding in response.tunnels {
+                        finding.subject = finding.host.take().unwrap_or_default();
+                        finding.detail = format!(
                             "to host `{}`, {}",
-                            escape_and_truncate(&it.subject),
-                            it.detail
+                            escape_and_truncate(&finding.subject),
+                            finding.detail
                         );
-                        if it.subject != own && !is_known(&it.subject) && !is_known(&host) {
-                            found.push(it);
+                        if finding.subject != local_host
+                            && !has_known_fault(&finding.subject)
+                            && !has_known_fault(&host)
+                        {
+                            findings.push(finding);
                         }
                     }
                 }
@@ -155,32 +184,35 @@ impl HealthResponses {
                     let detail =
                         "it runs an earlier release of netpipe, which does not report its problems";
                     let fix = "upgrade netpipe, or run `netpipe doctor`";
-                    found.push(FindingCode::AgentOutdated.finding("", detail).with_fix(fix));
+                    findings.push(FindingCode::AgentOutdated.finding("", detail).with_fix(fix));
                 }
-                None if is_known(&host) => {}
+                None if has_known_fault(&host) => {}
                 None => {
                     let detail = "its agent does not answer: the host or the agent is down or hangs, or cannot reach the store";
                     let code = FindingCode::AgentDown
                         .replaced_if(agent.is_some(), FindingCode::AgentHangs);
-                    found.push(code.finding("", detail).with_fix("netpipe status"));
+                    findings.push(code.finding("", detail).with_fix("netpipe status"));
                 }
             }
-            all.push(Vec::from_iter(found.into_iter().map(|it| Finding {
-                fix: Some(match it.fix_hint() {
-                    // A tunnel's remedy names the end that has to change.
-                    own if it.check == "tunnels"
-                        && (own.starts_with("on ") || own.contains("; on `")) =>
-                    {
-                        own.to_string()
-                    }
-                    remedy => format!("on {}: {remedy}", escape_and_truncate(&host)),
-                }),
-                // This host still works.
-                status: FindingStatus::Warn,
-                ..it.with_default_host(&host)
+
+            per_host.push(Vec::from_iter(findings.into_iter().map(|finding| {
+                Finding {
+                    fix: Some(match finding.fix_hint() {
+                        // A tunnel's fix may already name the host on which to run it.
+                        hint if finding.check == "tunnels"
+                            && (hint.starts_with("on ") || hint.contains("; on `")) =>
+                        {
+                            hint.to_string()
+                        }
+                        remedy => format!("on {}: {remedy}", escape_and_truncate(&host)),
+                    }),
+                    // Another host's problem is never fatal, because this host still works.
+                    status: FindingStatus::Warn,
+                    ..finding.with_default_host(&host)
+                }
             })));
         }
-        all
+        per_host
     }
 }
 
@@ -196,25 +228,34 @@ mod tests {
         let mut later = old.clone();
         (later["code"], later["risk"]) = ("not-known-yet".into(), false.into());
         let tunnel = json!({"host": "h3", "what": "lost", "hint": "ping"});
-        let answer = from_value(json!({"checks": [old, later], "tunnels": [tunnel]})).unwrap();
-        let all = HealthResponses([("h2".into(), (None, Some(answer)))].into())
+        let response = from_value(json!({"checks": [old, later], "tunnels": [tunnel]})).unwrap();
+
+        let findings = HealthResponses([("h2".into(), (None, Some(response)))].into())
             .into_findings_per_host("h1", &[])
             .concat();
-        assert!(all.iter().all(|it| it.code == Some(FindingCode::Other)));
-        let seen = Vec::from_iter(all.iter().map(|it| (&*it.check, it.is_problem())));
+        assert!(
+            findings
+                .iter()
+                .all(|finding| finding.code == Some(FindingCode::Other))
+        );
+        let summary = Vec::from_iter(
+            findings
+                .iter()
+                .map(|finding| (&*finding.check, finding.is_problem())),
+        );
         assert_eq!(
-            seen,
+            summary,
             [("engine", false), ("engine", true), ("fabric", true)]
         );
         assert_eq!(
-            (&*all[2].detail, all[2].fix_hint()),
+            (&*findings[2].detail, findings[2].fix_hint()),
             ("to host `h3`, lost", "on h2: ping")
         );
     }
 
     #[test]
     fn an_answer_has_the_fields_that_release_0_4_0_needs() {
-        let all = || {
+        let findings = || {
             vec![
                 FindingCode::PacketsLost
                     .finding("", "lost")
@@ -223,15 +264,16 @@ mod tests {
         };
         let sent = json!(HealthResponse {
             version: RECORD_VERSION,
-            checks: all(),
-            tunnels: all()
+            checks: findings(),
+            tunnels: findings()
         });
+
         for (list, names) in [
             ("checks", "check status detail matters risk"),
             ("tunnels", "host what hint"),
         ] {
             assert!(
-                names.split(' ').all(|it| !sent[list][0][it].is_null()),
+                names.split(' ').all(|name| !sent[list][0][name].is_null()),
                 "{sent}"
             );
         }

@@ -1,4 +1,5 @@
-//! Finds the services that refuse connections, the hosts that are drained, and containers that discovery lacks.
+//! Finds services that refuse connections, drained hosts, and containers that are missing from
+//! discovery.
 
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
@@ -12,34 +13,42 @@ use netpipe_spec::escape_and_truncate;
 const CHECK_NAME: &str = "services";
 const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
-/// A store without services and drains gives no line.
+/// Checks the services' backends, and lists the drained hosts. Returns nothing if there are neither
+/// services nor drains.
 pub fn check_backends_and_drained_hosts(services: &AllServicesStatus) -> Vec<Finding> {
-    let mut all = Vec::from_iter(services.all.iter().flat_map(failed_backend_findings));
-    if all.is_empty() && !services.all.is_empty() {
+    let mut findings = Vec::from_iter(services.all.iter().flat_map(failed_backend_findings));
+    if findings.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
-        all.push(Finding::ok(CHECK_NAME, detail).always_shown());
+        findings.push(Finding::ok(CHECK_NAME, detail).always_shown());
     }
+
     for host in &services.drained {
         let host = escape_and_truncate(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
         let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
-        all.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
+        findings.push(FindingCode::HostDrained.finding(host, detail).with_fix(fix));
     }
-    all
+    findings
 }
 
-/// The containers of this host that the clients of discovery cannot see, although they share a network.
+/// Finds this host's containers that discovery does not list, although they share a network with a
+/// discovery client.
 pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut askers = ctx.registry()?.attachments_with_listing()?;
-    askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
-    if askers.is_empty() {
+    let mut clients = ctx.registry()?.attachments_with_listing()?;
+    clients.retain(|client| client.listing.as_ref().is_some_and(|listing| listing.asks));
+    if clients.is_empty() {
         return Ok(Vec::new());
     }
-    let judge = |record: &AttachmentRecord| {
-        askers.iter().find(|it| it.network == record.network)?;
-        let fix = match record.listing.as_ref().map(|it| &it.container) {
-            Some(it) if it.is_too_large => "keep its labels and exposed ports below 64 KiB",
-            Some(it) if !it.name.is_empty() => return None,
+
+    let check_record = |record: &AttachmentRecord| {
+        clients
+            .iter()
+            .find(|client| client.network == record.network)?;
+        let fix = match record.listing.as_ref().map(|listing| &listing.container) {
+            Some(container) if container.is_too_large => {
+                "keep its labels and exposed ports below 64 KiB"
+            }
+            Some(container) if !container.name.is_empty() => return None,
             _ => "start netpipe-agent.service, and for Podman also podman.socket",
         };
         let target = &record.owner.target;
@@ -50,49 +59,67 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
                 .with_fix(fix),
         )
     };
-    let own = ctx.registry()?.attachments()?.records;
-    let own = own.iter().filter(|it| it.is_discovery_candidate());
-    Ok(own.filter_map(judge).take(8).collect())
+
+    let records = ctx.registry()?.attachments()?.records;
+    Ok(records
+        .iter()
+        .filter(|record| record.is_discovery_candidate())
+        .filter_map(check_record)
+        .take(8)
+        .collect())
 }
 
-/// The service if it has no healthy backend, or else each backend that has failed. If a backend has stopped, only its own
-/// host can tell whether a person has done that.
+/// Returns one finding for the service if it has no healthy backend, or else one for each failed
+/// backend. Stopped backends are skipped, because only their own host knows whether a user stopped
+/// them.
 fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let name = &service.name;
     let tenant = &service.tenant;
     let backends = &service.backends;
-    let advise = |one: &BackendView| match (escape_and_truncate(&one.host), &one.target, one.state)
-    {
-        (host, it, BackendState::Unhealthy) => {
-            Some(format!("on {host}, {}", failed_health_check_hint(it)))
+    let fix_for = |backend: &BackendView| match (
+        escape_and_truncate(&backend.host),
+        &backend.target,
+        backend.state,
+    ) {
+        (host, target, BackendState::Unhealthy) => {
+            Some(format!("on {host}, {}", failed_health_check_hint(target)))
         }
-        (host, it, BackendState::Paused) => Some(format!("on {host}: docker unpause {it}")),
+        (host, target, BackendState::Paused) => Some(format!("on {host}: docker unpause {target}")),
         (.., BackendState::Unreachable) => Some(service.show_command_hint()),
         _ => None,
     };
-    let failed = |one: &BackendView| {
-        let target = &one.target;
-        let state = one.state.as_str();
+
+    let to_finding = |backend: &BackendView| {
+        let target = &backend.target;
+        let state = backend.state.as_str();
         let detail = format!("backend `{target}` of service `{name}` is {state}");
         let code = FindingCode::ServiceIdle.replaced_if(
-            one.state == BackendState::Unhealthy,
+            backend.state == BackendState::Unhealthy,
             FindingCode::ContainerUnhealthy,
         );
-        let found = code.finding(target, detail).with_check_name(CHECK_NAME);
-        Some(found.with_default_host(&one.host).with_fix(advise(one)?))
+        let finding = code.finding(target, detail).with_check_name(CHECK_NAME);
+        Some(
+            finding
+                .with_default_host(&backend.host)
+                .with_fix(fix_for(backend)?),
+        )
     };
+
     if service.healthy_backends().next().is_some() {
-        return backends.iter().filter_map(failed).collect();
+        return backends.iter().filter_map(to_finding).collect();
     }
-    let is_drained = backends.iter().any(|it| it.state == BackendState::Drained);
-    let (code, fix) = match backends.iter().find_map(advise) {
+
+    let is_drained = backends
+        .iter()
+        .any(|backend| backend.state == BackendState::Drained);
+    let (code, fix) = match backends.iter().find_map(fix_for) {
         Some(fix) => (FindingCode::ServiceDown, fix),
         None if is_drained => (FindingCode::ServiceDown, service.show_command_hint()),
         None if backends.is_empty() => (FindingCode::ServiceIdle, START_CONTAINERS_HINT.into()),
         None => (FindingCode::ServiceIdle, service.show_command_hint()),
     };
-    let lack = no_healthy_backend_message(backends);
-    let detail = format!("service `{name}` of tenant `{tenant}` has {lack}");
+    let problem = no_healthy_backend_message(backends);
+    let detail = format!("service `{name}` of tenant `{tenant}` has {problem}");
     vec![
         code.finding(format!("{name}.{tenant}"), detail)
             .with_fix(fix),

@@ -18,13 +18,14 @@ use netpipe_host::setup::{self, SetupPaths, cdi_devices, files};
 const SETUP_HINT: &str = "netpipe setup";
 const DEVICES_CHECK_NAME: &str = "engine devices";
 
-/// `answers` is false if the engine did not respond, which saves a second timeout.
+/// Checks the hooks, the units and the engine's configuration. The engine is queried only if
+/// `engine_responds`, which avoids a second timeout.
 pub fn check_installed_hooks_and_units(
     ctx: &Context,
     paths: &SetupPaths,
-    answers: bool,
+    engine_responds: bool,
 ) -> Vec<Finding> {
-    let mut all = vec![
+    let mut findings = vec![
         check_cdi_file_is_current(
             ctx,
             &paths.cdi_spec_file(),
@@ -32,50 +33,52 @@ pub fn check_installed_hooks_and_units(
         ),
         check_file_and_its_program_exist("Podman hook", &paths.oci_hook_file()),
     ];
-    let has_member = SettingsFile::load_from_root(&paths.root).is_ok_and(|it| it.member.is_some());
-    all.extend(check_systemd_units(paths, has_member));
-    if !answers {
-        return all;
+    let has_member =
+        SettingsFile::load_from_root(&paths.root).is_ok_and(|settings| settings.member.is_some());
+    findings.extend(check_systemd_units(paths, has_member));
+    if !engine_responds {
+        return findings;
     }
+
     let engine = ctx.connect_engine();
     match engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) {
         Ok(engine) if engine.is_snap() => {
             let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label `netpipe.attach` do not work";
-            all.push(
+            findings.push(
                 FindingCode::HostSetup.finding(DEVICES_CHECK_NAME, detail).with_fix(
                     "use `--network NAME` or `netpipe attach`, or install Docker's own packages",
                 ),
             );
         }
         Ok(engine) => {
-            all.push(check_engine_reads_cdi(&engine, paths));
-            all.extend(check_netpipe_runtime_in_docker(&engine));
+            findings.push(check_engine_reads_cdi(&engine, paths));
+            findings.extend(check_netpipe_runtime_in_docker(&engine));
         }
         Err(error) => {
-            all.push(FindingCode::HostSetup.finding_from_error(DEVICES_CHECK_NAME, &error));
+            findings.push(FindingCode::HostSetup.finding_from_error(DEVICES_CHECK_NAME, &error));
         }
     }
-    all
+    findings
 }
 
 /// Checks that the file and the program that it names exist.
 fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
-    let shown = path.display();
+    let path_text = path.display();
     match setup::read_program_path_from_hook_or_unit(path) {
-        Ok(None) => Finding::info(name, format!("there is no {shown}")).with_fix(SETUP_HINT),
+        Ok(None) => Finding::info(name, format!("there is no {path_text}")).with_fix(SETUP_HINT),
         Ok(Some(_)) if !files::is_writable_only_by_owner(path) => FindingCode::HostSetup
-            .finding(name, format!("other users can write {shown}"))
+            .finding(name, format!("other users can write {path_text}"))
             .with_fix(SETUP_HINT),
         Ok(Some(_)) if file_has_legacy_cli_flags(path) => {
-            let detail = format!("{shown} has options of its own, which override the settings");
+            let detail = format!("{path_text} has options of its own, which override the settings");
             FindingCode::HostSetup
                 .finding(name, detail)
                 .with_fix(SETUP_HINT)
         }
-        Ok(Some(program)) if program.exists() => Finding::ok(name, format!("{shown}")),
+        Ok(Some(program)) if program.exists() => Finding::ok(name, format!("{path_text}")),
         Ok(Some(program)) => {
             let program = program.display();
-            let detail = format!("{shown} names {program}, which is not there");
+            let detail = format!("{path_text} names {program}, which is not there");
             FindingCode::HostSetup
                 .finding(name, detail)
                 .with_fix(SETUP_HINT)
@@ -86,37 +89,45 @@ fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     }
 }
 
-/// Whether a file is of a release that knew no settings.
+/// Returns whether the file was written by a release without a settings file, which put options on
+/// the command line.
 fn file_has_legacy_cli_flags(path: &Path) -> bool {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     ["--kv", "--host-name", "--ovs-db"]
         .iter()
-        .any(|it| text.contains(it))
+        .any(|flag| text.contains(flag))
 }
 
-/// The units' files, and where systemd runs, its word on them.
+/// Checks the unit files and, if systemd is running, the units' states.
 fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
-    let asks = paths.is_host && systemd::is_init_system();
+    let query_systemd = paths.is_host && systemd::is_init_system();
     let check = |name: &'static str| {
         let path = paths.effective_unit_file(name);
-        let unit = match asks.then(|| UnitStatus::query(name)).transpose() {
-            Ok(unit) => unit,
-            Err(error) => return Some(FindingCode::HostSetup.finding_from_error(name, &error)),
+        let unit = if query_systemd {
+            match UnitStatus::query(name) {
+                Ok(unit) => Some(unit),
+                Err(error) => return Some(FindingCode::HostSetup.finding_from_error(name, &error)),
+            }
+        } else {
+            None
         };
+
         let is_used = |unit: &UnitStatus| unit.is_enabled() || unit.active != "inactive";
         if name == MEMBER_UNIT && !has_member && !unit.as_ref().is_some_and(is_used) {
             return None;
         }
-        let of_file =
+
+        let file_finding =
             (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, &path));
         match unit.filter(|unit| unit.load != "not-found") {
             Some(unit) if unit.is_masked() => Some(unit_state_to_finding(&unit)),
-            Some(unit) => of_file
-                .filter(|it| it.status == FindingStatus::Warn)
+            Some(unit) => file_finding
+                .filter(|finding| finding.status == FindingStatus::Warn)
                 .or(Some(unit_state_to_finding(&unit))),
-            None => of_file,
+            None => file_finding,
         }
     };
+
     [
         MEMBER_UNIT,
         BOOT_UNIT,
@@ -132,7 +143,7 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
 fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     let name = unit.name;
     let state = format!("{}, {}", unit.file, unit.active);
-    let (more, fix) = match unit {
+    let (suffix, fix) = match unit {
         _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP_HINT}")),
         _ if !unit.is_active() && unit.active != "inactive" => (
             "",
@@ -147,30 +158,35 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
         _ => return Finding::ok(name, state),
     };
     FindingCode::HostSetup
-        .finding(name, format!("{name} is {state}{more}"))
+        .finding(name, format!("{name} is {state}{suffix}"))
         .with_fix(fix)
 }
 
 /// Checks that the engine reads netpipe's CDI file.
 fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
-    let (offer, more) = setup::describe_engine_cdi_support(engine);
-    if let Some(more) = more {
-        return Finding::info(DEVICES_CHECK_NAME, offer).with_fix(more);
+    let (support, advice) = setup::describe_engine_cdi_support(engine);
+    if let Some(advice) = advice {
+        return Finding::info(DEVICES_CHECK_NAME, support).with_fix(advice);
     }
+
     let file = paths.cdi_spec_file();
-    let own = file.parent().and_then(|path| path.canonicalize().ok());
-    let CdiSupport::In(read) = engine.cdi_support() else {
-        return Finding::ok(DEVICES_CHECK_NAME, offer);
+    let spec_dir = file.parent().and_then(|path| path.canonicalize().ok());
+    let CdiSupport::In(search_dirs) = engine.cdi_support() else {
+        return Finding::ok(DEVICES_CHECK_NAME, support);
     };
-    let is_read = |path: &Path| path.canonicalize().ok() == own;
-    if own.is_none() || read.iter().any(|path| is_read(path)) {
-        return Finding::ok(DEVICES_CHECK_NAME, offer);
+    let is_spec_dir = |path: &Path| path.canonicalize().ok() == spec_dir;
+    if spec_dir.is_none() || search_dirs.iter().any(|path| is_spec_dir(path)) {
+        return Finding::ok(DEVICES_CHECK_NAME, support);
     }
-    let read: Vec<_> = read.iter().map(|path| path.display().to_string()).collect();
+
+    let search_dirs: Vec<_> = search_dirs
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
     let detail = format!(
         "{} reads devices only in {}",
         engine.name_with_version(),
-        read.join(", ")
+        search_dirs.join(", ")
     );
     FindingCode::HostSetup
         .finding(DEVICES_CHECK_NAME, detail)
@@ -191,29 +207,31 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
         let fix = "netpipe setup --docker-runtime && systemctl reload docker";
         return Some(Finding::info(name, detail).with_fix(fix));
     };
-    let shown = program.display();
+
+    let path_text = program.display();
     let mut version = Command::new(program);
     version.arg("--version").stdin(Stdio::null());
     Some(match version.output() {
-        Ok(ended) if ended.status.success() => Finding::ok(name, format!("{shown}")),
-        Ok(ended) => {
-            let said = String::from_utf8_lossy(&ended.stderr);
-            let said = said.lines().next().unwrap_or("it fails").to_owned();
+        Ok(output) if output.status.success() => Finding::ok(name, format!("{path_text}")),
+        Ok(output) => {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let first_line = stderr.lines().next().unwrap_or("it fails").to_owned();
             FindingCode::HostSetup
-                .finding(name, format!("{shown}: {said}"))
+                .finding(name, format!("{path_text}: {first_line}"))
                 .with_fix("install runc, or name the runtime in NETPIPE_RUNTIME")
         }
         Err(error) => FindingCode::HostSetup
-            .finding(name, format!("cannot run {shown}: {error}"))
+            .finding(name, format!("cannot run {path_text}: {error}"))
             .with_fix("netpipe setup --docker-runtime && systemctl reload docker"),
     })
 }
 
-/// The check of the file at `path`, changed to a warning if it is ok but out of date.
+/// Turns a passed check of the CDI file at `path` into a warning if the file is out of date.
 fn check_cdi_file_is_current(ctx: &Context, path: &Path, check: Finding) -> Finding {
-    // Without the store there is nothing to compare with, and another check says so.
+    // Ignore errors: without the store there is nothing to compare with, and another check reports
+    // that.
     let is_outdated =
-        || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|wanted| wanted.is_some());
+        || cdi_devices::render_spec_if_outdated(ctx, path).is_ok_and(|spec| spec.is_some());
     if check.status != FindingStatus::Ok || !is_outdated() {
         return check;
     }

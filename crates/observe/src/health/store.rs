@@ -24,7 +24,8 @@ pub fn check_readable(ctx: &Context) -> Finding {
     }
 }
 
-/// Checks that the state directory is writable and has space. It has the store, or the copy of this host's records.
+/// Checks that the state directory is writable and has free space. It contains the embedded store,
+/// or the local copy of this host's records.
 pub fn check_state_dir_access_and_space(state_dir: &Path) -> Vec<Finding> {
     let existing = nearest_existing_ancestor(state_dir);
     vec![
@@ -38,47 +39,54 @@ fn check_shared_store(ctx: &Context) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
     let urls = join_with_commas(&remote.access.endpoints);
     // A host of a fabric may read only netpipe's keys.
-    let readable = ctx
+    let prefix = ctx
         .membership
         .as_ref()
         .map_or("/".into(), |_| netpipe_registry::keys::root_prefix());
-    let all = RangeRequest {
+    let request = RangeRequest {
         count_only: true,
-        ..RangeRequest::for_prefix(readable)
+        ..RangeRequest::for_prefix(prefix)
     };
-    let answer = ctx
+
+    let result = ctx
         .records
         .connect_shared_store(remote)
-        .and_then(|kv| kv.range(&all).map_err(Into::into));
-    Some(match answer {
-        Ok(found) => Finding::ok(
+        .and_then(|kv| kv.range(&request).map_err(Into::into));
+    Some(match result {
+        Ok(response) => Finding::ok(
             "store",
-            format!("{urls}, revision {}, {} keys", found.revision, found.count),
+            format!(
+                "{urls}, revision {}, {} keys",
+                response.revision, response.count
+            ),
         ),
         Err(error) => FindingCode::StoreFailed.finding_from_error("", &error),
     })
 }
 
-/// The directory itself, or its nearest existing ancestor.
+/// Returns the directory itself if it exists, or else its nearest existing ancestor.
 fn nearest_existing_ancestor(state_dir: &Path) -> &Path {
-    let mut above = state_dir.ancestors();
-    above.find(|path| path.exists()).unwrap_or(Path::new("."))
+    state_dir
+        .ancestors()
+        .find(|path| path.exists())
+        .unwrap_or(Path::new("."))
 }
 
 fn check_embedded_store(state_dir: &Path) -> Finding {
     let path = state_dir.join(STORE_FILE_NAME);
-    let shown = path.display();
+    let path_text = path.display();
     if !path.exists() {
-        let detail = format!("{shown} is created by the first command that needs it");
+        let detail = format!("{path_text} is created by the first command that needs it");
         return Finding::info("store", detail);
     }
-    let all = RangeRequest::for_prefix("/").with_limit(1);
-    match LocalKv::open_read_only(state_dir).range(&all) {
-        Ok(found) => Finding::ok(
+
+    let request = RangeRequest::for_prefix("/").with_limit(1);
+    match LocalKv::open_read_only(state_dir).range(&request) {
+        Ok(response) => Finding::ok(
             "store",
             format!(
-                "{shown}, format {FILE_FORMAT_VERSION}, revision {}, {} records",
-                found.revision, found.count
+                "{path_text}, format {FILE_FORMAT_VERSION}, revision {}, {} records",
+                response.revision, response.count
             ),
         ),
         Err(error) => FindingCode::StoreFailed.finding_from_error("", &error.into()),
@@ -107,23 +115,26 @@ fn check_state_dir_writable(state_dir: &Path, existing: &Path) -> Finding {
 
 fn check_free_disk_space(existing: &Path) -> Finding {
     let name = "store room";
-    let place = existing.display();
+    let dir = existing.display();
     let free = match statvfs(existing) {
         #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
         Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
         Err(errno) => {
-            return FindingCode::CheckFailed.finding(name, format!("{place}: {}", errno.desc()));
+            return FindingCode::CheckFailed.finding(name, format!("{dir}: {}", errno.desc()));
         }
     };
-    let left = format!("{} MiB free at {place}", free >> 20);
+
+    let free_text = format!("{} MiB free at {dir}", free >> 20);
     if free >= LOW_DISK_SPACE_BYTES {
-        return Finding::ok(name, left);
+        return Finding::ok(name, free_text);
     }
-    let mut full = FindingCode::DiskFull.finding("", format!("the disk is almost full: {left}"));
+
+    let mut finding =
+        FindingCode::DiskFull.finding("", format!("the disk is almost full: {free_text}"));
     if free < CRITICAL_DISK_SPACE_BYTES {
-        full.status = FindingStatus::Bad;
+        finding.status = FindingStatus::Bad;
     }
-    full.with_fix("make room in that file system")
+    finding.with_fix("make room in that file system")
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Checks that a shared store has room. netpipe only prints the remedy, because other programs may need the history.
+//! Checks that a shared store has free space. netpipe only prints the fix and never compacts,
+//! because other programs may need the history.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_context::Context;
@@ -11,18 +12,20 @@ const NEARLY_FULL_PERCENT: f64 = 80.0;
 
 pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
-    let usages = members.iter().filter_map(|member| member.usage);
-    let percent = usages
-        .map(|it| 100.0 * it.used / it.quota)
+    let percent = members
+        .iter()
+        .filter_map(|member| member.usage)
+        .map(|usage| 100.0 * usage.used / usage.quota)
         .fold(0.0, f64::max);
-    // Inside the agent, the records come from a cache, which knows an outage but not its cause.
-    let is_suspect = ctx
+    // Inside the agent, the records come from a cache, which notices an outage but cannot tell
+    // whether a full store caused it.
+    let may_be_full = ctx
         .settings
         .cache
         .as_ref()
-        .is_some_and(|it| it.is_store_unresponsive())
+        .is_some_and(|cache| cache.is_store_unresponsive())
         && percent > 0.0;
-    if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !is_suspect {
+    if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !may_be_full {
         return None;
     }
 
@@ -48,7 +51,7 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
     let rights = if ctx
         .membership
         .as_ref()
-        .is_some_and(|own| own.etcd.is_none())
+        .is_some_and(|membership| membership.etcd.is_none())
     {
         "run the fix on a manager"
     } else {

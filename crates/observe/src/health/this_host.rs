@@ -1,4 +1,4 @@
-//! The findings that only a host itself can make.
+//! The checks that only a host itself can run.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,52 +17,61 @@ use netpipe_spec::Target;
 use netpipe_sys::ovsdb;
 use netpipe_sys::signal::Interrupt;
 
-/// It exists if Docker is meant to run.
+/// The symlink that exists if Docker's systemd unit is enabled.
 const DOCKER_ENABLED_SYMLINK: &str = "/etc/systemd/system/multi-user.target.wants/docker.service";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HealthCheckScope {
     Full,
-    /// This host's records are not compared with its kernel, because the caller has done that.
+    /// Skips comparing this host's records with the kernel, because the caller has already done so.
     WithoutRecords,
-    /// The other hosts are probed, but their agents are not asked.
+    /// Probes the other hosts, but does not query their agents.
     OwnView,
 }
 
-/// `has_store` tells whether the records can be read, if only from the local copy. A check is left out only if it
-/// needs something that has a finding of its own.
+/// Runs all checks of this host. `has_store` says whether the records can be read, at least from
+/// the local copy. A check is skipped only if a prerequisite is missing that has its own finding.
 pub fn run_all_checks(
     ctx: &Context,
     paths: &SetupPaths,
     has_store: bool,
-    extent: HealthCheckScope,
+    check_scope: HealthCheckScope,
 ) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
-    let compares = has_store && extent != HealthCheckScope::WithoutRecords;
-    let mut all = store::check_state_dir_access_and_space(&ctx.state_dir);
-    all.extend(certificates::check_file_expiry(ctx));
-    let (engine, scope) = check_engine_responds(ctx);
-    let answers = engine.status == FindingStatus::Ok;
-    all.push(engine.always_shown());
-    all.extend(setup::check_installed_hooks_and_units(ctx, paths, answers));
-    all.extend(agent::check_agent_and_dns(ctx, paths, has_store));
-    let has_containers = answers && has_store;
+    let compares_records = has_store && check_scope != HealthCheckScope::WithoutRecords;
+
+    let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
+    findings.extend(certificates::check_file_expiry(ctx));
+    let (engine_finding, scope) = check_engine_responds(ctx);
+    let engine_responds = engine_finding.status == FindingStatus::Ok;
+    findings.push(engine_finding.always_shown());
+    findings.extend(setup::check_installed_hooks_and_units(
+        ctx,
+        paths,
+        engine_responds,
+    ));
+    findings.extend(agent::check_agent_and_dns(ctx, paths, has_store));
+
+    let has_containers = engine_responds && has_store;
     if has_containers {
-        all.extend(Finding::from_check_result(
+        findings.extend(Finding::from_check_result(
             "containers",
             containers::find_crashed_or_unhealthy_containers(ctx),
         ));
     }
-    if compares {
-        all.extend(Finding::from_check_result(
+    if compares_records {
+        findings.extend(Finding::from_check_result(
             "records",
-            check_records_against_kernel(ctx, scope, &all),
+            check_records_against_kernel(ctx, scope, &findings),
         ));
     }
-    let has_dns = all.iter().all(|it| it.code != Some(FindingCode::DnsDown));
-    let mut run = |name, is_due: bool, check: fn(&Context) -> Result<Vec<Finding>>| {
-        if is_due {
-            all.extend(Finding::from_check_result(name, check(ctx)));
+
+    let has_dns = findings
+        .iter()
+        .all(|finding| finding.code != Some(FindingCode::DnsDown));
+    let mut run = |name, is_enabled: bool, check: fn(&Context) -> Result<Vec<Finding>>| {
+        if is_enabled {
+            findings.extend(Finding::from_check_result(name, check(ctx)));
         }
     };
     run(
@@ -72,18 +81,18 @@ pub fn run_all_checks(
     );
     run(
         "tunnels",
-        compares,
+        compares_records,
         tunnels::find_tunnel_faults_and_unrecorded_vlans,
     );
-    run("exit", compares, exits::check_tenant_exits_usable);
+    run("exit", compares_records, exits::check_tenant_exits_usable);
     run(
         "ports",
-        compares,
+        compares_records,
         ports::check_port_conflicts_and_default_route,
     );
     run(
         "access lists",
-        compares && is_online,
+        compares_records && is_online,
         access_lists::find_unknown_clients,
     );
     run(
@@ -126,42 +135,56 @@ pub fn run_all_checks(
         is_online,
         services::find_containers_not_in_discovery,
     );
+
     let firewall = firewall::find_blocked_traffic(ctx, has_store);
-    all.extend(Finding::from_check_result("firewall", firewall));
-    all.push(check_ovsdb_and_datapaths(ctx));
-    all.extend(
+    findings.extend(Finding::from_check_result("firewall", firewall));
+    findings.push(check_ovsdb_and_datapaths(ctx));
+    findings.extend(
         host_kernel::check_rp_filter_and_forwarding()
             .into_iter()
             .chain(host_kernel::check_neighbour_tables()),
     );
-    all.into_iter()
-        .map(|it| it.with_default_host(&ctx.host))
+
+    findings
+        .into_iter()
+        .map(|finding| finding.with_default_host(&ctx.host))
         .collect()
 }
 
-/// One finding for each kind of thing that `check` would report, without the things that have a `known` problem.
+/// Returns one finding for each kind of object that `netpipe check` would report, ignoring objects
+/// that already have a problem in `known`.
 fn check_records_against_kernel(
     ctx: &Context,
     scope: ReconcileScope<'_>,
     known: &[Finding],
 ) -> Result<Vec<Finding>> {
-    let mut kinds = BTreeMap::<_, Vec<_>>::new();
-    for one in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
-        let is_passing = one.is_docker_starting_or_stopping();
-        let label = one.object.label();
-        let diff = one.diff;
-        let target = one.object.attachment_record().map(|it| &it.owner.target);
-        // A container that has failed is known, so a person has stopped or removed this one.
+    let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
+    for outcome in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
+        let is_transient = outcome.is_docker_starting_or_stopping();
+        let label = outcome.object.label();
+        let diff = outcome.diff;
+        let target = outcome
+            .object
+            .attachment_record()
+            .map(|record| &record.owner.target);
+        // A container that failed has its own finding in `known`, so a user must have stopped or
+        // removed this one.
         let is_unused = match diff.remedy {
             Some(DriftRemedy::Start(_)) => true,
             Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
-            _ => is_passing || diff.may_be_meant,
+            _ => is_transient || diff.may_be_meant,
         };
+
         let name = target.filter(|_| is_unused).map(ToString::to_string);
-        let is_cause = |it: &Finding| it.subject == label || Some(&it.subject) == name.as_ref();
-        if !diff.lines.is_empty() && !known.iter().any(|it| it.is_problem() && is_cause(it)) {
+        let is_cause =
+            |finding: &Finding| finding.subject == label || Some(&finding.subject) == name.as_ref();
+        if !diff.lines.is_empty()
+            && !known
+                .iter()
+                .any(|finding| finding.is_problem() && is_cause(finding))
+        {
             let key = (
-                one.kind,
+                outcome.kind,
                 FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused),
             );
             // A repair of the whole host would also undo the routes of unrelated VPN containers.
@@ -171,35 +194,47 @@ fn check_records_against_kernel(
                 }
                 (remedy, _) => remedy.as_ref().and_then(DriftRemedy::hint),
             };
-            kinds.entry(key).or_default().push((label, diff, fix));
+            drift_by_kind
+                .entry(key)
+                .or_default()
+                .push((label, diff, fix));
         }
     }
-    let all = kinds.into_iter().map(|((_, code), all)| {
-        let (label, diff, fix) = &all[0];
-        let more = all.len() - 1;
-        let more = (more > 0).then(|| format!(" (and {more} more: see `netpipe check`)"));
-        let detail = format!("{label}: {}{}", diff.lines[0], more.unwrap_or_default());
+
+    let findings = drift_by_kind.into_iter().map(|((_, code), drifted)| {
+        let (label, diff, fix) = &drifted[0];
+        let others = drifted.len() - 1;
+        let more_text = (others > 0).then(|| format!(" (and {others} more: see `netpipe check`)"));
+        let detail = format!(
+            "{label}: {}{}",
+            diff.lines[0],
+            more_text.unwrap_or_default()
+        );
         let fix = fix.as_deref().unwrap_or("netpipe check");
         code.finding(label, detail).with_fix(fix)
     });
-    Ok(all.collect())
+    Ok(findings.collect())
 }
 
-/// The engine's finding, and the records that can be compared without waking or awaiting it.
+/// Checks the container engine. Also returns the scope of records that can be compared without
+/// starting the engine or waiting for it.
 fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     // Podman needs no socket, and targets such as netns:NAME need no engine.
     let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
-    let absent = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
+    let absent_code = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
     match ctx.connect_engine() {
-        Err(error) => (absent.finding_from_error("", &error), ReconcileScope::All),
+        Err(error) => (
+            absent_code.finding_from_error("", &error),
+            ReconcileScope::All,
+        ),
         Ok(engine)
             if engine_status::is_only_systemd_listening(
                 engine.canonical_socket_path().as_ref(),
             ) =>
         {
-            let found = absent.finding("", "Docker is stopped");
+            let finding = absent_code.finding("", "Docker is stopped");
             (
-                found.with_fix("systemctl start docker"),
+                finding.with_fix("systemctl start docker"),
                 ReconcileScope::Host,
             )
         }
@@ -210,9 +245,9 @@ fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
                 ReconcileScope::Host,
             ),
             None => {
-                let found = FindingCode::EngineDown.finding("", "the container engine hangs");
+                let finding = FindingCode::EngineDown.finding("", "the container engine hangs");
                 let fix = "restart it, as in: systemctl restart docker";
-                (found.with_fix(fix), ReconcileScope::Host)
+                (finding.with_fix(fix), ReconcileScope::Host)
             }
         },
     }
@@ -235,7 +270,7 @@ fn check_ovsdb_and_datapaths(ctx: &Context) -> Finding {
     let facts = ctx
         .connect_ovsdb()
         .and_then(|mut db| ovsdb::query_bridge_and_datapaths(&mut db, ""));
-    match facts.map(|it| it.datapath_types) {
+    match facts.map(|facts| facts.datapath_types) {
         Ok(types) if types.is_empty() => {
             let detail = "its database answers, but ovs-vswitchd has never run with it";
             FindingCode::SwitchDown

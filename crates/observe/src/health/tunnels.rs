@@ -1,4 +1,4 @@
-//! The findings about this host's own tunnels, and about the VLANs of its ports.
+//! Checks this host's tunnels, and the VLANs of its bridge ports.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -15,134 +15,172 @@ use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_spec::join_with_commas;
 
-/// How many remotes are probed at a time. Each takes two threads and three sockets.
+/// The maximum number of remotes that are probed concurrently. Each probe takes two threads and
+/// three sockets.
 const MAX_PARALLEL_PROBES: usize = 64;
 
 pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut all = Vec::new();
+    let mut faults = Vec::new();
     if !tunnel::list_recorded_and_unrecorded_ovs(ctx)?.is_empty() {
-        all = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
+        faults = probe_for_loops_and_broken_tunnels(ctx, &TunnelAndBridgeSnapshot::read(ctx)?);
     }
-    // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
-    all.dedup();
-    let convert = |it: TunnelFault| {
-        let found = match (it.is_risk, it.lost_host) {
+    // Several remotes of a tunnel, or several tunnels of a bridge, may report the same fault.
+    faults.dedup();
+
+    let to_finding = |fault: TunnelFault| {
+        let finding = match (fault.is_risk, fault.lost_host) {
             (true, Some(host)) => FindingCode::TunnelSilent
-                .finding("", it.what)
+                .finding("", fault.what)
                 .with_default_host(&host),
-            (true, None) => FindingCode::TunnelAtRisk.finding(it.subject, it.what),
-            (_, None) => FindingCode::TunnelBroken.finding(it.subject, it.what),
+            (true, None) => FindingCode::TunnelAtRisk.finding(fault.subject, fault.what),
+            (_, None) => FindingCode::TunnelBroken.finding(fault.subject, fault.what),
             (_, Some(host)) => FindingCode::HostUnreachable
-                .finding("", it.what)
+                .finding("", fault.what)
                 .with_default_host(&host),
         };
-        found.with_check_name("tunnels").with_fix(it.hint)
+        finding.with_check_name("tunnels").with_fix(fault.hint)
     };
-    let mut all = Vec::from_iter(all.into_iter().map(convert));
-    for (bridge, port, lost) in vlan::list_unrecorded_port_vlans(ctx)? {
-        for (ids, option) in [(lost.tagged, ""), (lost.untagged, " --untagged")] {
-            let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
+    let mut findings = Vec::from_iter(faults.into_iter().map(to_finding));
+
+    for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
+        for (ids, option) in [
+            (unrecorded.tagged, ""),
+            (unrecorded.untagged, " --untagged"),
+        ] {
+            let detail =
+                format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
             let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
-            all.extend((!ids.is_empty()).then(|| {
-                FindingCode::TunnelAtRisk
-                    .finding(&port, what)
-                    .with_fix(hint)
-            }));
+            if !ids.is_empty() {
+                findings.push(
+                    FindingCode::TunnelAtRisk
+                        .finding(&port, detail)
+                        .with_fix(hint),
+                );
+            }
         }
     }
-    Ok(all)
+    Ok(findings)
 }
 
-/// Silence proves a fault only if the other host is among the `examined` ones, and all its links are in use.
-pub fn downgrade_unproven_silent_tunnels(all: &mut [Finding], mut examined: Vec<Option<String>>) {
-    let doubts = [
+/// Downgrades a silent tunnel to a warning unless its remote host is in `examined` and has all its
+/// links in use. Only then does silence prove a fault.
+pub fn downgrade_unproven_silent_tunnels(
+    findings: &mut [Finding],
+    mut examined: Vec<Option<String>>,
+) {
+    let doubtful_codes = [
         FindingCode::LinkUnused,
         FindingCode::LinkDiffers,
         FindingCode::Other,
     ]
     .map(Some);
-    for one in all.iter().filter(|it| doubts.contains(&it.code)) {
-        examined.retain(|host| *host != one.host);
+    for finding in findings
+        .iter()
+        .filter(|finding| doubtful_codes.contains(&finding.code))
+    {
+        examined.retain(|host| *host != finding.host);
     }
-    for one in all {
-        if one.code == Some(FindingCode::TunnelSilent) && !examined.contains(&one.host) {
-            (one.code, one.is_risk) = (Some(FindingCode::TunnelAtRisk), true);
+
+    for finding in findings {
+        if finding.code == Some(FindingCode::TunnelSilent) && !examined.contains(&finding.host) {
+            (finding.code, finding.is_risk) = (Some(FindingCode::TunnelAtRisk), true);
         }
     }
 }
 
 fn probe_for_loops_and_broken_tunnels(
     ctx: &Context,
-    seen: &TunnelAndBridgeSnapshot,
+    snapshot: &TunnelAndBridgeSnapshot,
 ) -> Vec<TunnelFault> {
-    let mut crossings = seen.local_tunnels_per_remote(ctx);
-    // A link that is missing or down is among the differences from the records.
-    crossings.retain(|it| match it.port {
+    let mut tunnel_remotes = snapshot.local_tunnels_per_remote(ctx);
+    // Skip links that are missing or down, which the comparison with the records reports.
+    tunnel_remotes.retain(|remote| match remote.port {
         Some((_, port)) => port.link.iter().all(|link| link.up),
-        None => it.ours.record.bridge.is_none(),
+        None => remote.ours.record.bridge.is_none(),
     });
-    let bridges = Vec::from_iter(seen.bridges.values());
+
+    let bridges = Vec::from_iter(snapshot.bridges.values());
     let interrupt = &ctx.interrupt;
-    let (mut all, loops) = thread::scope(|scope| {
-        let loops = scope
-            .spawn(|| run_fault_probes_in_threads(&bridges, |it| probe_for_loop(it, interrupt)));
-        let faults = run_fault_probes_in_threads(&crossings, |it| {
-            Some(it.find_fault()?.with_subject(it.ours.record.name.as_str()))
+    let (mut faults, loops) = thread::scope(|scope| {
+        let loops = scope.spawn(|| {
+            run_fault_probes_in_threads(&bridges, |bridge| probe_for_loop(bridge, interrupt))
+        });
+        let faults = run_fault_probes_in_threads(&tunnel_remotes, |remote| {
+            Some(
+                remote
+                    .find_fault()?
+                    .with_subject(remote.ours.record.name.as_str()),
+            )
         });
         (faults, loops.join().unwrap_or_default())
     });
-    // In a storm, the other probes are lost.
+
+    // Report only the loops: a broadcast storm makes the other probes fail.
     if !loops.is_empty() {
         return loops;
     }
-    crossings.dedup_by_key(|it| &it.ours.record.name);
-    for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
-        let mut vlans = seen.site.used_vlans(ours);
-        vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
+
+    tunnel_remotes.dedup_by_key(|remote| &remote.ours.record.name);
+    for (tunnel, (bridge, _)) in tunnel_remotes
+        .iter()
+        .filter_map(|remote| Some((remote.ours, remote.port?)))
+    {
+        let mut vlans = snapshot.site.used_vlans(tunnel);
+        vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
         let fault = vlans.into_iter().find_map(|vlan| {
             if bridge.link.stp {
                 find_vlan_cut_off_by_stp(bridge, vlan)
             } else {
-                predict_loop_from_records(ctx, seen, ours.host_bridge_vlan(vlan))
+                predict_loop_from_records(ctx, snapshot, tunnel.host_bridge_vlan(vlan))
             }
         });
-        all.extend(fault.map(|it| it.with_subject(&bridge.link.name)));
+        faults.extend(fault.map(|fault| fault.with_subject(&bridge.link.name)));
     }
-    all
+    faults
 }
 
 fn run_fault_probes_in_threads<T: Sync>(
-    all: &[T],
+    items: &[T],
     probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
 ) -> Vec<TunnelFault> {
-    let run = |some: &[T]| {
+    let run_batch = |batch: &[T]| {
         thread::scope(|scope| {
-            let threads = Vec::from_iter(some.iter().map(|it| scope.spawn(|| probe(it))));
-            Vec::from_iter(threads.into_iter().filter_map(|it| it.join().ok()?))
+            let threads = Vec::from_iter(batch.iter().map(|item| scope.spawn(|| probe(item))));
+            Vec::from_iter(threads.into_iter().filter_map(|thread| thread.join().ok()?))
         })
     };
-    all.chunks(MAX_PARALLEL_PROBES).flat_map(run).collect()
+    items
+        .chunks(MAX_PARALLEL_PROBES)
+        .flat_map(run_batch)
+        .collect()
 }
 
-/// Detects a loop that is only in the records, as it is while one of its hosts is off.
+/// Detects a loop from the records alone. Probes cannot find such a loop while one of its hosts is
+/// off.
 fn predict_loop_from_records(
     ctx: &Context,
-    seen: &TunnelAndBridgeSnapshot,
+    snapshot: &TunnelAndBridgeSnapshot,
     start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
-    let reached = Some(seen.site.simulate_broadcast(start)).filter(|all| all.contains(&start))?;
+    let reached =
+        Some(snapshot.site.simulate_broadcast(start)).filter(|reached| reached.contains(&start))?;
     let registry = ctx.registry().ok()?;
-    let made = |it: &HostBridgeVlan<'_>| {
-        let key = keys::bridge_key(it.0, it.1?);
+    let created_config = |segment: &HostBridgeVlan<'_>| {
+        let key = keys::bridge_key(segment.0, segment.1?);
         registry.get_record::<BridgeRecord>(&key).ok()??.made
     };
-    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|it| it.0)));
-    let what = format!(
+
+    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|segment| segment.0)));
+    let detail = format!(
         "the tunnels of `{}` form a loop once all of them work, among the hosts {hosts}",
         start.1?
     );
-    let has_tree = reached.iter().filter_map(made).any(|it| it.stp);
-    (!has_tree).then(|| TunnelFault::new(what, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
+    let has_stp = reached
+        .iter()
+        .filter_map(created_config)
+        .any(|config| config.stp);
+    (!has_stp)
+        .then(|| TunnelFault::new(detail, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
 }
 
 #[cfg(test)]
@@ -151,15 +189,15 @@ mod tests {
 
     #[test]
     fn silence_is_a_problem_only_if_the_other_hosts_containers_run() {
-        for (other, examined, wanted) in [
+        for (other, examined, expected) in [
             (FindingCode::HostSetup, "h2", true),
             (FindingCode::LinkUnused, "h2", false),
             (FindingCode::HostSetup, "h1", false),
         ] {
-            let mut all = [FindingCode::TunnelSilent, other]
-                .map(|it| it.finding("", "").with_default_host("h2"));
-            super::downgrade_unproven_silent_tunnels(&mut all, vec![Some(examined.into())]);
-            assert_eq!(all[0].is_problem(), wanted);
+            let mut findings = [FindingCode::TunnelSilent, other]
+                .map(|code| code.finding("", "").with_default_host("h2"));
+            super::downgrade_unproven_silent_tunnels(&mut findings, vec![Some(examined.into())]);
+            assert_eq!(findings[0].is_problem(), expected);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `netpipe_access_…`. The labels name no client or port, because a scan would add a series for each.
+//! The `netpipe_access_…` metrics. Their labels name no client or port, because a port scan would
+//! add a series for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,14 +11,15 @@ use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_tenants::access;
 use netpipe_tenants::access::desired::AccessDirection;
 
-/// Writes nothing on a host without lists.
+/// Appends the access list metrics. Appends nothing if no container of this host has an access
+/// list.
 pub(super) fn append_access_list_metrics(
     ctx: &Context,
-    served: &TenantAndNatNetworkList,
+    managed_networks: &TenantAndNatNetworkList,
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {
-    let of_list = |tenant: &TenantName, list: AccessDirection| {
+    let labels_for = |tenant: &TenantName, list: AccessDirection| {
         MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])
     };
     let mut containers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
@@ -25,7 +27,7 @@ pub(super) fn append_access_list_metrics(
         let network = record
             .network
             .as_ref()
-            .and_then(|name| served.find_by_name(name));
+            .and_then(|name| managed_networks.find_by_name(name));
         let Some((tenant, network)) = record.tenant.as_ref().zip(network) else {
             continue;
         };
@@ -45,10 +47,11 @@ pub(super) fn append_access_list_metrics(
             }
         }
     }
+
     let counts = containers.iter().map(|(&(tenant, list, watch), targets)| {
         let mode = if watch { "watch" } else { "enforce" };
         (
-            of_list(tenant, list).with_label("mode", mode),
+            labels_for(tenant, list).with_label("mode", mode),
             targets.len(),
         )
     });
@@ -56,21 +59,24 @@ pub(super) fn append_access_list_metrics(
     if counts.is_empty() {
         return;
     }
+
     let help = "Containers of this host that have an access list, their own or their network's.";
     let name = "netpipe_access_containers";
     text.write_metric_family(MetricKind::Gauge, name, help, &counts, |count| Some(*count));
+
     let mut packets = Vec::new();
     let mut watched = Vec::new();
     for tenant in BTreeSet::from_iter(containers.keys().map(|(tenant, ..)| *tenant)) {
         if let Ok(Some(denied)) = access::read_deny_counters(ctx, tenant) {
-            packets.push((of_list(tenant, AccessDirection::In), denied.inbound));
-            packets.push((of_list(tenant, AccessDirection::Out), denied.outbound));
+            packets.push((labels_for(tenant, AccessDirection::In), denied.inbound));
+            packets.push((labels_for(tenant, AccessDirection::Out), denied.outbound));
             watched.push((
                 MetricLabels::from_pairs(&[("tenant", tenant.as_str())]),
                 denied.watched,
             ));
         }
     }
+
     let help = "Packets that access lists have denied on this host.";
     let name = "netpipe_access_denied_packets_total";
     text.write_metric_family(MetricKind::Counter, name, help, &packets, |count| {

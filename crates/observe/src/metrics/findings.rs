@@ -1,19 +1,27 @@
-//! `netpipe_findings` and `netpipe_problems`: what `status` shows.
+//! The `netpipe_findings` and `netpipe_problems` metrics, which correspond to `netpipe status`.
 
 use std::collections::BTreeMap;
 
 use crate::finding::Finding;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
-pub fn render_finding_metrics(all: &[Finding]) -> String {
+pub fn render_finding_metrics(findings: &[Finding]) -> String {
     let mut text = MetricsTextBuilder::default();
     let mut counts = BTreeMap::<_, u32>::new();
-    let problems = all.iter().filter(|it| it.is_problem()).count();
+    let problems = findings
+        .iter()
+        .filter(|finding| finding.is_problem())
+        .count();
     let help = "The problems that this host sees.";
     text.write_gauge("netpipe_problems", help, problems);
-    for one in all.iter().filter(|it| it.is_problem_or_warning()) {
-        *counts.entry((one.id(), one.is_risk)).or_default() += 1;
+
+    for finding in findings
+        .iter()
+        .filter(|finding| finding.is_problem_or_warning())
+    {
+        *counts.entry((finding.id(), finding.is_risk)).or_default() += 1;
     }
+
     let name = "netpipe_findings";
     let help = "The findings of netpipe status.";
     text.write_header(MetricKind::Gauge, name, help);

@@ -1,4 +1,4 @@
-//! `netpipe_…`: attachments, addresses, leases, tunnels, the agent's work and the store.
+//! The `netpipe_…` metrics: attachments, addresses, leases, tunnels, the agent and the store.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,16 +24,18 @@ pub(super) fn append_all_netpipe_metrics(
 ) {
     let version = MetricLabels::from_pairs(&[("version", env!("CARGO_PKG_VERSION"))]);
     text.write_labelled_gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
-    let parts = [
+
+    let results = [
         append_attachment_and_tenant_metrics(ctx, stats, text),
         append_address_pool_metrics(ctx, text),
         append_tunnel_up_metric(ctx, text),
         super::fabric::probe_hosts_and_append_metrics(ctx, text),
         super::services::append_backend_and_drain_metrics(ctx, text),
     ];
-    for error in parts.into_iter().filter_map(Result::err) {
+    for error in results.into_iter().filter_map(Result::err) {
         ctx.warn(error.to_string());
     }
+
     append_container_traffic_metrics(stats, text);
     append_container_cpu_and_memory(stats, text);
     append_agent_metrics(ctx, text);
@@ -45,28 +47,32 @@ fn append_attachment_and_tenant_metrics(
     stats: &StatsReport,
     text: &mut MetricsTextBuilder,
 ) -> Result<()> {
-    let all = list::read_attachment_link_states(ctx, ctx.registry()?.attachments()?.records)?;
+    let attachments =
+        list::read_attachment_link_states(ctx, ctx.registry()?.attachments()?.records)?;
     let mut states: BTreeMap<&str, u32> = [("active", 0)].into();
-    for one in &all {
-        *states.entry(one.record.state_label()).or_default() += 1;
+    for attachment in &attachments {
+        *states.entry(attachment.record.state_label()).or_default() += 1;
     }
+
     let name = "netpipe_attachments";
     let help = "Recorded attachments of this host by state.";
     text.write_header(MetricKind::Gauge, name, help);
     for (state, count) in states {
         text.write_sample(name, &MetricLabels::from_pairs(&[("state", state)]), count);
     }
-    let all: Vec<_> = all
+
+    let labelled: Vec<_> = attachments
         .iter()
-        .map(|one| (attachment_labels(&one.record), one))
+        .map(|attachment| (attachment_labels(&attachment.record), attachment))
         .collect();
     let name = "netpipe_attachment_up";
     let help = "Whether the link of an attachment is in the kernel, up and has carrier.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &all, |one| {
-        Some(u8::from(one.kernel == list::KernelLinkState::Up))
+    text.write_metric_family(MetricKind::Gauge, name, help, &labelled, |attachment| {
+        Some(u8::from(attachment.kernel == list::KernelLinkState::Up))
     });
-    append_dhcp_lease_metrics(&all, text);
-    tenants::append_metrics(ctx, stats, &all, text)
+
+    append_dhcp_lease_metrics(&labelled, text);
+    tenants::append_metrics(ctx, stats, &labelled, text)
 }
 
 fn attachment_labels(record: &AttachmentRecord) -> MetricLabels {
@@ -84,14 +90,14 @@ fn attachment_labels(record: &AttachmentRecord) -> MetricLabels {
 }
 
 fn append_dhcp_lease_metrics(
-    all: &[(MetricLabels, &list::ListedAttachment)],
+    attachments: &[(MetricLabels, &list::ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {
     let name = "netpipe_lease_expires_seconds";
     let help = "When a DHCP lease ends unless it is renewed, in seconds since 1970.";
     text.write_header(MetricKind::Gauge, name, help);
-    for (labels, one) in all {
-        let leases = one.record.leasing.leases.iter();
+    for (labels, attachment) in attachments {
+        let leases = attachment.record.leasing.leases.iter();
         for lease in leases.filter(|lease| lease.seconds != INFINITE_LEASE_SECS) {
             let labels = labels.with_label("address", &lease.address.to_string());
             text.write_sample(name, &labels, lease.obtained + u64::from(lease.seconds));
@@ -100,9 +106,10 @@ fn append_dhcp_lease_metrics(
 }
 
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
-    let mut all = Vec::new();
+    let mut pools = Vec::new();
     let networks = network::list(ctx)?;
-    // The copy has only this host's addresses.
+    // Skip these metrics while offline: the local copy of the records has only this host's
+    // addresses.
     if ctx.records.is_offline()
         && !ctx
             .records
@@ -113,14 +120,16 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     {
         return Ok(());
     }
-    let taken: Vec<Vec<IpAddr>> = ctx.records.with_allocated_addresses(|all| {
-        let taken = networks
+
+    let used_ips: Vec<Vec<IpAddr>> = ctx.records.with_allocated_addresses(|allocations| {
+        networks
             .iter()
-            .map(|(name, _)| all.used_addresses(name).collect());
-        taken.collect()
+            .map(|(name, _)| allocations.used_addresses(name).collect())
+            .collect()
     })?;
-    for ((name, spec), mut taken) in networks.into_iter().zip(taken) {
-        taken.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
+
+    for ((name, spec), mut used_ips) in networks.into_iter().zip(used_ips) {
+        used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
@@ -132,30 +141,39 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
                     ("family", family),
                     ("tenant", tenant),
                 ]);
-                let room = (
+                let counts = (
                     count_free_addresses(&spec, &[], is_v4),
-                    count_free_addresses(&spec, &taken, is_v4),
+                    count_free_addresses(&spec, &used_ips, is_v4),
                 );
-                all.push((labels, room));
+                pools.push((labels, counts));
             }
         }
     }
+
     let name = "netpipe_network_addresses";
     let help = "Addresses that a network has for containers.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &all, |(size, _)| Some(*size));
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(size, _)| {
+        Some(*size)
+    });
     let name = "netpipe_network_addresses_free";
     let help = "Those that nobody has yet.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &all, |(_, free)| Some(*free));
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(_, free)| {
+        Some(*free)
+    });
     Ok(())
 }
 
-/// The number of free addresses of one family in a network. It is a float because IPv6 counts
+/// Counts the free addresses of one family in a network. The result is a float, because IPv6 counts
 /// overflow an integer.
 fn count_free_addresses(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f64 {
-    let given = allocatable_ranges(spec, is_v4);
-    let excluded = spec.exclude.iter();
-    let excluded = excluded.filter(|range| range.first.is_ipv4() == is_v4);
-    let excluded = merge_overlapping_ranges(excluded.map(address_range_to_numeric));
+    let allocatable = allocatable_ranges(spec, is_v4);
+    let excluded = merge_overlapping_ranges(
+        spec.exclude
+            .iter()
+            .filter(|range| range.first.is_ipv4() == is_v4)
+            .map(address_range_to_numeric),
+    );
+
     let size = |(first, last): NumericIpRange| {
         if first <= last {
             (last - first) as f64 + 1.0
@@ -163,61 +181,78 @@ fn count_free_addresses(spec: &NetworkSpec, taken: &[IpAddr], is_v4: bool) -> f6
             0.0
         }
     };
-    let all: f64 = given.iter().copied().map(size).sum();
-    let common = |one: &NumericIpRange, other: &NumericIpRange| {
-        size((one.0.max(other.0), one.1.min(other.1)))
-    };
-    let lost = given
+    let overlap = |a: &NumericIpRange, b: &NumericIpRange| size((a.0.max(b.0), a.1.min(b.1)));
+    let total: f64 = allocatable.iter().copied().map(size).sum();
+    let excluded_count: f64 = allocatable
         .iter()
-        .flat_map(|one| excluded.iter().map(move |other| common(one, other)));
-    let is_in =
-        |all: &[NumericIpRange], ip: u128| all.iter().any(|one| (one.0..=one.1).contains(&ip));
-    let used = taken.iter().chain(&spec.gateways);
-    let used = used.filter(|ip| ip.is_ipv4() == is_v4);
-    let mut used: Vec<u128> = used.map(|ip| ip_to_u128(*ip)).collect();
+        .flat_map(|range| {
+            excluded
+                .iter()
+                .map(move |exclusion| overlap(range, exclusion))
+        })
+        .sum();
+
+    let contains = |ranges: &[NumericIpRange], ip: u128| {
+        ranges.iter().any(|range| (range.0..=range.1).contains(&ip))
+    };
+    let mut used: Vec<u128> = taken
+        .iter()
+        .chain(&spec.gateways)
+        .filter(|ip| ip.is_ipv4() == is_v4)
+        .map(|ip| ip_to_u128(*ip))
+        .collect();
     used.sort_unstable();
     used.dedup();
-    used.retain(|ip| is_in(&given, *ip) && !is_in(&excluded, *ip));
-    (all - lost.sum::<f64>() - used.len() as f64).max(0.0)
+    used.retain(|ip| contains(&allocatable, *ip) && !contains(&excluded, *ip));
+
+    (total - excluded_count - used.len() as f64).max(0.0)
 }
 
 /// The first and last address of a range, as numbers.
 type NumericIpRange = (u128, u128);
 
-/// The disjoint ranges from which a network allocates addresses.
+/// Returns the disjoint ranges from which a network allocates addresses.
 fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
-    let subnets = spec.subnets.iter();
-    let subnets = subnets.filter(|subnet| subnet.is_ipv4() == is_v4);
+    let subnets = spec
+        .subnets
+        .iter()
+        .filter(|subnet| subnet.is_ipv4() == is_v4);
     merge_overlapping_ranges(subnets.flat_map(|subnet| {
         let first = ip_to_u128(subnet.network());
         let last = ip_to_u128(subnet.broadcast());
         // Exclude IPv4's network and broadcast addresses.
-        let whole = if is_v4 && subnet.prefix() < 31 {
+        let usable = if is_v4 && subnet.prefix() < 31 {
             (first + 1, last - 1)
         } else {
             (first, last)
         };
-        let ranges = spec.ranges.iter();
-        let ranges = ranges.filter(|range| subnet.contains(range.first));
-        let own: Vec<NumericIpRange> = ranges
+
+        let ranges: Vec<NumericIpRange> = spec
+            .ranges
+            .iter()
+            .filter(|range| subnet.contains(range.first))
             .map(address_range_to_numeric)
-            .map(|(first, last)| (first.max(whole.0), last.min(whole.1)))
+            .map(|(first, last)| (first.max(usable.0), last.min(usable.1)))
             .collect();
-        if own.is_empty() { vec![whole] } else { own }
+        if ranges.is_empty() {
+            vec![usable]
+        } else {
+            ranges
+        }
     }))
 }
 
 fn merge_overlapping_ranges(spans: impl Iterator<Item = NumericIpRange>) -> Vec<NumericIpRange> {
-    let mut all: Vec<NumericIpRange> = spans.collect();
-    all.sort_unstable();
-    all.dedup_by(|next, before| {
-        let meets = next.0 <= before.1;
-        if meets {
-            before.1 = before.1.max(next.1);
+    let mut ranges: Vec<NumericIpRange> = spans.collect();
+    ranges.sort_unstable();
+    ranges.dedup_by(|next, previous| {
+        let overlaps = next.0 <= previous.1;
+        if overlaps {
+            previous.1 = previous.1.max(next.1);
         }
-        meets
+        overlaps
     });
-    all
+    ranges
 }
 
 fn ip_to_u128(ip: IpAddr) -> u128 {
@@ -235,11 +270,17 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
     let name = "netpipe_tunnel_up";
     let help = "Whether a recorded tunnel is in the kernel and up.";
     text.write_header(MetricKind::Gauge, name, help);
-    for record in ctx.registry()?.tunnels()?.iter().filter(|it| !it.ovs) {
+
+    for record in ctx
+        .registry()?
+        .tunnels()?
+        .iter()
+        .filter(|record| !record.ovs)
+    {
         let mut up = true;
-        for own in record.per_link_records() {
-            let link = links::find(&mut ctx.open_host_netlink()?, &own.name)?;
-            up &= link.is_some_and(|link| link.up && link.alias == Some(own.owner_mark()));
+        for link_record in record.per_link_records() {
+            let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;
+            up &= link.is_some_and(|link| link.up && link.alias == Some(link_record.owner_mark()));
         }
         text.write_sample(
             name,
@@ -264,64 +305,79 @@ const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
 ];
 
 fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
-    let all = stats.containers.iter().flat_map(|container| {
-        let own = container.interfaces.iter();
-        own.map(|one: &InterfaceStats| {
-            let part = |value: &Option<String>| value.clone().unwrap_or_default();
-            let labels = MetricLabels::from_pairs(&[
-                ("target", &container.target),
-                ("ifname", &one.ifname),
-                ("link", &part(&one.link)),
-                ("vlan", &part(&one.vlan)),
-                ("network", &part(&one.network)),
-                ("tenant", &part(&one.tenant)),
-            ]);
-            (labels, one)
-        })
+    let interfaces = stats.containers.iter().flat_map(|container| {
+        container
+            .interfaces
+            .iter()
+            .map(|interface: &InterfaceStats| {
+                let or_empty = |value: &Option<String>| value.clone().unwrap_or_default();
+                let labels = MetricLabels::from_pairs(&[
+                    ("target", &container.target),
+                    ("ifname", &interface.ifname),
+                    ("link", &or_empty(&interface.link)),
+                    ("vlan", &or_empty(&interface.vlan)),
+                    ("network", &or_empty(&interface.network)),
+                    ("tenant", &or_empty(&interface.tenant)),
+                ]);
+                (labels, interface)
+            })
     });
-    let all: Vec<_> = all.collect();
-    for (unit, what, count) in TRAFFIC_METRICS {
+    let interfaces: Vec<_> = interfaces.collect();
+
+    for (unit, subject, count) in TRAFFIC_METRICS {
         let name = format!("netpipe_interface_received_{unit}_total");
-        let help = format!("{what} that a container's interface received.");
-        text.write_metric_family(MetricKind::Counter, &name, &help, &all, |one| {
-            Some(count(&one.received))
-        });
+        let help = format!("{subject} that a container's interface received.");
+        text.write_metric_family(
+            MetricKind::Counter,
+            &name,
+            &help,
+            &interfaces,
+            |interface| Some(count(&interface.received)),
+        );
         let name = format!("netpipe_interface_sent_{unit}_total");
-        let help = format!("{what} that a container's interface sent.");
-        text.write_metric_family(MetricKind::Counter, &name, &help, &all, |one| {
-            Some(count(&one.sent))
-        });
+        let help = format!("{subject} that a container's interface sent.");
+        text.write_metric_family(
+            MetricKind::Counter,
+            &name,
+            &help,
+            &interfaces,
+            |interface| Some(count(&interface.sent)),
+        );
     }
 }
 
 fn append_container_cpu_and_memory(stats: &StatsReport, text: &mut MetricsTextBuilder) {
-    let all = stats.containers.iter().filter_map(|one| {
-        let labels = MetricLabels::from_pairs(&[("target", &one.target), ("image", &one.image)]);
-        Some((labels, one.usage?))
+    let containers = stats.containers.iter().filter_map(|container| {
+        let labels =
+            MetricLabels::from_pairs(&[("target", &container.target), ("image", &container.image)]);
+        Some((labels, container.usage?))
     });
-    let all: Vec<_> = all.collect();
+    let containers: Vec<_> = containers.collect();
+
     let name = "netpipe_container_cpu_seconds_total";
     let help = "Processor time of a container.";
-    text.write_metric_family(MetricKind::Counter, name, help, &all, |used| {
-        Some(used.cpu_seconds)
+    text.write_metric_family(MetricKind::Counter, name, help, &containers, |usage| {
+        Some(usage.cpu_seconds)
     });
     let name = "netpipe_container_memory_bytes";
     let help = "Memory of a container, without what the kernel can drop at once.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &all, |used| {
-        Some(used.memory_bytes)
+    text.write_metric_family(MetricKind::Gauge, name, help, &containers, |usage| {
+        Some(usage.memory_bytes)
     });
 }
 
-/// The agent's event counts since its start, if it is running.
+/// Appends whether the agent is running and, if so, its problems, pauses and event counts.
 fn append_agent_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     let status = agent::query_status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";
     text.write_gauge(name, "Whether the agent runs.", u8::from(status.is_some()));
+
     let Some(status) = status else { return };
     let help = "Things that differ from their records, and that the agent cannot repair.";
     text.write_gauge("netpipe_agent_problems", help, status.problems.len());
     let help = "Pauses of the agent's repairs that are in force.";
     text.write_gauge("netpipe_agent_pauses", help, status.paused.len());
+
     let name = "netpipe_agent_events_total";
     let help = "Events of the agent: links repaired, failures and more.";
     text.write_header(MetricKind::Counter, name, help);

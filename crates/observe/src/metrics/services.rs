@@ -1,4 +1,4 @@
-//! `netpipe_service_…`, and whether this host is drained.
+//! The `netpipe_service_…` metrics, and whether this host is drained.
 
 use crate::service::{AllServicesStatus, ServiceView, count_backends_by_state};
 use netpipe_base::Result;
@@ -6,7 +6,8 @@ use netpipe_context::Context;
 use netpipe_registry::service::BackendState;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 
-/// Writes nothing on a host without services and without a drain. It asks no other host.
+/// Appends the service metrics, without querying other hosts. Appends nothing if there are no
+/// services and this host is not drained.
 pub(super) fn append_backend_and_drain_metrics(
     ctx: &Context,
     text: &mut MetricsTextBuilder,
@@ -16,14 +17,16 @@ pub(super) fn append_backend_and_drain_metrics(
     if services.all.is_empty() && !is_drained {
         return Ok(());
     }
+
     let help = "Whether this host is drained, so that its backends get no new connections.";
     text.write_gauge("netpipe_host_drained", help, u8::from(is_drained));
+
     let name = "netpipe_service_backends";
     let help = "Backends of a service on all hosts, by their state as this host sees it.";
     text.write_header(MetricKind::Gauge, name, help);
     for service in &services.all {
         let mut counts = count_backends_by_state(&service.backends);
-        // An alert needs the zero.
+        // Always report the healthy count, because an alert must be able to match zero.
         counts.entry(BackendState::Healthy).or_default();
         for (state, count) in counts {
             text.write_sample(
@@ -33,6 +36,7 @@ pub(super) fn append_backend_and_drain_metrics(
             );
         }
     }
+
     services.load_local_connection_counts(ctx)?;
     let name = "netpipe_service_connections";
     let help = "Open inbound connections of a backend on this host.";

@@ -1,4 +1,4 @@
-//! `netpipe_tenant_…` and published ports.
+//! The `netpipe_tenant_…` metrics, and the metric of published ports.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,17 +18,19 @@ use netpipe_tenants::lookup::{self, host_needs_tenant_router, open_router_netns}
 struct TenantMetrics<'a> {
     networks: usize,
     containers: usize,
-    /// None if the host needs none.
+    /// Whether the tenant's router exists on this host. `None` if the host needs no router for the
+    /// tenant.
     has_router: Option<bool>,
-    /// The host's end of the way out.
+    /// The statistics of the host's end of the tenant's uplink.
     uplink: Option<&'a InterfaceStats>,
     counts: Option<RouterConntrackCounters>,
     max_connections: u32,
-    /// The connections that the host has dropped for their rate.
+    /// The number of connections that the host dropped because the tenant opened them too fast.
     too_fast: u64,
 }
 
-/// Writes nothing on a host without tenants and ports.
+/// Appends the metrics of published ports, access lists and tenants. Appends nothing on a host
+/// without tenants and ports.
 pub(super) fn append_metrics(
     ctx: &Context,
     stats: &StatsReport,
@@ -36,43 +38,54 @@ pub(super) fn append_metrics(
     text: &mut MetricsTextBuilder,
 ) -> Result<()> {
     append_published_ports_gauge(attachments, text);
-    let served = TenantAndNatNetworkList::read(ctx)?;
-    access::append_access_list_metrics(ctx, &served, attachments, text);
-    let all = collect_tenant_metrics(ctx, &served, stats, attachments)?;
-    if all.is_empty() {
+    let managed_networks = TenantAndNatNetworkList::read(ctx)?;
+    access::append_access_list_metrics(ctx, &managed_networks, attachments, text);
+    let tenants = collect_tenant_metrics(ctx, &managed_networks, stats, attachments)?;
+    if tenants.is_empty() {
         return Ok(());
     }
+
     let mut gauge = |name: &str, help: &str, value: fn(&TenantMetrics<'_>) -> usize| {
-        text.write_metric_family(MetricKind::Gauge, name, help, &all, |one| Some(value(one)));
+        text.write_metric_family(MetricKind::Gauge, name, help, &tenants, |tenant| {
+            Some(value(tenant))
+        });
     };
     let help = "Networks of a tenant.";
-    gauge("netpipe_tenant_networks", help, |one| one.networks);
+    gauge("netpipe_tenant_networks", help, |tenant| tenant.networks);
     let help = "Containers of this host in a tenant's networks.";
-    gauge("netpipe_tenant_containers", help, |one| one.containers);
+    gauge("netpipe_tenant_containers", help, |tenant| {
+        tenant.containers
+    });
+
     let help = "Whether a tenant's router is on this host.";
     let name = "netpipe_tenant_router_up";
-    text.write_metric_family(MetricKind::Gauge, name, help, &all, |one| {
-        one.has_router.map(u8::from)
+    text.write_metric_family(MetricKind::Gauge, name, help, &tenants, |tenant| {
+        tenant.has_router.map(u8::from)
     });
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
-    text.write_metric_family(MetricKind::Counter, name, help, &all, |one| {
-        Some(one.counts.as_ref()?.dropped)
+    text.write_metric_family(MetricKind::Counter, name, help, &tenants, |tenant| {
+        Some(tenant.counts.as_ref()?.dropped)
     });
-    append_conntrack_metrics(&all, text);
+    append_conntrack_metrics(&tenants, text);
+
     type TrafficDirectionGetter = fn(&InterfaceStats) -> OneWayTrafficStats;
-    // The host's end receives what the tenant sends.
-    let ways: [(_, _, TrafficDirectionGetter); 2] = [
+    // The uplink's host end receives what the tenant sends, so swap the directions.
+    let directions: [(_, _, TrafficDirectionGetter); 2] = [
         ("received", "from", |end| end.sent),
         ("sent", "to", |end| end.received),
     ];
-    for (verb, direction, traffic) in ways {
+    for (verb, direction, traffic) in directions {
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
             let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
-            text.write_metric_family(MetricKind::Counter, &name, &help, &all, |one| {
-                let all = traffic(one.uplink?);
-                Some(if is_bytes { all.bytes } else { all.packets })
+            text.write_metric_family(MetricKind::Counter, &name, &help, &tenants, |tenant| {
+                let totals = traffic(tenant.uplink?);
+                Some(if is_bytes {
+                    totals.bytes
+                } else {
+                    totals.packets
+                })
             });
         }
     }
@@ -80,25 +93,26 @@ pub(super) fn append_metrics(
 }
 
 fn append_conntrack_metrics(
-    all: &[(MetricLabels, TenantMetrics<'_>)],
+    tenants: &[(MetricLabels, TenantMetrics<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
     let name = "netpipe_tenant_tracked_connections";
     let help =
         "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
-    text.write_metric_family(MetricKind::Gauge, name, help, all, |one| {
-        Some(one.counts.as_ref()?.usage?.entries)
+    text.write_metric_family(MetricKind::Gauge, name, help, tenants, |tenant| {
+        Some(tenant.counts.as_ref()?.usage?.entries)
     });
     let name = "netpipe_tenant_max_connections";
     let help = "The limit on a tenant's open connections from this host to external networks.";
-    text.write_metric_family(MetricKind::Gauge, name, help, all, |one| {
-        Some(one.max_connections)
+    text.write_metric_family(MetricKind::Gauge, name, help, tenants, |tenant| {
+        Some(tenant.max_connections)
     });
     let name = "netpipe_tenant_refused_connections_total";
     let help = "Attempts to connect that this limit has dropped.";
-    text.write_metric_family(MetricKind::Counter, name, help, all, |one| {
-        Some(one.counts.as_ref()?.refused + one.too_fast)
+    text.write_metric_family(MetricKind::Counter, name, help, tenants, |tenant| {
+        Some(tenant.counts.as_ref()?.refused + tenant.too_fast)
     });
+
     if let Some(usage) = conntrack::read_table_usage() {
         let help = "Connections that the host tracks.";
         text.write_gauge("netpipe_conntrack_entries", help, usage.entries);
@@ -110,12 +124,12 @@ fn append_conntrack_metrics(
 
 fn collect_tenant_metrics<'a>(
     ctx: &Context,
-    served: &TenantAndNatNetworkList,
+    managed_networks: &TenantAndNatNetworkList,
     stats: &'a StatsReport,
     attachments: &[(MetricLabels, &ListedAttachment)],
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {
     let limits = lookup::read_managed_networks(ctx)?;
-    let too_fast = connection_rate_limit::read_drops_by_uplink().unwrap_or_default();
+    let drops_by_uplink = connection_rate_limit::read_drops_by_uplink().unwrap_or_default();
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
@@ -125,20 +139,28 @@ fn collect_tenant_metrics<'a>(
                 .insert(&record.owner.target);
         }
     }
-    let all = served.tenants().into_iter().map(|name| {
+
+    let tenants = managed_networks.tenants().into_iter().map(|name| {
         let router = open_router_netns(ctx, name).ok().flatten();
-        let is_due = router.is_some() || host_needs_tenant_router(ctx, name).unwrap_or(true);
-        let has_router = is_due.then_some(router.is_some());
-        let uplink = served.tenant_uplink_name(name).and_then(|uplink| {
-            let mut all = stats.host.as_ref()?.interfaces.iter();
-            all.find(|one| one.ifname == uplink.as_str())
-        });
-        let tenant = TenantMetrics {
-            too_fast: served
+        let needs_router = router.is_some() || host_needs_tenant_router(ctx, name).unwrap_or(true);
+        let has_router = needs_router.then_some(router.is_some());
+        let uplink = managed_networks
+            .tenant_uplink_name(name)
+            .and_then(|uplink| {
+                stats
+                    .host
+                    .as_ref()?
+                    .interfaces
+                    .iter()
+                    .find(|interface| interface.ifname == uplink.as_str())
+            });
+
+        let metrics = TenantMetrics {
+            too_fast: managed_networks
                 .tenant_uplink_name(name)
-                .and_then(|it| too_fast.get(it.as_str()).copied())
+                .and_then(|uplink| drops_by_uplink.get(uplink.as_str()).copied())
                 .unwrap_or(0),
-            networks: served.networks_of_tenant(name).len(),
+            networks: managed_networks.networks_of_tenant(name).len(),
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
@@ -147,18 +169,18 @@ fn collect_tenant_metrics<'a>(
         };
         (
             MetricLabels::from_pairs(&[("tenant", name.as_str())]),
-            tenant,
+            metrics,
         )
     });
-    Ok(all.collect())
+    Ok(tenants.collect())
 }
 
 fn append_published_ports_gauge(
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {
-    let all = attachments.iter().flat_map(|(labels, one)| {
-        one.record.publish.iter().map(move |port| {
+    let ports = attachments.iter().flat_map(|(labels, attachment)| {
+        attachment.record.publish.iter().map(move |port| {
             let address = port.address.map(|ip| ip.to_string());
             let mut labels = labels.with_label("address", &address.unwrap_or_default());
             labels.add("host_port", &port.host.to_string());
@@ -167,10 +189,11 @@ fn append_published_ports_gauge(
             (labels, port.count)
         })
     });
-    let all: Vec<_> = all.collect();
-    if !all.is_empty() {
+    let ports: Vec<_> = ports.collect();
+
+    if !ports.is_empty() {
         let help = "Ports of the host that lead to a container: 1, or the length of a range.";
         let name = "netpipe_published_ports";
-        text.write_metric_family(MetricKind::Gauge, name, help, &all, |count| Some(*count));
+        text.write_metric_family(MetricKind::Gauge, name, help, &ports, |count| Some(*count));
     }
 }

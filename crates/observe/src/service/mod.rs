@@ -1,5 +1,5 @@
-//! The services of all tenants, as this host sees them. All views use this model, and its field names are those of
-//! `--json`.
+//! The services of all tenants, as this host sees them. All views use this model, whose field names
+//! are the keys of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use netpipe_tenants::mesh::{self, unreachable_hosts};
 
 #[derive(Debug, Default)]
 pub struct AllServicesStatus {
-    /// By tenant and name.
+    /// All services, sorted by tenant and name.
     pub all: Vec<ServiceView>,
     pub drained: BTreeSet<String>,
     states: BTreeMap<AttachmentId, BackendState>,
@@ -35,19 +35,19 @@ pub struct AllServicesStatus {
 pub struct ServiceView {
     #[serde(rename = "service")]
     pub name: ServiceName,
-    /// The first of its addresses, which is that of IPv4 if it has one.
+    /// The service's first address, which is its IPv4 address if it has one.
     pub address: Option<IpAddr>,
     pub addresses: Vec<IpAddr>,
     pub tenant: TenantName,
     pub network: Option<NetworkName>,
-    /// The ports that any of its backends publishes.
+    /// The ports that any of the service's backends publishes.
     pub ports: Vec<PortMapping>,
     pub conflicts: Vec<ServicePortTakenOnHost>,
-    /// By host and name.
+    /// The service's backends, sorted by host and name.
     pub backends: Vec<BackendView>,
 }
 
-/// A port on every host that something else holds on one of them.
+/// A port that a service publishes on every host, but that something else uses on one host.
 #[derive(Debug, Clone, Serialize)]
 pub struct ServicePortTakenOnHost {
     pub host: String,
@@ -62,40 +62,54 @@ pub struct BackendView {
     pub host: String,
     pub addresses: Vec<IpAddr>,
     pub state: BackendState,
-    /// None if its host has not been asked, or has not answered.
+    /// The number of open connections. `None` if the backend's host was not queried or did not
+    /// respond.
     pub connections: Option<usize>,
-    /// Empty in all but its first service.
+    /// The backend's published ports. For a backend of several services, they are listed only under
+    /// the first service.
     pub ports: Vec<PortMapping>,
     #[serde(skip)]
     pub owner: AttachmentId,
 }
 
 impl AllServicesStatus {
-    /// Reads the records, and asks no other host. A store without services costs one small read.
+    /// Reads the services from the records, without querying other hosts. If there are no services,
+    /// this costs one small read.
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        let backends = catalog.services.values().flat_map(|it| &it.backends);
+        let backends = catalog
+            .services
+            .values()
+            .flat_map(|service| &service.backends);
         let mut states = BTreeMap::new();
-        let mut own = Vec::new();
+        let mut local_backends = Vec::new();
         for record in backends {
             let state = catalog.backend_state(record, &unreachable);
             let is_new = states.insert(record.owner.clone(), state).is_none();
             if is_new && record.owner.host == ctx.host && !record.is_unfinished() {
-                own.push(record.clone());
+                local_backends.push(record.clone());
             }
         }
-        // Without an agent, or after a boot, nobody has recorded that a container is gone.
-        let compared = list::read_attachment_link_states(ctx, own)?.into_iter();
-        let gone = compared.filter(|one| one.kernel == KernelLinkState::Missing);
-        states.extend(gone.map(|one| (one.record.owner, BackendState::Stopped)));
-        let all = catalog.services.into_iter();
-        let all = all.map(|(name, entry)| ServiceView::new(name, entry, &states));
+
+        // Check the local backends' links: without an agent, or after a reboot, the records still
+        // list containers that no longer exist.
+        for attachment in list::read_attachment_link_states(ctx, local_backends)? {
+            if attachment.kernel == KernelLinkState::Missing {
+                states.insert(attachment.record.owner, BackendState::Stopped);
+            }
+        }
+
+        let views = catalog
+            .services
+            .into_iter()
+            .map(|(name, entry)| ServiceView::new(name, entry, &states));
         let mut services = Self {
-            all: all.collect(),
+            all: views.collect(),
             drained: catalog.drained.into_keys().collect(),
             states,
         };
+
         if ctx.records.is_offline() {
             let saved = mesh::read_saved_mesh(&ctx.state_dir)
                 .unwrap_or_default()
@@ -106,56 +120,64 @@ impl AllServicesStatus {
         Ok(services)
     }
 
-    /// The local copy lacks the other hosts' backends, but the agent has saved the healthy ones for the routers.
+    /// Adds other hosts' backends while the store is offline. The local copy of the records lacks
+    /// them, but the agent has saved the healthy ones for the routers.
     fn add_cached_remote_backends(
         &mut self,
         saved: &[MeshBackend],
         unreachable: &BTreeSet<String>,
     ) {
-        for offer in saved
+        for backend in saved
             .iter()
-            .filter(|it| !self.states.contains_key(&it.owner))
+            .filter(|backend| !self.states.contains_key(&backend.owner))
         {
-            let host = &offer.owner.host;
+            let host = &backend.owner.host;
             let state = match (unreachable.contains(host), self.drained.contains(host)) {
                 (true, _) => BackendState::Unreachable,
                 (false, true) => BackendState::Drained,
                 (false, false) => BackendState::Healthy,
             };
-            let of_tenant = self.all.iter_mut().filter(|it| it.tenant == offer.tenant);
-            for service in
-                of_tenant.filter(|it| it.address.is_some_and(|ip| offer.services.contains(&ip)))
-            {
+            let tenant_services = self
+                .all
+                .iter_mut()
+                .filter(|service| service.tenant == backend.tenant);
+            for service in tenant_services.filter(|service| {
+                service
+                    .address
+                    .is_some_and(|ip| backend.services.contains(&ip))
+            }) {
                 service.backends.push(BackendView {
-                    target: offer.owner.target.to_string(),
+                    target: backend.owner.target.to_string(),
                     host: host.clone(),
-                    addresses: offer.addresses.clone(),
+                    addresses: backend.addresses.clone(),
                     state,
                     connections: None,
                     ports: Vec::new(),
-                    owner: offer.owner.clone(),
+                    owner: backend.owner.clone(),
                 });
             }
         }
     }
 
-    /// The state of an attachment, if it is a backend.
+    /// Returns an attachment's backend state, or `None` if it is no backend.
     pub fn backend_state(&self, owner: &AttachmentId) -> Option<BackendState> {
         self.states.get(owner).copied()
     }
 
-    /// Keeps the one service of this name.
+    /// Removes all services except the one with this name. Fails if no service or several services
+    /// match.
     pub fn retain_named_service(&mut self, name: &str, tenant: Option<&TenantName>) -> Result<()> {
-        let bare: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
-        let all = &mut self.all;
-        all.retain(|one| tenant.is_none_or(|it| one.tenant == *it));
-        let names = all.iter().map(|one| one.name.as_str());
-        let hint = find_similar_name(bare.as_str(), names).map_or_else(
+        let bare_name: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
+        let services = &mut self.all;
+        services.retain(|service| tenant.is_none_or(|tenant| service.tenant == *tenant));
+        let names = services.iter().map(|service| service.name.as_str());
+        let hint = find_similar_name(bare_name.as_str(), names).map_or_else(
             || "see all services: netpipe service list".to_owned(),
             |name| format!("did you mean `{name}`?"),
         );
-        all.retain(|one| one.matches_name(name));
-        match (&all[..], tenant) {
+
+        services.retain(|service| service.matches_name(name));
+        match (&services[..], tenant) {
             ([_], _) => Ok(()),
             ([], None) => {
                 Err(Error::not_found(format!("no tenant has a service `{name}`")).with_hint(hint))
@@ -165,11 +187,13 @@ impl AllServicesStatus {
             ))
             .with_hint(hint)),
             ([first, ..], _) => {
-                let tenants = netpipe_spec::join_with_commas(all.iter().map(|one| &one.tenant));
-                let error = format!("several tenants have a service `{name}`: {tenants}");
+                let tenants =
+                    netpipe_spec::join_with_commas(services.iter().map(|service| &service.tenant));
+                let message = format!("several tenants have a service `{name}`: {tenants}");
                 let tenant = &first.tenant;
-                let hint = format!("choose one: netpipe service show {bare} --tenant {tenant}");
-                Err(Error::usage(error).with_hint(hint))
+                let hint =
+                    format!("choose one: netpipe service show {bare_name} --tenant {tenant}");
+                Err(Error::usage(message).with_hint(hint))
             }
         }
     }
@@ -180,15 +204,17 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    /// Asks all hosts that matter for their connections and their taken ports, and warns of each that does not answer.
+    /// Queries the relevant hosts for their connection counts and port conflicts, and warns about
+    /// each host that does not respond.
     pub fn fetch_host_reports(&mut self, ctx: &Context) -> Result<()> {
-        let backends = self.all.iter().flat_map(|one| &one.backends);
-        let mut hosts = BTreeSet::from_iter(backends.map(|one| one.host.clone()));
-        let mut ports = self.all.iter().flat_map(|one| &one.ports);
+        let backends = self.all.iter().flat_map(|service| &service.backends);
+        let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));
+        let mut ports = self.all.iter().flat_map(|service| &service.ports);
         if ports.any(|port| port.fabric) {
             hosts.extend(host::list_running_agents(ctx.records.kv()?)?.into_keys());
             hosts.insert(ctx.host.clone());
         }
+
         let mut reports = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
@@ -204,12 +230,19 @@ impl AllServicesStatus {
     }
 
     fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
-        report.connections.retain(|one| one.owner.host == host);
+        report
+            .connections
+            .retain(|counts| counts.owner.host == host);
         self.set_connection_counts(&report.connections);
-        for conflict in report.conflicts.into_iter().filter(|it| !it.is_open) {
-            let mut all = self.all.iter_mut();
-            let its = all.find(|it| it.tenant == conflict.tenant && it.name == conflict.service);
-            if let Some(service) = its {
+        for conflict in report
+            .conflicts
+            .into_iter()
+            .filter(|conflict| !conflict.is_open)
+        {
+            let service = self.all.iter_mut().find(|service| {
+                service.tenant == conflict.tenant && service.name == conflict.service
+            });
+            if let Some(service) = service {
                 service.conflicts.push(ServicePortTakenOnHost {
                     host: host.to_owned(),
                     protocol: conflict.protocol,
@@ -220,9 +253,13 @@ impl AllServicesStatus {
         }
     }
 
-    fn set_connection_counts(&mut self, counted: &[BackendConnectionCounts]) {
-        let counts = BTreeMap::from_iter(counted.iter().map(|one| (&one.owner, one.open)));
-        for backend in self.all.iter_mut().flat_map(|one| &mut one.backends) {
+    fn set_connection_counts(&mut self, reported: &[BackendConnectionCounts]) {
+        let counts = BTreeMap::from_iter(reported.iter().map(|entry| (&entry.owner, entry.open)));
+        for backend in self
+            .all
+            .iter_mut()
+            .flat_map(|service| &mut service.backends)
+        {
             let count = counts.get(&backend.owner).copied();
             backend.connections = count.or(backend.connections);
         }
@@ -235,19 +272,25 @@ impl ServiceView {
         entry: ServiceWithBackends,
         states: &BTreeMap<AttachmentId, BackendState>,
     ) -> Self {
-        let first = entry.backends.first();
-        let copy = first.and_then(|record| record.services().find(|it| it.name == name));
-        let copy = copy.map(|it| &it.addresses);
-        let recorded = entry.record.as_ref().map(|it| &it.addresses);
-        let mut addresses = recorded.or(copy).cloned().unwrap_or_default();
+        let addresses_in_backend = entry
+            .backends
+            .first()
+            .and_then(|record| record.services().find(|service| service.name == name))
+            .map(|service| &service.addresses);
+        let recorded = entry.record.as_ref().map(|record| &record.addresses);
+        let mut addresses = recorded
+            .or(addresses_in_backend)
+            .cloned()
+            .unwrap_or_default();
         addresses.sort_unstable();
-        let backend = |record: AttachmentRecord| BackendView {
+
+        let to_backend_view = |record: AttachmentRecord| BackendView {
             target: record.owner.target.to_string(),
             host: record.owner.host.clone(),
             addresses: record
                 .static_and_leased_addresses()
                 .iter()
-                .map(|it| it.ip())
+                .map(|address| address.ip())
                 .collect(),
             state: states
                 .get(&record.owner)
@@ -261,45 +304,48 @@ impl ServiceView {
             },
             owner: record.owner,
         };
-        let backends = Vec::from_iter(entry.backends.into_iter().map(backend));
+        let backends = Vec::from_iter(entry.backends.into_iter().map(to_backend_view));
+
         let mut ports = Vec::new();
-        for port in backends.iter().flat_map(|one| &one.ports) {
+        for port in backends.iter().flat_map(|backend| &backend.ports) {
             if !ports.contains(port) {
                 ports.push(*port);
             }
         }
+
         Self {
             name,
             address: addresses.first().copied(),
             addresses,
             tenant,
-            network: entry.record.map(|it| it.network),
+            network: entry.record.map(|record| record.network),
             ports,
             conflicts: Vec::new(),
             backends,
         }
     }
 
-    /// Whether this is its name, alone or followed by its tenant or network.
+    /// Returns whether `name` is the service's name, alone or as `NAME.TENANT` or `NAME.NETWORK`.
     pub fn matches_name(&self, name: &str) -> bool {
         let (name, scope) = name.split_once('.').unwrap_or((name, self.tenant.as_str()));
         name.eq_ignore_ascii_case(self.name.as_str())
-            && (scope == self.tenant.as_str() || self.network.iter().any(|it| it.as_str() == scope))
+            && (scope == self.tenant.as_str()
+                || self.network.iter().any(|network| network.as_str() == scope))
     }
 
     pub fn healthy_backends(&self) -> impl Iterator<Item = &BackendView> {
-        self.backends.iter().filter(|one| one.is_healthy())
+        self.backends.iter().filter(|backend| backend.is_healthy())
     }
 
-    /// Such as `2 of 3 healthy`.
+    /// Formats the number of healthy backends, such as `2 of 3 healthy`.
     pub fn format_healthy_count(&self) -> String {
         match self.backends.len() {
             0 => "no backend".to_owned(),
-            all => format!("{} of {all} healthy", self.healthy_backends().count()),
+            total => format!("{} of {total} healthy", self.healthy_backends().count()),
         }
     }
 
-    /// The command that shows it.
+    /// Returns the `netpipe service show` command for this service.
     pub fn show_command_hint(&self) -> String {
         let name = &self.name;
         let tenant = &self.tenant;
@@ -313,12 +359,15 @@ impl BackendView {
     }
 }
 
-/// Why none of these backends gets a connection, such as `no healthy backend (1 unhealthy, 2 drained)`.
+/// Explains why none of these backends gets a connection, such as
+/// `no healthy backend (1 unhealthy, 2 drained)`.
 pub fn no_healthy_backend_message<'b>(
     backends: impl IntoIterator<Item = &'b BackendView>,
 ) -> String {
-    let counts = count_backends_by_state(backends).into_iter();
-    let counts = Vec::from_iter(counts.map(|(state, count)| format!("{count} {}", state.as_str())));
+    let counts: Vec<_> = count_backends_by_state(backends)
+        .into_iter()
+        .map(|(state, count)| format!("{count} {}", state.as_str()))
+        .collect();
     if counts.is_empty() {
         "no backend".to_owned()
     } else {

@@ -21,7 +21,7 @@ use netpipe_sys::counters::{self, InterfaceCounters};
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::procfile::OpenFileCache;
 
-/// The interfaces that netpipe created, by target and name.
+/// This host's attachment records, indexed by target and interface name.
 #[derive(Debug, Default)]
 pub(super) struct AttachmentsByTarget {
     all: HashMap<String, HashMap<String, AttachmentRecord>>,
@@ -33,19 +33,19 @@ pub(super) struct AttachmentsByTarget {
 impl AttachmentsByTarget {
     /// Reads the records. A failure is only a warning, since usage can be reported without them.
     pub fn read(ctx: &Context) -> Self {
-        let found = ctx.registry().and_then(|registry| registry.attachments());
-        let records = match found {
-            Ok(found) => found.records,
+        let listing = ctx.registry().and_then(|registry| registry.attachments());
+        let records = match listing {
+            Ok(listing) => listing.records,
             Err(error) => {
                 ctx.warn(error.to_string());
                 Vec::new()
             }
         };
-        let mut wiring = Self::default();
+        let mut attachments = Self::default();
         for record in records {
-            wiring.add(record);
+            attachments.add(record);
         }
-        wiring
+        attachments
     }
 
     fn add(&mut self, record: AttachmentRecord) {
@@ -57,28 +57,40 @@ impl AttachmentsByTarget {
             self.containers
                 .insert(id.clone(), record.owner.target.clone());
         }
-        let of_target = self.all.entry(target).or_default();
-        of_target.insert(record.owner.ifname.to_string(), record);
+        self.all
+            .entry(target)
+            .or_default()
+            .insert(record.owner.ifname.to_string(), record);
     }
 
-    /// Whether netpipe attached a target to this network of its engine.
+    /// Returns whether netpipe attached `target` to this network of its engine.
     pub fn is_attached_to_engine_network(&self, target: &str, network: &str) -> bool {
-        let all = self.all.get(target).into_iter().flatten();
-        let mut named = all.filter_map(|(_, one)| one.engine_network.as_ref()?.engine_and_name());
-        named.any(|(_, name)| name == network)
+        self.all
+            .get(target)
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, record)| record.engine_network.as_ref()?.engine_and_name())
+            .any(|(_, name)| name == network)
     }
 
-    /// The ports that an engine lists for a target, and behind them the others that netpipe publishes.
+    /// Returns the ports that the engine lists for a target, followed by the additional ports that
+    /// netpipe publishes.
     pub fn merge_published_ports(&self, target: &str, mut listed: Vec<String>) -> Vec<String> {
-        let all = self.all.get(target).into_iter().flatten();
-        let mut own: Vec<&PortMapping> = all.flat_map(|(_, one)| &one.publish).collect();
-        own.retain(|one| {
-            let end = format!(":{}->{}/{}", one.host, one.port, one.protocol);
-            !listed.iter().any(|text| text.ends_with(&end))
+        let mut published: Vec<&PortMapping> = self
+            .all
+            .get(target)
+            .into_iter()
+            .flatten()
+            .flat_map(|(_, record)| &record.publish)
+            .collect();
+        published.retain(|mapping| {
+            let suffix = format!(":{}->{}/{}", mapping.host, mapping.port, mapping.protocol);
+            !listed.iter().any(|text| text.ends_with(&suffix))
         });
-        own.sort_by_key(|one| one.host);
-        listed.extend(own.iter().filter_map(|one| {
-            let text = one.to_string();
+        published.sort_by_key(|mapping| mapping.host);
+
+        listed.extend(published.iter().filter_map(|mapping| {
+            let text = mapping.to_string();
             let (host, port) = text.rsplit_once(':')?;
             Some(format!("{host}->{port}"))
         }));
@@ -90,15 +102,17 @@ impl AttachmentsByTarget {
     }
 }
 
-/// A container's control group, or a namespace without one.
+/// Where one container's counters are read: its cgroup and a process in it, or a namespace without
+/// a cgroup.
 #[derive(Debug)]
 pub(super) struct ContainerCounterSource {
     /// The container's id, or the target.
     pub key: String,
-    /// The name to show if no engine lists it.
+    /// The name to show if no engine lists the container.
     pub target: Option<String>,
     pub group: Option<PathBuf>,
-    /// The /proc directory of one of its processes.
+    /// The /proc directory of one of the container's processes. `None` if its network namespace is
+    /// counted elsewhere.
     process: Option<PathBuf>,
     netns: Option<Netns>,
 }
@@ -119,17 +133,21 @@ fn cgroup_to_container_key(group: &Path) -> Option<String> {
     if let Some(name) = name.strip_prefix(LXC_CGROUP_PREFIX) {
         return Some(format!("cgroup:{name}"));
     }
+
     // The cgroup of conmon, Podman's monitor, has the id too.
-    let mut words = name.split(['-', '.', '_', ':']);
-    // Counting avoids an unpredictable branch for each digit.
-    let digits = |word: &str| word.bytes().filter(u8::is_ascii_hexdigit).count();
-    let id =
-        words.find(|word| word.len() == CONTAINER_ID_LEN && digits(word) == CONTAINER_ID_LEN)?;
+    let mut parts = name.split(['-', '.', '_', ':']);
+    // Count the hex digits instead of stopping at the first mismatch, which avoids an unpredictable
+    // branch for each byte.
+    let count_hex_digits = |part: &str| part.bytes().filter(u8::is_ascii_hexdigit).count();
+    let id = parts.find(|part| {
+        part.len() == CONTAINER_ID_LEN && count_hex_digits(part) == CONTAINER_ID_LEN
+    })?;
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
-/// Whether it is the cgroup of a Podman pod, to which the manager cgroupfs gives the pod's id as its
-/// name. Docker's many groups, which are named alike, are not looked into.
+/// Returns whether this is the cgroup of a Podman pod, which the cgroupfs manager names after the
+/// pod's ID. Docker's many cgroups have similar names, and are skipped without listing their
+/// children.
 fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
     let is_member = |child: &PathBuf| {
         let name = child.file_name().and_then(|name| name.to_str());
@@ -144,10 +162,11 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
             .any(is_member)
 }
 
-/// By `ContainerCounterSource::key`.
+/// The counter sources, by `ContainerCounterSource::key`.
 pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
-/// The cgroups of all containers: key, path relative to the root, and full path.
+/// Finds the cgroups of all containers. Returns for each the key, the path relative to the root,
+/// and the full path.
 fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
     let mut groups = HashMap::new();
     for root in cgroup::v2_and_v1_devices_mount_points().unwrap_or_default() {
@@ -155,10 +174,10 @@ fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
             cgroup_to_container_key(path).is_some() && !is_podman_pod_cgroup(&root, path)
         };
         for group in cgroup::list_topmost_matching(&root, is_container) {
-            if let Some(Entry::Vacant(new)) =
+            if let Some(Entry::Vacant(entry)) =
                 cgroup_to_container_key(&group).map(|key| groups.entry(key))
             {
-                new.insert((
+                entry.insert((
                     group.strip_prefix(&root).unwrap_or(&group).to_owned(),
                     group,
                 ));
@@ -170,63 +189,68 @@ fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
 
 fn find_container_cgroups_and_procs(
     files: &OpenFileCache,
-    wiring: &AttachmentsByTarget,
+    attachments: &AttachmentsByTarget,
 ) -> CounterSourcesByContainer {
-    let with_process = |(key, (below, group)): &(String, (PathBuf, PathBuf))| {
+    let with_process = |(key, (relative, group)): &(String, (PathBuf, PathBuf))| {
         let pid = cgroup::find_any_pid(files, group);
         let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
         let netns = process
             .as_ref()
-            .and_then(|one| netns::inode_at_path(&one.join("ns/net")));
-        (key.clone(), below.clone(), pid, process.zip(netns))
+            .and_then(|process_dir| netns::inode_at_path(&process_dir.join("ns/net")));
+        (key.clone(), relative.clone(), pid, process.zip(netns))
     };
-    let own = || netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
-    let (mut found, own) = parallel_map(&find_container_cgroups(), with_process, own);
-    // Containers may share a namespace with each other or with the host. Its traffic counts once:
-    // for the container that netpipe attached, or else for the oldest.
-    let mut counted: HashSet<u64> = own.into_iter().collect();
-    found.sort_by_cached_key(|(key, _, pid, _)| (!wiring.containers.contains_key(key), *pid));
-    let mut all = HashMap::new();
-    for (key, group, _, process) in found {
-        let recorded = wiring.containers.get(&key).map(ToString::to_string);
-        let spot = ContainerCounterSource {
+
+    let read_host_netns = || netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
+    let (mut containers, host_netns) =
+        parallel_map(&find_container_cgroups(), with_process, read_host_netns);
+
+    // Containers may share a network namespace with each other or with the host. Count its traffic
+    // only once: for the container that netpipe attached, or else for the lowest PID.
+    let mut counted_netns: HashSet<u64> = host_netns.into_iter().collect();
+    containers
+        .sort_by_cached_key(|(key, _, pid, _)| (!attachments.containers.contains_key(key), *pid));
+
+    let mut sources = HashMap::new();
+    for (key, group, _, process) in containers {
+        let recorded = attachments.containers.get(&key).map(ToString::to_string);
+        let source = ContainerCounterSource {
             target: recorded.or_else(|| key.starts_with("cgroup:").then(|| key.clone())),
             key: key.clone(),
             group: Some(group),
             process: process
-                .filter(|(_, netns)| counted.insert(*netns))
+                .filter(|(_, netns)| counted_netns.insert(*netns))
                 .map(|(process, _)| process),
             netns: None,
         };
-        all.insert(key, spot);
+        sources.insert(key, source);
     }
-    all
+    sources
 }
 
 pub(super) fn find_cgroups_and_namespaces(
     ctx: &Context,
     files: &OpenFileCache,
-    wiring: &AttachmentsByTarget,
+    attachments: &AttachmentsByTarget,
 ) -> Result<CounterSourcesByContainer> {
-    let mut all = find_container_cgroups_and_procs(files, wiring);
-    for target in &wiring.targets {
+    let mut sources = find_container_cgroups_and_procs(files, attachments);
+    for target in &attachments.targets {
         let key = target.to_string();
-        if matches!(target, Target::Container(_) | Target::Host) || all.contains_key(&key) {
+        if matches!(target, Target::Container(_) | Target::Host) || sources.contains_key(&key) {
             continue;
         }
         ctx.interrupt.fail_if_interrupted()?;
-        if let Ok(place) = ctx.resolve_target(target, None) {
-            let spot = ContainerCounterSource {
+        if let Ok(resolved_target) = ctx.resolve_target(target, None) {
+            let source = ContainerCounterSource {
                 key: key.clone(),
                 target: Some(key.clone()),
                 group: None,
                 process: None,
-                netns: Some(place.netns),
+                netns: Some(resolved_target.netns),
             };
-            all.insert(key, spot);
+            sources.insert(key, source);
         }
     }
-    Ok(all)
+    Ok(sources)
 }
 
 /// A sample of one container's or namespace's counters.
@@ -240,14 +264,18 @@ pub(super) struct ContainerCounterSample {
 
 impl ContainerCounterSample {
     fn has_no_reset_since(&self, before: &Self) -> bool {
-        let cpu = |used: &Self| used.usage.map(|usage| usage.cpu);
-        let grows = |now: &InterfaceCounters| {
-            let mut then = before.counters.iter();
-            then.find(|then| then.name == now.name).is_some_and(|then| {
-                now.received.bytes >= then.received.bytes && now.sent.bytes >= then.sent.bytes
-            })
+        let cpu_time = |sample: &Self| sample.usage.map(|usage| usage.cpu);
+        let has_not_decreased = |now: &InterfaceCounters| {
+            before
+                .counters
+                .iter()
+                .find(|earlier| earlier.name == now.name)
+                .is_some_and(|earlier| {
+                    now.received.bytes >= earlier.received.bytes
+                        && now.sent.bytes >= earlier.sent.bytes
+                })
         };
-        cpu(self) >= cpu(before) && self.counters.iter().all(grows)
+        cpu_time(self) >= cpu_time(before) && self.counters.iter().all(has_not_decreased)
     }
 }
 
@@ -259,29 +287,30 @@ pub(super) struct CounterSnapshot {
 }
 
 impl CounterSnapshot {
-    /// Takes a sample: all counters where `closely` holds, otherwise only processor time.
+    /// Takes a sample: all counters for the sources where `is_detailed` is true, and otherwise only
+    /// CPU time.
     pub fn read(
-        spots: &CounterSourcesByContainer,
+        sources: &CounterSourcesByContainer,
         controllers: &CgroupControllerMounts,
-        purpose: SamplingMode,
+        mode: SamplingMode,
         files: &OpenFileCache,
-        closely: &(dyn Fn(&str) -> bool + Sync),
+        is_detailed: &(dyn Fn(&str) -> bool + Sync),
     ) -> Self {
-        let at = Instant::now();
-        let read = |group: &PathBuf| match purpose {
+        let taken_at = Instant::now();
+        let read_usage = |group: &PathBuf| match mode {
             SamplingMode::Metrics => controllers.read_cpu_and_memory(files, group),
             _ => controllers.read_usage(files, group),
         };
-        let used = |spot: &ContainerCounterSource| {
-            if closely(&spot.key) {
+        let read_sample = |source: &ContainerCounterSource| {
+            if is_detailed(&source.key) {
                 ContainerCounterSample {
-                    usage: spot.group.as_ref().map(read),
-                    counters: spot.read_interface_counters(),
+                    usage: source.group.as_ref().map(read_usage),
+                    counters: source.read_interface_counters(),
                     is_close: true,
                 }
             } else {
                 ContainerCounterSample {
-                    usage: spot.group.as_ref().map(|group| CgroupUsage {
+                    usage: source.group.as_ref().map(|group| CgroupUsage {
                         cpu: controllers.read_cpu_time(files, group),
                         ..CgroupUsage::default()
                     }),
@@ -289,13 +318,18 @@ impl CounterSnapshot {
                 }
             }
         };
-        let spots: Vec<_> = spots.values().collect();
-        let host = || HostCounterSample::read(purpose);
-        let (all, host) = parallel_map(&spots, |spot| (spot.key.clone(), used(spot)), host);
+
+        let sources: Vec<_> = sources.values().collect();
+        let read_host = || HostCounterSample::read(mode);
+        let (samples, host) = parallel_map(
+            &sources,
+            |source| (source.key.clone(), read_sample(source)),
+            read_host,
+        );
         Self {
-            all: all.into_iter().collect(),
+            all: samples.into_iter().collect(),
             host,
-            at,
+            at: taken_at,
         }
     }
 
@@ -303,26 +337,27 @@ impl CounterSnapshot {
         self.all.contains_key(key)
     }
 
-    /// Whether `before` is old enough for rates and has every counter of this sample, none reset
-    /// since.
+    /// Returns whether `before` is old enough for rates, and has every counter of this sample with
+    /// no reset in between.
     pub fn can_compute_rates_from(&self, before: &Self) -> bool {
         self.at - before.at >= MIN_SAMPLE_INTERVAL
             && self.all.iter().all(|(key, now)| {
                 before
                     .all
                     .get(key)
-                    .is_some_and(|then| now.has_no_reset_since(then))
+                    .is_some_and(|earlier| now.has_no_reset_since(earlier))
             })
     }
 
-    /// Carries over the counters that were not read from the previous sample.
+    /// Fills in the counters that were not read in this sample with their values from the previous
+    /// sample.
     pub fn carry_over_unread_counters(&mut self, before: &Self) {
-        for (key, used) in self.all.iter_mut().filter(|(_, used)| !used.is_close) {
+        for (key, sample) in self.all.iter_mut().filter(|(_, sample)| !sample.is_close) {
             let Some(before) = before.all.get(key) else {
                 continue;
             };
-            used.counters.clone_from(&before.counters);
-            if let (Some(now), Some(before)) = (&mut used.usage, before.usage) {
+            sample.counters.clone_from(&before.counters);
+            if let (Some(now), Some(before)) = (&mut sample.usage, before.usage) {
                 *now = CgroupUsage {
                     cpu: now.cpu,
                     ..before
@@ -332,43 +367,46 @@ impl CounterSnapshot {
     }
 }
 
-/// The number of containers that justifies another thread, and the maximum number of threads.
+/// The number of containers that justifies another thread.
 const CONTAINERS_PER_THREAD: usize = 64;
 const MAX_THREADS: usize = 8;
 
-/// Maps `work` over `all` in parallel and in any order, because the kernel sums its counters on
-/// each read, which is slow. The calling thread runs `first` before it joins in.
+/// Maps `work` over `items` in parallel, returning the results in any order. Reads are slow because
+/// the kernel sums its counters each time. The calling thread runs `first` before it takes part.
 fn parallel_map<T: Sync, U: Send, V>(
-    all: &[T],
+    items: &[T],
     work: impl Fn(&T) -> U + Sync,
     first: impl FnOnce() -> V,
 ) -> (Vec<U>, V) {
     let next = AtomicUsize::new(0);
-    let share = || {
-        let own = std::iter::from_fn(|| all.get(next.fetch_add(1, Ordering::Relaxed)));
-        own.map(&work).collect::<Vec<_>>()
+    let run_worker = || {
+        std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed)))
+            .map(&work)
+            .collect::<Vec<_>>()
     };
+
     let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
-    let processors = (0..CpuSet::count()).filter(|nth| allowed.is_set(*nth) == Ok(true));
-    let others = processors
-        .take(MAX_THREADS.min(all.len() / CONTAINERS_PER_THREAD))
+    let processors = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true));
+    let extra_cpus = processors
+        .take(MAX_THREADS.min(items.len() / CONTAINERS_PER_THREAD))
         .skip(1);
+
     std::thread::scope(|scope| {
-        let others: Vec<_> = others.map(|_| scope.spawn(share)).collect();
-        let first = first();
-        let mut done = share();
-        done.extend(
-            others
+        let threads: Vec<_> = extra_cpus.map(|_| scope.spawn(run_worker)).collect();
+        let first_result = first();
+        let mut results = run_worker();
+        results.extend(
+            threads
                 .into_iter()
-                .flat_map(|one| one.join().unwrap_or_default()),
+                .flat_map(|thread| thread.join().unwrap_or_default()),
         );
-        (done, first)
+        (results, first_result)
     })
 }
 
 impl ContainerCounterSource {
     fn read_interface_counters(&self) -> Vec<InterfaceCounters> {
-        let found = match (&self.process, &self.netns) {
+        let interfaces = match (&self.process, &self.netns) {
             (Some(process), _) => counters::read_proc_net_dev(process).ok(),
             (None, Some(netns)) => netns
                 .run_inside(|| counters::read_proc_net_dev(Path::new("/proc/thread-self")))
@@ -376,7 +414,7 @@ impl ContainerCounterSource {
                 .and_then(Result::ok),
             (None, None) => None,
         };
-        found.unwrap_or_default()
+        interfaces.unwrap_or_default()
     }
 }
 

@@ -15,8 +15,8 @@ use netpipe_containers::{EngineClient, engine_socket, engine_status};
 use netpipe_context::Context;
 use netpipe_sys::signal::Interrupt;
 
-/// The number of containers from which the lists are cached: Docker then takes longer to list them
-/// than the kernel takes to report their counters.
+/// The minimum number of containers for which an engine's list is cached. From there on, Docker
+/// takes longer to list them than the kernel takes to report their counters.
 const MIN_CONTAINERS_TO_CACHE: usize = 32;
 
 /// The maximum age of a cached list. A few changes have no event, such as a failed removal.
@@ -31,57 +31,70 @@ pub(super) struct EngineContainersAndImages {
 }
 
 impl EngineContainersAndImages {
-    /// Queries an engine, unless its events prove that the cached answer is still valid.
+    /// Queries an engine's containers and images, unless the engine's events prove that the cached
+    /// response is still valid.
     fn fetch_with_cache(
         engine: String,
         with_images: bool,
         directory: &Path,
-        stop: &Interrupt,
+        interrupt: &Interrupt,
     ) -> Result<Self> {
-        let mut api = EngineClient::from_url(Some(&engine))?;
-        let question = BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
-        let path = directory.join(format!("stats.list-{question:x}"));
-        if let Some((asked, bookmark, told)) = cache_file::read_json::<(SystemTime, _, _)>(&path) {
-            let is_fresh = asked.elapsed().is_ok_and(|age| age < CACHE_MAX_AGE);
-            if is_fresh && api.is_unchanged_since(bookmark, stop) {
-                return Ok(told);
+        let mut client = EngineClient::from_url(Some(&engine))?;
+        let query_hash =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((&engine, with_images));
+        let path = directory.join(format!("stats.list-{query_hash:x}"));
+        if let Some((queried_at, bookmark, listing)) =
+            cache_file::read_json::<(SystemTime, _, _)>(&path)
+        {
+            let is_fresh = queried_at.elapsed().is_ok_and(|age| age < CACHE_MAX_AGE);
+            if is_fresh && client.is_unchanged_since(bookmark, interrupt) {
+                return Ok(listing);
             }
             let _ = std::fs::remove_file(&path);
         }
-        let asked = SystemTime::now();
-        let containers = api.list_containers(&[], stop)?;
-        let images = with_images.then(|| api.list_images(stop)).transpose();
-        let is_kept = images.is_ok() && containers.len() >= MIN_CONTAINERS_TO_CACHE;
+
+        let queried_at = SystemTime::now();
+        let containers = client.list_containers(&[], interrupt)?;
+        let images = if with_images {
+            client.list_images(interrupt)
+        } else {
+            Ok(Vec::new())
+        };
+        let should_cache = images.is_ok() && containers.len() >= MIN_CONTAINERS_TO_CACHE;
         // The containers are still reported if listing images fails.
-        let images = images.ok().flatten().unwrap_or_default();
-        let told = Self {
+        let images = images.unwrap_or_default();
+        let listing = Self {
             engine,
             containers,
             images,
         };
-        if is_kept && let Some(bookmark) = api.find_event_bookmark(asked, stop) {
-            cache_file::write_json(&path, &(asked, bookmark, &told));
+
+        if should_cache && let Some(bookmark) = client.find_event_bookmark(queried_at, interrupt) {
+            cache_file::write_json(&path, &(queried_at, bookmark, &listing));
         }
-        Ok(told)
+        Ok(listing)
     }
 
-    /// The images, each with the names of the containers that use it.
+    /// Returns the images, each with the names of the containers that use it.
     pub fn images_with_containers(&self) -> Vec<ImageSizeAndContainers> {
-        let used = |image: &ListedImage| {
-            let of_it = self
-                .containers
+        let containers_using = |image: &ListedImage| {
+            self.containers
                 .iter()
-                .filter(|one| one.image_id == image.id);
-            of_it.map(|one| one.name.clone()).collect()
+                .filter(|container| container.image_id == image.id)
+                .map(|container| container.name.clone())
+                .collect()
         };
-        let all = self.images.iter().map(|image| ImageSizeAndContainers {
-            engine: self.engine.clone(),
-            id: image.id.clone(),
-            names: image.names.clone(),
-            bytes: image.size,
-            containers: used(image),
-        });
-        all.collect()
+
+        self.images
+            .iter()
+            .map(|image| ImageSizeAndContainers {
+                engine: self.engine.clone(),
+                id: image.id.clone(),
+                names: image.names.clone(),
+                bytes: image.size,
+                containers: containers_using(image),
+            })
+            .collect()
     }
 }
 
@@ -93,7 +106,7 @@ pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     scope: &'scope Scope<'scope, '_>,
     with_images: bool,
 ) -> Result<Vec<EngineQueryHandle<'scope>>> {
-    let asked = list_engine_sockets(ctx)?.into_iter().map(|socket| {
+    let queries = list_engine_sockets(ctx)?.into_iter().map(|socket| {
         let interrupt = ctx.interrupt.clone();
         let directory = ctx.state_dir.clone();
         let engine = socket.display().to_string();
@@ -101,34 +114,37 @@ pub(super) fn spawn_fetch_and_cache_containers<'scope>(
             EngineContainersAndImages::fetch_with_cache(engine, with_images, &directory, &interrupt)
         })
     });
-    Ok(asked.collect())
+    Ok(queries.collect())
 }
 
-/// The sockets of all engines. An idle socket-activated engine is not woken: it runs no containers.
+/// Lists the sockets of all engines. An idle socket-activated engine is skipped, because it runs no
+/// containers and a query would start it.
 fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
-    let mut all = engine_socket::sockets_to_watch(ctx.engine.as_deref())?;
+    let mut sockets = engine_socket::sockets_to_watch(ctx.engine.as_deref())?;
     if ctx.engine.is_none() {
-        all.extend(engine_socket::find_custom_socket_in_docker_config());
-        all.retain(|socket| socket.exists() && !engine_status::is_only_systemd_listening(socket));
-        // Podman offers its socket under Docker's name too.
-        all.sort_by_key(|socket| socket.canonicalize().ok());
-        all.dedup_by(|one, other| engine_socket::is_same_socket(one, other));
+        sockets.extend(engine_socket::find_custom_socket_in_docker_config());
+        sockets
+            .retain(|socket| socket.exists() && !engine_status::is_only_systemd_listening(socket));
+        // Remove duplicates, because Podman also offers its socket under Docker's name.
+        sockets.sort_by_key(|socket| socket.canonicalize().ok());
+        sockets.dedup_by(|a, b| engine_socket::is_same_socket(a, b));
     }
-    Ok(all)
+    Ok(sockets)
 }
 
-/// Collects the answers. A failed engine causes only a warning, so the others are still reported.
+/// Waits for the engines' responses. A failed engine causes only a warning, so that the other
+/// engines are still reported.
 pub(super) fn join_container_list_queries(
     ctx: &Context,
-    asked: Vec<EngineQueryHandle<'_>>,
+    queries: Vec<EngineQueryHandle<'_>>,
 ) -> Vec<EngineContainersAndImages> {
-    let mut all = Vec::new();
-    for one in asked {
-        match one.join() {
-            Ok(Ok(told)) => all.push(told),
+    let mut listings = Vec::new();
+    for query in queries {
+        match query.join() {
+            Ok(Ok(listing)) => listings.push(listing),
             Ok(Err(error)) => ctx.warn(error.to_string()),
             Err(panic) => std::panic::resume_unwind(panic),
         }
     }
-    all
+    listings
 }

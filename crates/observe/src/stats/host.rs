@@ -21,7 +21,7 @@ use netpipe_sys::mounts;
 pub struct HostStats {
     pub host: String,
     pub processors: usize,
-    /// 100 is one whole processor.
+    /// CPU usage in percent of one processor.
     pub cpu_percent: f64,
     /// The load average over 1, 5 and 15 minutes.
     pub load: [f32; 3],
@@ -52,7 +52,7 @@ pub struct FilesystemStats {
     pub available_bytes: u64,
     pub inodes: u64,
     pub free_inodes: u64,
-    /// The major and the minor number of its device.
+    /// The major and minor number of the file system's device.
     #[serde(skip)]
     pub number: (i32, i32),
 }
@@ -67,19 +67,23 @@ pub(super) struct HostCounterSample {
 }
 
 impl HostCounterSample {
-    pub fn read(purpose: SamplingMode) -> Self {
-        let told = KernelStats::current().ok();
-        let ticks = told.as_ref().map(|told| {
-            let all = &told.total;
-            let idle = all.idle + all.iowait.unwrap_or(0);
-            let others = [all.irq, all.softirq, all.steal];
-            let others: u64 = others.into_iter().flatten().sum();
-            (all.user + all.nice + all.system + others + idle, idle)
+    pub fn read(mode: SamplingMode) -> Self {
+        let kernel_stats = KernelStats::current().ok();
+        let ticks = kernel_stats.as_ref().map(|kernel_stats| {
+            let total = &kernel_stats.total;
+            let idle = total.idle + total.iowait.unwrap_or(0);
+            let other_ticks = [total.irq, total.softirq, total.steal];
+            let other_ticks: u64 = other_ticks.into_iter().flatten().sum();
+            (
+                total.user + total.nice + total.system + other_ticks + idle,
+                idle,
+            )
         });
+
         Self {
             ticks,
-            processors: told.map_or(1, |told| told.cpu_time.len()),
-            counters: match purpose {
+            processors: kernel_stats.map_or(1, |kernel_stats| kernel_stats.cpu_time.len()),
+            counters: match mode {
                 SamplingMode::Screen => Vec::new(),
                 _ => {
                     counters::read_proc_net_dev(Path::new("/proc/thread-self")).unwrap_or_default()
@@ -89,15 +93,18 @@ impl HostCounterSample {
     }
 
     fn cpu_percent(&self, before: &Self) -> f64 {
-        let (Some((all, idle)), Some((all_before, idle_before))) = (self.ticks, before.ticks)
+        let (Some((total, idle)), Some((total_before, idle_before))) = (self.ticks, before.ticks)
         else {
             return 0.0;
         };
-        let passed = all.saturating_sub(all_before) as f64;
-        let rested = idle.saturating_sub(idle_before) as f64;
-        if passed > 0.0 {
+
+        let elapsed_ticks = total.saturating_sub(total_before) as f64;
+        let idle_ticks = idle.saturating_sub(idle_before) as f64;
+        if elapsed_ticks > 0.0 {
             round_to_one_decimal(
-                (passed - rested).max(0.0) / passed * 100.0 * self.processors as f64,
+                (elapsed_ticks - idle_ticks).max(0.0) / elapsed_ticks
+                    * 100.0
+                    * self.processors as f64,
             )
         } else {
             0.0
@@ -111,12 +118,13 @@ impl HostStats {
         before: &HostCounterSample,
         now: &HostCounterSample,
         seconds: f64,
-        purpose: SamplingMode,
+        mode: SamplingMode,
     ) -> Result<Self> {
-        let cannot = || "cannot read /proc".to_owned();
-        let load = LoadAverage::current().or_fail_with(cannot)?;
-        let memory = Meminfo::current().or_fail_with(cannot)?;
-        let uptime = Uptime::current().or_fail_with(cannot)?;
+        let read_failed_message = || "cannot read /proc".to_owned();
+        let load = LoadAverage::current().or_fail_with(read_failed_message)?;
+        let memory = Meminfo::current().or_fail_with(read_failed_message)?;
+        let uptime = Uptime::current().or_fail_with(read_failed_message)?;
+
         Ok(Self {
             host: ctx.host.clone(),
             processors: now.processors,
@@ -129,11 +137,11 @@ impl HostStats {
                 swap_total_bytes: memory.swap_total,
                 swap_free_bytes: memory.swap_free,
             },
-            disks: match purpose {
+            disks: match mode {
                 SamplingMode::Screen => Vec::new(),
-                _ => read_filesystem_stats(purpose == SamplingMode::Metrics),
+                _ => read_filesystem_stats(mode == SamplingMode::Metrics),
             },
-            interfaces: match purpose {
+            interfaces: match mode {
                 SamplingMode::Stats => read_interface_stats(ctx, now, before, seconds)?,
                 _ => interface_totals_without_rates(now),
             },
@@ -141,13 +149,13 @@ impl HostStats {
     }
 }
 
-/// Interfaces with counters only, which needs no link dump.
+/// Returns the host's interfaces with counters only, which needs no link dump.
 fn interface_totals_without_rates(now: &HostCounterSample) -> Vec<InterfaceStats> {
-    let own = now
-        .counters
+    now.counters
         .iter()
-        .filter(|one| !names::is_generated_host_ifname(&one.name));
-    own.map(|now| InterfaceStats::new(now, None, 0.0)).collect()
+        .filter(|counters| !names::is_generated_host_ifname(&counters.name))
+        .map(|counters| InterfaceStats::new(counters, None, 0.0))
+        .collect()
 }
 
 /// Disk file systems that have an anonymous device number (major 0).
@@ -158,63 +166,73 @@ const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
     // A later mount at the same path hides the earlier one.
-    let places = mounted.iter().map(|mount| (&mount.point, mount.id));
-    let seen: HashMap<_, _> = places.collect();
-    let is_seen = |mount: &mounts::MountInfo| seen.get(&mount.point) == Some(&mount.id);
-    let is_real = |mount: &mounts::MountInfo| {
+    let visible_ids: HashMap<_, _> = mounted
+        .iter()
+        .map(|mount| (&mount.point, mount.id))
+        .collect();
+    let is_visible = |mount: &mounts::MountInfo| visible_ids.get(&mount.point) == Some(&mount.id);
+    let is_local = |mount: &mounts::MountInfo| {
         let kind = mount.kind.as_str();
         mount.device.0 != 0
             || ANONYMOUS_DEVICE_FS_TYPES.contains(&kind)
             || with_tmpfs && kind == "tmpfs"
     };
-    let real = mounted.iter().filter(|mount| is_real(mount));
-    let mut known = Vec::new();
-    let mut all = Vec::new();
-    for mount in real.filter(|mount| is_seen(mount)) {
-        if known.contains(&mount.device) {
+
+    let mut seen_devices = Vec::new();
+    let mut filesystems = Vec::new();
+    for mount in mounted
+        .iter()
+        .filter(|mount| is_local(mount) && is_visible(mount))
+    {
+        if seen_devices.contains(&mount.device) {
             continue;
         }
-        known.push(mount.device);
-        if let Ok(told) = statvfs(&mount.point) {
-            all.push(FilesystemStats {
+        seen_devices.push(mount.device);
+        if let Ok(space) = statvfs(&mount.point) {
+            filesystems.push(FilesystemStats {
                 mount: mount.point.display().to_string(),
                 device: mount.source.clone(),
                 kind: mount.kind.clone(),
-                total_bytes: told.blocks() * told.fragment_size(),
-                free_bytes: told.blocks_free() * told.fragment_size(),
-                available_bytes: told.blocks_available() * told.fragment_size(),
-                inodes: told.files(),
-                free_inodes: told.files_free(),
+                total_bytes: space.blocks() * space.fragment_size(),
+                free_bytes: space.blocks_free() * space.fragment_size(),
+                available_bytes: space.blocks_available() * space.fragment_size(),
+                inodes: space.files(),
+                free_inodes: space.files_free(),
                 number: mount_device_number(mount),
             });
         }
     }
-    all
+    filesystems
 }
 
-/// The device number of the disk below a file system; btrfs reports an anonymous one.
+/// Returns the device number of the disk that holds a file system. btrfs reports an anonymous
+/// number, so its source device is looked up.
 fn mount_device_number(mount: &mounts::MountInfo) -> (i32, i32) {
-    let is_named = mount.device.0 == 0 && mount.source.starts_with("/dev/");
-    match is_named.then(|| stat(mount.source.as_str())) {
+    let is_anonymous_on_device = mount.device.0 == 0 && mount.source.starts_with("/dev/");
+    match is_anonymous_on_device.then(|| stat(mount.source.as_str())) {
         Some(Ok(disk)) => (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32),
         _ => (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
     }
 }
 
-/// The host's links, without those that netpipe or Docker named as a container's host end.
+/// Lists the host's links, except those that netpipe or Docker named as a container's host end.
 fn list_non_container_links(ctx: &Context, now: &HostCounterSample) -> Result<Vec<Link>> {
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
-    let is_end = |name: &str| {
+    let is_host_end = |name: &str| {
         names::is_generated_host_ifname(name) || name.strip_prefix("veth").is_some_and(is_random)
     };
-    let mut host = ctx.open_host_netlink()?;
-    let own = now.counters.iter().filter(|one| !is_end(&one.name));
-    let all = own.filter_map(|one| link::find(&mut host, &one.name).transpose());
-    all.collect::<Result<_, _>>()
+
+    let mut netlink = ctx.open_host_netlink()?;
+    now.counters
+        .iter()
+        .filter(|counters| !is_host_end(&counters.name))
+        .filter_map(|counters| link::find(&mut netlink, &counters.name).transpose())
+        .collect::<Result<_, _>>()
         .or_fail_with(|| "cannot look up the host's links".into())
 }
 
-/// The host's own interfaces, and those to routers. Traffic of host ends is reported with their containers.
+/// Reads the statistics of the host's own interfaces and of its links to routers. The traffic of
+/// containers' host ends is reported with the containers.
 fn read_interface_stats(
     ctx: &Context,
     now: &HostCounterSample,
@@ -222,29 +240,30 @@ fn read_interface_stats(
     seconds: f64,
 ) -> Result<Vec<InterfaceStats>> {
     let links = list_non_container_links(ctx, now)?;
-    let tenant = |link: &Link| {
+    let tenant_of = |link: &Link| {
         Some(
             parse_router_owner_mark(link.alias.as_deref()?)?
                 .1
                 .to_string(),
         )
     };
-    let is_end = |link: &Link| link.peer_elsewhere && link.kind.as_deref() == Some("veth");
-    let own = links
+    let is_host_end = |link: &Link| link.peer_elsewhere && link.kind.as_deref() == Some("veth");
+
+    let host_links = links
         .iter()
-        .filter(|link| !is_end(link) || tenant(link).is_some());
-    let all = own.filter_map(|link| {
-        let is_own = |counters: &&InterfaceCounters| counters.name == link.name;
-        let now = now.counters.iter().find(is_own)?;
+        .filter(|link| !is_host_end(link) || tenant_of(link).is_some());
+    let interfaces = host_links.filter_map(|link| {
+        let is_this_link = |counters: &&InterfaceCounters| counters.name == link.name;
+        let now = now.counters.iter().find(is_this_link)?;
         let master = link
             .master
-            .and_then(|index| links.iter().find(|one| one.index == index));
+            .and_then(|index| links.iter().find(|candidate| candidate.index == index));
         Some(InterfaceStats {
             link: master.map(|master| master.name.clone()),
             vlan: link.vlan.map(|(id, _)| id.to_string()),
-            tenant: tenant(link),
-            ..InterfaceStats::new(now, before.counters.iter().find(is_own), seconds)
+            tenant: tenant_of(link),
+            ..InterfaceStats::new(now, before.counters.iter().find(is_this_link), seconds)
         })
     });
-    Ok(all.collect())
+    Ok(interfaces.collect())
 }

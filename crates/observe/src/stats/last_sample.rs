@@ -20,17 +20,17 @@ const LAST_SAMPLE_FILE: &str = "stats.last";
 /// The maximum age of a sample that is used for current rates.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
 
-/// Bytes and packets that an interface received, and sent.
+/// An interface's name, and its received bytes, received packets, sent bytes and sent packets.
 type SavedInterfaceCounters = (String, [u64; 4]);
 
 #[derive(Serialize, Deserialize)]
 struct SavedSample {
     boot: String,
-    /// Since the host started.
+    /// When the sample was taken, as time since boot.
     at: Duration,
     ticks: Option<(u64, u64)>,
     host: Vec<SavedInterfaceCounters>,
-    /// By `ContainerCounterSource::key`.
+    /// The usage of each container, by `ContainerCounterSource::key`.
     used: HashMap<String, SavedContainerUsage>,
 }
 
@@ -49,80 +49,90 @@ fn time_since_boot() -> Option<Duration> {
     clock_gettime(ClockId::CLOCK_MONOTONIC).ok().map(Into::into)
 }
 
-fn counters_to_saved(all: &[InterfaceCounters]) -> Vec<SavedInterfaceCounters> {
-    let numbers = |one: &InterfaceCounters| {
-        let received = one.received;
-        let sent = one.sent;
+fn counters_to_saved(interfaces: &[InterfaceCounters]) -> Vec<SavedInterfaceCounters> {
+    let numbers = |interface: &InterfaceCounters| {
+        let received = interface.received;
+        let sent = interface.sent;
         [received.bytes, received.packets, sent.bytes, sent.packets]
     };
-    let all = all.iter().map(|one| (one.name.clone(), numbers(one)));
-    all.collect()
+    interfaces
+        .iter()
+        .map(|interface| (interface.name.clone(), numbers(interface)))
+        .collect()
 }
 
-fn saved_to_counters(all: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters> {
+fn saved_to_counters(saved: Vec<SavedInterfaceCounters>) -> Vec<InterfaceCounters> {
     let flow = |bytes, packets| OneWayTrafficCounters {
         bytes,
         packets,
         ..OneWayTrafficCounters::default()
     };
-    let all = all
+    saved
         .into_iter()
-        .map(|(name, [a, b, c, d])| InterfaceCounters {
-            name,
-            received: flow(a, b),
-            sent: flow(c, d),
-        });
-    all.collect()
+        .map(
+            |(name, [rx_bytes, rx_packets, tx_bytes, tx_packets])| InterfaceCounters {
+                name,
+                received: flow(rx_bytes, rx_packets),
+                sent: flow(tx_bytes, tx_packets),
+            },
+        )
+        .collect()
 }
 
-/// The saved sample, if it is recent.
+/// Returns the saved sample, if it is from this boot and recent.
 pub(super) fn read_if_recent(ctx: &Context) -> Option<CounterSnapshot> {
     let saved: SavedSample = cache_file::read_json(&sample_file_path(ctx))?;
-    let ago = time_since_boot()?.checked_sub(saved.at)?;
-    if saved.boot != ctx.boot_id().ok()? || ago > MAX_SAMPLE_AGE {
+    let age = time_since_boot()?.checked_sub(saved.at)?;
+    if saved.boot != ctx.boot_id().ok()? || age > MAX_SAMPLE_AGE {
         return None;
     }
-    let all = saved.used.into_iter().map(|(key, saved)| {
+
+    let samples = saved.used.into_iter().map(|(key, saved)| {
         let usage = saved.usage.map(|(cpu, read, written)| CgroupUsage {
             cpu,
             disk: DiskIoBytes { read, written },
             ..CgroupUsage::default()
         });
-        let used = ContainerCounterSample {
+        let sample = ContainerCounterSample {
             usage,
             counters: saved_to_counters(saved.interfaces),
             is_close: true,
         };
-        (key, used)
+        (key, sample)
     });
+
     Some(CounterSnapshot {
-        at: Instant::now().checked_sub(ago)?,
+        at: Instant::now().checked_sub(age)?,
         host: HostCounterSample {
             ticks: saved.ticks,
             processors: 1,
             counters: saved_to_counters(saved.host),
         },
-        all: all.collect(),
+        all: samples.collect(),
     })
 }
 
-/// Saves a sample for the next command, which takes two of its own if this fails.
-pub(super) fn write_to_cache_file(ctx: &Context, look: &CounterSnapshot) {
-    let used = look.all.iter().map(|(key, used)| {
-        let usage = used.usage.as_ref();
-        let usage = usage.map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));
-        let interfaces = counters_to_saved(&used.counters);
+/// Saves a sample for the next command. Errors are ignored: the next command then takes two samples
+/// itself.
+pub(super) fn write_to_cache_file(ctx: &Context, snapshot: &CounterSnapshot) {
+    let containers = snapshot.all.iter().map(|(key, sample)| {
+        let usage = sample
+            .usage
+            .as_ref()
+            .map(|usage| (usage.cpu, usage.disk.read, usage.disk.written));
+        let interfaces = counters_to_saved(&sample.counters);
         (key.clone(), SavedContainerUsage { usage, interfaces })
     });
+
     let (Some(now), Ok(boot)) = (time_since_boot(), ctx.boot_id()) else {
         return;
     };
     let saved = SavedSample {
         boot: boot.to_owned(),
-        at: now.saturating_sub(look.at.elapsed()),
-        ticks: look.host.ticks,
-        host: counters_to_saved(&look.host.counters),
-        used: used.collect(),
+        at: now.saturating_sub(snapshot.at.elapsed()),
+        ticks: snapshot.host.ticks,
+        host: counters_to_saved(&snapshot.host.counters),
+        used: containers.collect(),
     };
     cache_file::write_json(&sample_file_path(ctx), &saved);
 }

@@ -1,7 +1,8 @@
-//! Resource usage of this host and its containers. All field names are stable.
+//! Resource usage of this host and its containers. The serialised field names are the stable
+//! `--json` output.
 //!
-//! A rate needs two samples of a counter. If the previous command saved one, the second is taken
-//! while the engines are queried. Otherwise this command takes both.
+//! A rate needs two samples of a counter. If the previous command saved a recent sample, this
+//! command takes only the second, while it queries the engines. Otherwise it takes both.
 
 mod counter_sources;
 mod engines;
@@ -38,7 +39,7 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize)]
 pub struct StatsReport {
-    /// Seconds since 1970.
+    /// When the sample was taken, in seconds since the Unix epoch.
     pub time: u64,
     /// The interval over which the rates were measured.
     pub seconds: f64,
@@ -58,10 +59,10 @@ pub struct ImageSizeAndContainers {
     pub containers: Vec<String>,
 }
 
-/// A container, or a namespace that netpipe has connected.
+/// The usage and traffic of a container, or of a namespace that netpipe has connected.
 #[derive(Debug, Default, Serialize)]
 pub struct ContainerStats {
-    /// The name in the syntax of TARGET.
+    /// The container's name, in the syntax of the `TARGET` argument.
     pub target: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
@@ -71,10 +72,10 @@ pub struct ContainerStats {
     pub state: String,
     pub image: String,
     pub command: String,
-    /// Seconds since 1970.
+    /// When the container was created, in seconds since the Unix epoch.
     pub created: i64,
     pub ports: Vec<String>,
-    /// The engine's networks that it is connected to.
+    /// The engine's networks that the container is connected to.
     pub engine_networks: Vec<String>,
     /// The engine's networks whose links netpipe did not create.
     #[serde(skip)]
@@ -85,14 +86,14 @@ pub struct ContainerStats {
     pub interfaces: Vec<InterfaceStats>,
     #[serde(skip)]
     pub used: Option<CgroupUsage>,
-    /// Its cgroup, relative to the root of each hierarchy.
+    /// The container's cgroup, relative to the root of each hierarchy.
     #[serde(skip)]
     pub group: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct ContainerResourceUsage {
-    /// 100 is one whole processor.
+    /// CPU usage in percent of one processor.
     pub cpu_percent: f64,
     pub cpu_seconds: f64,
     /// The working set: excludes memory that the kernel can reclaim at once.
@@ -107,14 +108,16 @@ pub struct ContainerResourceUsage {
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct InterfaceStats {
     pub ifname: String,
-    /// The link that netpipe attached it to.
+    /// The bridge, NIC or network that netpipe attached the interface to. For a host interface, its
+    /// master.
     pub link: Option<String>,
     pub vlan: Option<String>,
     pub network: Option<String>,
-    /// The tenant of that network; on the host, the tenant whose router it leads to.
+    /// The tenant of the interface's network. For a host interface, the tenant whose router it
+    /// leads to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Those that netpipe has given it.
+    /// The IP addresses that netpipe assigned to the interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     pub received: OneWayTrafficStats,
@@ -168,7 +171,7 @@ impl OneWayTrafficStats {
     }
 }
 
-/// A counter's growth per second, to one decimal place; 0 if the counter was reset.
+/// Returns a counter's growth per second, to one decimal place, or 0 if the counter was reset.
 fn rate_per_second(now: u64, before: u64, seconds: f64) -> f64 {
     round_to_one_decimal(now.saturating_sub(before) as f64 / seconds.max(0.001))
 }
@@ -181,7 +184,7 @@ fn round_to_one_decimal(value: f64) -> f64 {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SamplingMode {
     Stats,
-    /// Container rates, and only the host's processors and memory.
+    /// For `netpipe top`: container rates, but of the host only CPU and memory.
     Screen,
     /// Counters without rates, which need only one sample.
     Metrics,
@@ -197,22 +200,23 @@ pub struct StatsSampler<'a> {
     before: Option<CounterSnapshot>,
     /// A sample taken while the engines were queried.
     early: Option<CounterSnapshot>,
-    /// The containers whose counters are all read; for the others only processor time is read.
+    /// The containers for which all counters are read; for the rest, only CPU time is read. `None`
+    /// means all containers.
     closely: Option<HashSet<String>>,
     purpose: SamplingMode,
-    /// The cached container list, for callers that sample every second.
+    /// The cached container inventory, for callers that sample every second.
     keeps: Option<InventoryCache>,
     has_asked: bool,
 }
 
-/// The last survey, and the link events that invalidate it.
+/// The latest container inventory, and a monitor for the link events that invalidate it.
 struct InventoryCache {
     events: LinkMonitor,
     known: Option<(Instant, ContainerInventory)>,
 }
 
-/// The maximum age of a survey. A container without a network causes no link event, so it is
-/// noticed only then.
+/// The maximum age of a cached inventory. A container without a network causes no link event, so it
+/// is noticed only when the cache expires.
 const INVENTORY_MAX_AGE: Duration = Duration::from_secs(15);
 
 impl<'a> StatsSampler<'a> {
@@ -233,22 +237,23 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// A sampler for use every second: it queries engines and records again only after a change.
+    /// Creates a sampler for use every second. It queries the engines and records again only after
+    /// a change.
     pub fn with_inventory_cache(ctx: &'a Context) -> Result<Self> {
         let events = LinkMonitor::subscribe().or_fail_with(|| "cannot hear of links".into())?;
-        let keeps = Some(InventoryCache {
+        let cache = Some(InventoryCache {
             events,
             known: None,
         });
         Ok(Self {
-            keeps,
+            keeps: cache,
             purpose: SamplingMode::Screen,
             files: Arc::new(OpenFileCache::new_with_raised_fd_limit()),
             ..Self::new(ctx, Vec::new())?
         })
     }
 
-    /// A sampler for counters only.
+    /// Creates a sampler that reports counters without rates.
     pub fn without_rates(ctx: &'a Context, files: &Arc<OpenFileCache>) -> Result<Self> {
         Ok(Self {
             files: Arc::clone(files),
@@ -259,82 +264,91 @@ impl<'a> StatsSampler<'a> {
 
     /// Limits full reads to these containers; the others report only processor time. `None` reads
     /// all.
-    pub fn set_detailed_containers(&mut self, at: Option<HashSet<String>>) {
-        self.closely = at;
+    pub fn set_detailed_containers(&mut self, containers: Option<HashSet<String>>) {
+        self.closely = containers;
     }
 
-    /// Whether the last sample queried the engines.
+    /// Returns whether the last sample queried the engines.
     pub fn has_queried_engines(&self) -> bool {
         self.has_asked
     }
 
     pub fn sample(&mut self) -> Result<StatsReport> {
-        let kept = self.take_cached_inventory()?;
-        self.has_asked = kept.is_none();
-        let (since, known) = match kept {
-            Some(known) => known,
+        let cached = self.take_cached_inventory()?;
+        self.has_asked = cached.is_none();
+        let (collected_at, inventory) = match cached {
+            Some(cached) => cached,
             None => (Instant::now(), self.collect_inventory()?),
         };
-        let mut look = match self.early.take() {
-            Some(look) => look,
-            None => self.read_counters(&known)?,
+
+        let mut snapshot = match self.early.take() {
+            Some(snapshot) => snapshot,
+            None => self.read_counters(&inventory)?,
         };
-        if let Some(before) = &self.before {
-            look.carry_over_unread_counters(before);
+        if let Some(previous) = &self.before {
+            snapshot.carry_over_unread_counters(previous);
         }
-        let stats = self.build_report(&known, self.before.as_ref().unwrap_or(&look), &look);
+
+        let stats = self.build_report(
+            &inventory,
+            self.before.as_ref().unwrap_or(&snapshot),
+            &snapshot,
+        );
         if self.purpose == SamplingMode::Stats {
-            last_sample::write_to_cache_file(self.ctx, &look);
+            last_sample::write_to_cache_file(self.ctx, &snapshot);
         }
-        self.before = Some(look);
-        if let Some(keeps) = &mut self.keeps {
-            keeps.known = Some((since, known));
+        self.before = Some(snapshot);
+        if let Some(cache) = &mut self.keeps {
+            cache.known = Some((collected_at, inventory));
         }
         stats
     }
 
-    fn read_counters(&self, known: &ContainerInventory) -> Result<CounterSnapshot> {
-        let passed = self.before.as_ref().map(|before| before.at.elapsed());
-        if let Some(left) = passed.and_then(|passed| MIN_SAMPLE_INTERVAL.checked_sub(passed)) {
-            self.ctx.interrupt.sleep_for(left)?;
+    fn read_counters(&self, inventory: &ContainerInventory) -> Result<CounterSnapshot> {
+        let elapsed = self.before.as_ref().map(|previous| previous.at.elapsed());
+        if let Some(remaining) =
+            elapsed.and_then(|elapsed| MIN_SAMPLE_INTERVAL.checked_sub(elapsed))
+        {
+            self.ctx.interrupt.sleep_for(remaining)?;
         }
-        let wanted = self.closely.as_ref();
-        let before = self.before.as_ref();
-        let is_new = |key: &str| before.is_some_and(|before| !before.contains_source(key));
-        let closely = |key: &str| {
-            let is_wanted = |all: &HashSet<String>| {
-                known
+
+        let detailed = self.closely.as_ref();
+        let previous = self.before.as_ref();
+        let is_new = |key: &str| previous.is_some_and(|previous| !previous.contains_source(key));
+        let is_detailed = |key: &str| {
+            let is_selected = |names: &HashSet<String>| {
+                inventory
                     .container_name(key)
-                    .is_some_and(|name| all.contains(name))
+                    .is_some_and(|name| names.contains(name))
                     || is_new(key)
             };
-            wanted.is_none_or(is_wanted)
+            detailed.is_none_or(is_selected)
         };
+
         let controllers = &self.controllers;
-        let purpose = self.purpose;
+        let mode = self.purpose;
         Ok(CounterSnapshot::read(
-            &known.spots,
+            &inventory.spots,
             controllers,
-            purpose,
+            mode,
             &self.files,
-            &closely,
+            &is_detailed,
         ))
     }
 
-    /// The cached survey, if it is still valid.
+    /// Takes the cached inventory, if no link has changed and it is not too old.
     fn take_cached_inventory(&mut self) -> Result<Option<(Instant, ContainerInventory)>> {
-        let Some(keeps) = &mut self.keeps else {
+        let Some(cache) = &mut self.keeps else {
             return Ok(None);
         };
-        let has_changed = keeps
+        let has_changed = cache
             .events
             .poll_and_discard_events()
             .or_fail_with(|| "cannot hear of links".into())?;
-        let known = keeps
+        Ok(cache
             .known
             .take()
-            .filter(|(since, _)| !has_changed && since.elapsed() < INVENTORY_MAX_AGE);
-        Ok(known)
+            .filter(|(collected_at, _)| !has_changed && collected_at.elapsed() < INVENTORY_MAX_AGE))
     }
 
     /// Only an unfiltered `netpipe stats` lists images.
@@ -345,32 +359,34 @@ impl<'a> StatsSampler<'a> {
     /// Finds the running containers, and takes the first sample while the engines are queried.
     fn collect_inventory(&mut self) -> Result<ContainerInventory> {
         std::thread::scope(|scope| {
-            let asked = engines::spawn_fetch_and_cache_containers(
+            let queries = engines::spawn_fetch_and_cache_containers(
                 self.ctx,
                 scope,
                 self.should_list_images(),
             )?;
-            let wiring = AttachmentsByTarget::read(self.ctx);
-            let spots =
-                counter_sources::find_cgroups_and_namespaces(self.ctx, &self.files, &wiring)?;
-            let groups = spots
+            let attachments = AttachmentsByTarget::read(self.ctx);
+            let sources =
+                counter_sources::find_cgroups_and_namespaces(self.ctx, &self.files, &attachments)?;
+
+            let groups: HashSet<_> = sources
                 .values()
-                .filter_map(|spot| spot.group.as_ref()?.file_name());
-            let groups: HashSet<_> = groups.collect();
-            let is_there = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
-            self.files.retain_directories(is_there);
-            let look = || {
+                .filter_map(|source| source.group.as_ref()?.file_name())
+                .collect();
+            let is_live = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
+            self.files.retain_directories(is_live);
+
+            let read_snapshot = || {
                 CounterSnapshot::read(
-                    &spots,
+                    &sources,
                     &self.controllers,
                     self.purpose,
                     &self.files,
                     &|_| true,
                 )
             };
-            let passed = self.before.as_ref().map(|before| before.at.elapsed());
+            let elapsed = self.before.as_ref().map(|previous| previous.at.elapsed());
             if self.before.is_none() && self.purpose != SamplingMode::Metrics {
-                let now = look();
+                let now = read_snapshot();
                 match last_sample::read_if_recent(self.ctx)
                     .filter(|saved| now.can_compute_rates_from(saved))
                 {
@@ -378,62 +394,79 @@ impl<'a> StatsSampler<'a> {
                     None => self.before = Some(now),
                 }
             } else if self.closely.is_none()
-                && passed.is_none_or(|passed| passed >= MIN_SAMPLE_INTERVAL)
+                && elapsed.is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL)
             {
-                self.early = Some(look());
+                self.early = Some(read_snapshot());
             }
-            let told = engines::join_container_list_queries(self.ctx, asked);
-            let listed = told.iter().flat_map(|one| &one.containers);
-            let names = listed.map(|one| (one.id.clone(), one.name.clone()));
+
+            let listings = engines::join_container_list_queries(self.ctx, queries);
+            let names = listings
+                .iter()
+                .flat_map(|listing| &listing.containers)
+                .map(|container| (container.id.clone(), container.name.clone()))
+                .collect();
             Ok(ContainerInventory {
-                names: names.collect(),
-                told,
-                wiring,
-                spots,
+                names,
+                told: listings,
+                wiring: attachments,
+                spots: sources,
             })
         })
     }
 
-    /// Keeps the requested containers. Two engines may each have a container of the same name.
+    /// Keeps only the requested containers. A name may match several, because two engines may each
+    /// have a container of that name.
     fn filter_requested_containers(
         &self,
-        mut all: Vec<ContainerStats>,
+        mut containers: Vec<ContainerStats>,
     ) -> Result<Vec<ContainerStats>> {
-        let texts: Vec<String> = self.targets.iter().map(ToString::to_string).collect();
+        let requested: Vec<String> = self.targets.iter().map(ToString::to_string).collect();
         // A name takes precedence over an id prefix.
-        let is_name = |text: &String| all.iter().any(|one| one.target == *text);
-        let (names, ids): (Vec<_>, Vec<_>) = texts.iter().partition(|text| is_name(text));
-        if let Some(id) = ids
-            .iter()
-            .find(|id| !all.iter().any(|one| one.has_id_prefix(id)))
-        {
-            let missing = Error::not_found(format!("nothing that runs here is `{id}`"));
-            return Err(missing.with_hint("see all: netpipe stats"));
+        let is_name = |text: &String| containers.iter().any(|container| container.target == *text);
+        let (names, ids): (Vec<_>, Vec<_>) = requested.iter().partition(|text| is_name(text));
+        if let Some(id) = ids.iter().find(|id| {
+            !containers
+                .iter()
+                .any(|container| container.has_id_prefix(id))
+        }) {
+            let error = Error::not_found(format!("nothing that runs here is `{id}`"));
+            return Err(error.with_hint("see all: netpipe stats"));
         }
-        all.retain(|one| {
-            names.contains(&&one.target) || ids.iter().any(|id| one.has_id_prefix(id))
+
+        containers.retain(|container| {
+            names.contains(&&container.target) || ids.iter().any(|id| container.has_id_prefix(id))
         });
-        Ok(all)
+        Ok(containers)
     }
 
     fn build_report(
         &self,
-        known: &ContainerInventory,
+        inventory: &ContainerInventory,
         before: &CounterSnapshot,
-        look: &CounterSnapshot,
+        snapshot: &CounterSnapshot,
     ) -> Result<StatsReport> {
-        let seconds = (look.at - before.at).as_secs_f64();
-        let mut containers = known.build_container_stats(before, look, seconds);
+        let seconds = (snapshot.at - before.at).as_secs_f64();
+        let mut containers = inventory.build_container_stats(before, snapshot, seconds);
         if !self.targets.is_empty() {
             containers = self.filter_requested_containers(containers)?;
         }
-        let host = || HostStats::new(self.ctx, &before.host, &look.host, seconds, self.purpose);
-        let host = self.targets.is_empty().then(host).transpose()?;
+
+        let host = if self.targets.is_empty() {
+            Some(HostStats::new(
+                self.ctx,
+                &before.host,
+                &snapshot.host,
+                seconds,
+                self.purpose,
+            )?)
+        } else {
+            None
+        };
         Ok(StatsReport {
             time: unix_now_secs(),
             seconds: (seconds * 1000.0).round() / 1000.0,
             host,
-            images: known
+            images: inventory
                 .told
                 .iter()
                 .flat_map(EngineContainersAndImages::images_with_containers)
@@ -454,52 +487,56 @@ struct ContainerInventory {
 
 impl ContainerInventory {
     fn container_name(&self, key: &str) -> Option<&String> {
-        let other = || self.spots.get(key)?.target.as_ref();
-        self.names.get(key).or_else(other)
+        let unlisted_name = || self.spots.get(key)?.target.as_ref();
+        self.names.get(key).or_else(unlisted_name)
     }
 
-    /// All containers, sorted by name, including those and the namespaces that no engine lists.
+    /// Builds the statistics of all containers, sorted by name, including namespaces and containers
+    /// that no engine lists.
     fn build_container_stats(
         &self,
         before: &CounterSnapshot,
-        look: &CounterSnapshot,
+        snapshot: &CounterSnapshot,
         seconds: f64,
     ) -> Vec<ContainerStats> {
-        let measured = |key: &str| UsageSamplePair {
-            now: look.all.get(key),
+        let samples_of = |key: &str| UsageSamplePair {
+            now: snapshot.all.get(key),
             before: before.all.get(key),
             seconds,
         };
+
         let mut containers = Vec::new();
-        let mut listed = HashSet::new();
-        for one in &self.told {
-            for shown in &one.containers {
-                listed.insert(&shown.id);
-                let used = measured(&shown.id);
+        let mut listed_ids = HashSet::new();
+        for listing in &self.told {
+            for listed in &listing.containers {
+                listed_ids.insert(&listed.id);
+                let samples = samples_of(&listed.id);
                 let mut container = ContainerStats::from_engine_listing(
-                    &one.engine,
-                    shown.clone(),
-                    &used,
+                    &listing.engine,
+                    listed.clone(),
+                    &samples,
                     &self.wiring,
                 );
-                let spot = self.spots.get(&shown.id);
-                container.group = spot.and_then(|spot| spot.group.clone());
+                let source = self.spots.get(&listed.id);
+                container.group = source.and_then(|source| source.group.clone());
                 containers.push(container);
             }
         }
-        let others = self
+
+        let unlisted = self
             .spots
             .values()
-            .filter(|spot| !listed.contains(&spot.key));
-        containers.extend(others.filter_map(|spot| {
-            ContainerStats::from_unlisted_target(spot, &measured(&spot.key), &self.wiring)
+            .filter(|source| !listed_ids.contains(&source.key));
+        containers.extend(unlisted.filter_map(|source| {
+            ContainerStats::from_unlisted_target(source, &samples_of(&source.key), &self.wiring)
         }));
-        containers.sort_by(|one, other| one.target.cmp(&other.target));
+        containers.sort_by(|a, b| a.target.cmp(&b.target));
         containers
     }
 }
 
-/// The usage of one container or namespace in two samples; none where it did not exist.
+/// Two samples of one container or namespace. A sample is `None` if the container did not exist at
+/// that time.
 struct UsageSamplePair<'a> {
     now: Option<&'a ContainerCounterSample>,
     before: Option<&'a ContainerCounterSample>,
@@ -507,7 +544,8 @@ struct UsageSamplePair<'a> {
 }
 
 impl UsageSamplePair<'_> {
-    /// Whether the earlier counters were carried over from an older sample, and so give no rate.
+    /// Returns whether the earlier counters were carried over from an older sample, and so give no
+    /// rate.
     fn is_previous_stale(&self) -> bool {
         self.before.is_some_and(|before| !before.is_close)
     }
@@ -515,7 +553,9 @@ impl UsageSamplePair<'_> {
     fn compute_load(&self) -> Option<ContainerResourceUsage> {
         let now = self.now?.usage?;
         let mut before = self.before.and_then(|before| before.usage);
-        if let Some(before) = before.as_mut().filter(|_| self.is_previous_stale()) {
+        if let Some(before) = &mut before
+            && self.is_previous_stale()
+        {
             before.disk = now.disk;
         }
         Some(ContainerResourceUsage::new(
@@ -525,15 +565,22 @@ impl UsageSamplePair<'_> {
         ))
     }
 
-    fn interface_stats(&self, target: &str, wiring: &AttachmentsByTarget) -> Vec<InterfaceStats> {
-        let before = self.before.filter(|_| !self.is_previous_stale());
-        let before = before.map_or(&[][..], |before| &before.counters);
+    fn interface_stats(
+        &self,
+        target: &str,
+        attachments: &AttachmentsByTarget,
+    ) -> Vec<InterfaceStats> {
+        let before = match self.before {
+            Some(before) if !self.is_previous_stale() => &before.counters[..],
+            _ => &[],
+        };
         let now = self.now.map_or(&[][..], |now| &now.counters);
-        let all = now.iter().map(|one| {
-            let before = before.iter().find(|before| before.name == one.name);
-            let counted = InterfaceStats::new(one, before, self.seconds);
-            let Some(record) = wiring.find_attachment(target, &one.name) else {
-                return counted;
+
+        let interfaces = now.iter().map(|counters| {
+            let before = before.iter().find(|before| before.name == counters.name);
+            let stats = InterfaceStats::new(counters, before, self.seconds);
+            let Some(record) = attachments.find_attachment(target, &counters.name) else {
+                return stats;
             };
             InterfaceStats {
                 link: Some(attach_point_name(record)),
@@ -543,43 +590,49 @@ impl UsageSamplePair<'_> {
                 addresses: record
                     .static_and_leased_addresses()
                     .iter()
-                    .map(|it| it.ip())
+                    .map(|address| address.ip())
                     .collect(),
-                ..counted
+                ..stats
             }
         });
-        all.collect()
+        interfaces.collect()
     }
 }
 
 impl ContainerStats {
     fn from_engine_listing(
         engine: &str,
-        shown: ListedContainer,
-        used: &UsageSamplePair<'_>,
-        wiring: &AttachmentsByTarget,
+        listed: ListedContainer,
+        samples: &UsageSamplePair<'_>,
+        attachments: &AttachmentsByTarget,
     ) -> Self {
-        let mut labels = BTreeMap::clone(&shown.labels);
-        labels.retain(|name, _| !shown.labels.is_annotation(name));
-        let engine_networks = Vec::from_iter(shown.endpoints.into_iter().map(|it| it.network));
+        let mut labels = BTreeMap::clone(&listed.labels);
+        labels.retain(|name, _| !listed.labels.is_annotation(name));
+        let engine_networks = Vec::from_iter(
+            listed
+                .endpoints
+                .into_iter()
+                .map(|endpoint| endpoint.network),
+        );
         let mut other_networks = engine_networks.clone();
         other_networks
-            .retain(|network| !wiring.is_attached_to_engine_network(&shown.name, network));
+            .retain(|network| !attachments.is_attached_to_engine_network(&listed.name, network));
+
         Self {
             other_networks,
-            interfaces: used.interface_stats(&shown.name, wiring),
-            ports: wiring.merge_published_ports(&shown.name, shown.ports),
-            target: shown.name,
-            id: Some(shown.id),
+            interfaces: samples.interface_stats(&listed.name, attachments),
+            ports: attachments.merge_published_ports(&listed.name, listed.ports),
+            target: listed.name,
+            id: Some(listed.id),
             engine: Some(engine.to_owned()),
-            state: shown.state,
-            image: shown.image,
-            command: shown.command,
-            created: shown.created,
+            state: listed.state,
+            image: listed.image,
+            command: listed.command,
+            created: listed.created,
             engine_networks,
             labels,
-            usage: used.compute_load(),
-            used: used.now.and_then(|now| now.usage),
+            usage: samples.compute_load(),
+            used: samples.now.and_then(|now| now.usage),
             group: None,
         }
         .with_inferred_network()
@@ -587,43 +640,46 @@ impl ContainerStats {
 
     /// Assigns the only interface that netpipe did not create to the engine's only other network.
     fn with_inferred_network(mut self) -> Self {
-        let mut others = self.interfaces.iter_mut().filter(|one| one.link.is_none());
+        let mut foreign = self
+            .interfaces
+            .iter_mut()
+            .filter(|interface| interface.link.is_none());
         if let (Some(only), None, [network]) =
-            (others.next(), others.next(), &self.other_networks[..])
+            (foreign.next(), foreign.next(), &self.other_networks[..])
         {
             only.network = Some(network.clone());
         }
         self
     }
 
-    /// A namespace, or a container that no engine lists.
+    /// Builds the statistics of a namespace, or of a container that no engine lists.
     fn from_unlisted_target(
-        spot: &ContainerCounterSource,
-        used: &UsageSamplePair<'_>,
-        wiring: &AttachmentsByTarget,
+        source: &ContainerCounterSource,
+        samples: &UsageSamplePair<'_>,
+        attachments: &AttachmentsByTarget,
     ) -> Option<Self> {
-        let target = spot.target.clone()?;
+        let target = source.target.clone()?;
         Some(Self {
-            interfaces: used.interface_stats(&target, wiring),
-            ports: wiring.merge_published_ports(&target, Vec::new()),
+            interfaces: samples.interface_stats(&target, attachments),
+            ports: attachments.merge_published_ports(&target, Vec::new()),
             target,
             state: "running".into(),
-            usage: used.compute_load(),
-            used: used.now.and_then(|now| now.usage),
-            group: spot.group.clone(),
+            usage: samples.compute_load(),
+            used: samples.now.and_then(|now| now.usage),
+            group: source.group.clone(),
             ..Self::default()
         })
     }
 
-    fn has_id_prefix(&self, start: &str) -> bool {
-        self.id.as_ref().is_some_and(|id| id.starts_with(start))
+    fn has_id_prefix(&self, prefix: &str) -> bool {
+        self.id.as_ref().is_some_and(|id| id.starts_with(prefix))
     }
 }
 
 impl ContainerResourceUsage {
     fn new(now: &CgroupUsage, before: Option<&CgroupUsage>, seconds: f64) -> Self {
         let cpu = before.map_or(Duration::ZERO, |before| now.cpu.saturating_sub(before.cpu));
-        let moved = |used: &CgroupUsage| used.disk.read + used.disk.written;
+        let disk_bytes = |usage: &CgroupUsage| usage.disk.read + usage.disk.written;
         Self {
             cpu_percent: round_to_one_decimal(cpu.as_secs_f64() / seconds.max(0.001) * 100.0),
             cpu_seconds: now.cpu.as_secs_f64(),
@@ -632,8 +688,8 @@ impl ContainerResourceUsage {
             disk_read_bytes: now.disk.read,
             disk_written_bytes: now.disk.written,
             disk_bytes_per_second: rate_per_second(
-                moved(now),
-                moved(before.unwrap_or(now)),
+                disk_bytes(now),
+                disk_bytes(before.unwrap_or(now)),
                 seconds,
             ),
             tasks: now.tasks,
@@ -651,10 +707,10 @@ mod tests {
             bytes,
             ..OneWayTrafficCounters::default()
         };
-        let of =
+        let rate =
             |now, before| OneWayTrafficStats::from_samples(flow(now), before, 0.5).bytes_per_second;
-        assert_eq!(of(1500, Some(flow(1000))).to_string(), "1000");
-        assert_eq!(of(1500, None).to_string(), "0");
-        assert_eq!(of(10, Some(flow(1000))).to_string(), "0");
+        assert_eq!(rate(1500, Some(flow(1000))).to_string(), "1000");
+        assert_eq!(rate(1500, None).to_string(), "0");
+        assert_eq!(rate(10, Some(flow(1000))).to_string(), "0");
     }
 }

@@ -15,8 +15,14 @@ pub(super) fn build_ping_flow_to_host(
     source: IpAddr,
     destination: IpAddr,
 ) -> SimulatedFlow {
-    let what = format!("traffic from `{}` to this host", link.name);
-    SimulatedFlow::new_to_host(what, &link.name, source, destination, FlowProtocol::Ping)
+    let description = format!("traffic from `{}` to this host", link.name);
+    SimulatedFlow::new_to_host(
+        description,
+        &link.name,
+        source,
+        destination,
+        FlowProtocol::Ping,
+    )
 }
 
 fn stp_state_name(state: u8) -> &'static str {
@@ -35,40 +41,44 @@ impl PathWalker<'_> {
     pub(super) fn walk_across_bridge(
         &mut self,
         egress: &EgressRoute,
-        next: IpAddr,
+        next_hop: IpAddr,
     ) -> Result<Option<Blockage>> {
-        let near = match self.walk_into_bridge(egress) {
-            Ok(Some(near)) => near,
-            Err(stop) => return Ok(Some(stop)),
+        let source_port = match self.walk_into_bridge(egress) {
+            Ok(Some(source_port)) => source_port,
+            Err(blockage) => return Ok(Some(blockage)),
             Ok(None) => {
-                self.add_parent_nic_hop(&egress.link, next);
+                self.add_parent_nic_hop(&egress.link, next_hop);
                 return Ok(None);
             }
         };
-        let bridge = &near.bridge;
-        if next != self.address {
+
+        let bridge = &source_port.bridge;
+        if next_hop != self.address {
             return Ok(None);
         }
-        let stop = match self.to {
-            None => self.walk_through_tunnels(&near)?,
-            Some(to) => self.check_destination_bridge_port(&egress.link, &near, to),
+
+        let blockage = match self.to {
+            None => self.walk_through_tunnels(&source_port)?,
+            Some(to) => self.check_destination_bridge_port(&egress.link, &source_port, to),
         };
-        if stop.is_some() {
-            return Ok(stop);
+        if blockage.is_some() {
+            return Ok(blockage);
         }
-        let source = egress.source.unwrap_or(next);
+
+        let source = egress.source.unwrap_or(next_hop);
         if self.to.is_some_and(|to| to.is_host) {
-            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, next));
+            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, next_hop));
         }
-        // Open vSwitch shows netfilter nothing that stays in a bridge.
-        if near.is_ovs {
+        // Traffic that stays inside an Open vSwitch bridge never passes netfilter.
+        if source_port.is_ovs {
             return Ok(None);
         }
+
         match check_bridge_forward_rule(self, bridge)? {
             None => {
-                self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, next))
+                self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, next_hop))
             }
-            stop => Ok(stop),
+            blockage => Ok(blockage),
         }
     }
 
@@ -77,29 +87,36 @@ impl PathWalker<'_> {
         &mut self,
         egress: &EgressRoute,
     ) -> std::result::Result<Option<TracedBridgePort>, Blockage> {
-        let Some(near) = self.wiring.find_bridge_port(&egress.link).transpose()? else {
+        let Some(source_port) = self.wiring.find_bridge_port(&egress.link).transpose()? else {
             return Ok(None);
         };
-        self.check_port_forwards(&near).map_or(Ok(()), Err)?;
-        let told = near
+        if let Some(blockage) = self.check_port_forwards(&source_port) {
+            return Err(blockage);
+        }
+
+        let vlan_text = source_port
             .segment
             .vlans
             .as_ref()
             .map(|vlans| format!(", VLAN {vlans}"));
-        let port = format!("port {}{}", near.end.name, told.unwrap_or_default());
-        self.add_hop(&self.ctx.host, &near.bridge.name, port);
-        Ok(Some(near))
+        let port = format!(
+            "port {}{}",
+            source_port.end.name,
+            vlan_text.unwrap_or_default()
+        );
+        self.add_hop(&self.ctx.host, &source_port.bridge.name, port);
+        Ok(Some(source_port))
     }
 
-    /// A macvlan or similar link has no host end: its next hop is the parent NIC.
-    fn add_parent_nic_hop(&mut self, inner: &Link, next: IpAddr) {
-        let wiring = self.wiring;
-        let Some(parent) = wiring.find_parent_nic(inner) else {
+    /// Adds the parent NIC as the next hop of a macvlan or similar link, which has no host end.
+    fn add_parent_nic_hop(&mut self, inner: &Link, next_hop: IpAddr) {
+        let topology = self.wiring;
+        let Some(parent) = topology.find_parent_nic(inner) else {
             return;
         };
         let kind = inner.kind.as_deref().unwrap_or_default();
         self.add_hop(&self.ctx.host, &parent.name, format!("{kind} on it"));
-        if wiring.host.link_by_address(next) == Some(parent) {
+        if topology.host.link_by_address(next_hop) == Some(parent) {
             self.if_unanswered = Some(self.missing_host_shim_blockage(self.from, inner, parent));
         }
     }
@@ -112,33 +129,39 @@ impl PathWalker<'_> {
     ) -> Blockage {
         let name = &end.name;
         let kind = inner.kind.as_deref().unwrap_or_default();
-        let why = format!(
+        let reason = format!(
             "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the host",
             parent.name
         );
         let hint = format!("repeat the `attach` command of `{name}` with --host-shim --exact");
-        Blockage::new(&self.ctx.host, why, hint)
+        Blockage::new(&self.ctx.host, reason, hint)
     }
 
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
-        let own = &self.ctx.host;
+        let host = &self.ctx.host;
         let end = &port.end;
         let bridge = &port.bridge;
-        // Open vSwitch forwards whatever the state of its own interface is.
-        let mut needed = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
-        if let Some(link) = needed.find(|link| !link.up) {
+        // Open vSwitch forwards even if the bridge's own interface is down.
+        let mut required_links = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
+        if let Some(link) = required_links.find(|link| !link.up) {
             let hint = format!("ip link set {} up", link.name);
-            return Some(Blockage::new(own, format!("`{}` is down", link.name), hint));
+            return Some(Blockage::new(
+                host,
+                format!("`{}` is down", link.name),
+                hint,
+            ));
         }
+
         let state = end
             .port_state
             .filter(|state| *state != BR_STATE_FORWARDING)?;
-        let why = format!(
+        let reason = format!(
             "port `{}` of `{}` is {}, not forwarding",
             end.name,
             bridge.name,
             stp_state_name(state)
         );
+
         let hint = if bridge.stp {
             "wait for the spanning tree: up to 30 seconds".to_owned()
         } else {
@@ -147,73 +170,80 @@ impl PathWalker<'_> {
                 end.name
             )
         };
-        Some(Blockage::new(own, why, hint))
+        Some(Blockage::new(host, reason, hint))
     }
 
     fn check_destination_bridge_port(
         &self,
-        own: &Link,
-        near: &TracedBridgePort,
+        source_link: &Link,
+        source_port: &TracedBridgePort,
         to: &TraceEndpointNetns,
     ) -> Option<Blockage> {
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
-            Err(stop) => return Some(stop),
+            Err(blockage) => return Some(blockage),
         };
-        let far = match self
+        let destination_port = match self
             .wiring
             .find_bridge_port(inner)
             .filter(|_| !to.is_host)?
         {
-            Ok(far) => far,
-            Err(stop) => return Some(stop),
+            Ok(destination_port) => destination_port,
+            Err(blockage) => return Some(blockage),
         };
-        self.check_same_segment(&near.segment, to, inner, &far.segment)
-            .or_else(|| self.check_port_forwards(&far))
-            .or_else(|| self.check_duplicate_mac(to, inner, own))
-            .or_else(|| self.check_port_isolation(&near.end, &far.end))
+        self.check_same_segment(&source_port.segment, to, inner, &destination_port.segment)
+            .or_else(|| self.check_port_forwards(&destination_port))
+            .or_else(|| self.check_duplicate_mac(to, inner, source_link))
+            .or_else(|| self.check_port_isolation(&source_port.end, &destination_port.end))
     }
 
-    /// Detects ends on different bridges or in different VLANs, which may well be meant.
+    /// Detects endpoints on different bridges or in different VLANs, which may be intended.
     fn check_same_segment(
         &self,
-        ours: &TracedL2Segment,
+        source_segment: &TracedL2Segment,
         to: &TraceEndpointNetns,
         inner: &Link,
-        theirs: &TracedL2Segment,
+        destination_segment: &TracedL2Segment,
     ) -> Option<Blockage> {
-        if ours.can_reach(theirs) {
+        if source_segment.can_reach(destination_segment) {
             return None;
         }
+
         let from = &self.from.name;
         let name = &to.name;
-        let link = &ours.link;
-        let vlans = |one: &TracedL2Segment| {
-            one.vlans
+        let link = &source_segment.link;
+        let format_vlans = |segment: &TracedL2Segment| {
+            segment
+                .vlans
                 .as_ref()
                 .map_or("none".into(), ToString::to_string)
         };
-        let why = if *link == theirs.link {
+        let reason = if *link == destination_segment.link {
             format!(
                 "`{from}` and `{name}` are in different VLANs: {}, and {}",
-                vlans(ours),
-                vlans(theirs)
+                format_vlans(source_segment),
+                format_vlans(destination_segment)
             )
         } else {
-            format!("`{from}` is on `{link}` and `{name}` on `{}`", theirs.link)
+            format!(
+                "`{from}` is on `{link}` and `{name}` on `{}`",
+                destination_segment.link
+            )
         };
-        let held = to
+
+        let addresses: Vec<_> = to
             .global_addresses()
-            .filter(|held| held.link == inner.index);
-        let held: Vec<_> = held.map(|held| held.ip.to_string()).collect();
-        let vlan = ours.pvid().map(|id| format!(" --vlan {id}"));
+            .filter(|address| address.link == inner.index)
+            .map(|address| address.ip.to_string())
+            .collect();
+        let vlan = source_segment.pvid().map(|id| format!(" --vlan {id}"));
         let hint = format!(
             "if they are meant to meet, move one, adding its other options: netpipe attach {name} {link} {}{} --ifname {} --exact",
-            held.join(" "),
+            addresses.join(" "),
             vlan.unwrap_or_default(),
             inner.name
         );
-        Some(Blockage::new(&self.ctx.host, why, hint))
+        Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
     /// Detects a duplicate MAC: a bridge forwards to the port where it last saw the address.
@@ -221,42 +251,46 @@ impl PathWalker<'_> {
         &self,
         to: &TraceEndpointNetns,
         inner: &Link,
-        own: &Link,
+        source_link: &Link,
     ) -> Option<Blockage> {
-        let is_same = inner.mac.is_some() && inner.mac == own.mac;
+        let is_same = inner.mac.is_some() && inner.mac == source_link.mac;
         is_same.then(|| {
-            let why = format!("`{}` and `{}` have the same MAC", self.from.name, to.name);
+            let reason = format!("`{}` and `{}` have the same MAC", self.from.name, to.name);
             let hint = format!(
                 "repeat the `attach` command of `{}` with another --mac and --exact",
                 to.name
             );
-            Blockage::new(&self.ctx.host, why, hint)
+            Blockage::new(&self.ctx.host, reason, hint)
         })
     }
 
-    fn check_port_isolation(&self, near: &Link, far: &Link) -> Option<Blockage> {
+    fn check_port_isolation(
+        &self,
+        source_port: &Link,
+        destination_port: &Link,
+    ) -> Option<Blockage> {
         let is_isolated = |port: &Link| port.flags.contains(&BridgeOrPortFlag::Isolated);
-        (is_isolated(near) && is_isolated(far)).then(|| {
-            let why = format!(
+        (is_isolated(source_port) && is_isolated(destination_port)).then(|| {
+            let reason = format!(
                 "the ports `{}` and `{}` are both isolated",
-                near.name, far.name
+                source_port.name, destination_port.name
             );
-            let hint = format!("bridge link set dev {} isolated off", far.name);
-            Blockage::new(&self.ctx.host, why, hint).without_drift_repair_hint()
+            let hint = format!("bridge link set dev {} isolated off", destination_port.name);
+            Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint()
         })
     }
 }
 
-/// Docker enables br_netfilter, which passes bridged frames to FORWARD, and sets its policy to
-/// drop.
-fn check_bridge_forward_rule(walk: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
+/// Detects a missing accept rule for a bridge. Docker enables br_netfilter, which passes bridged
+/// frames to the FORWARD chain, and sets that chain's policy to drop.
+fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<Option<Blockage>> {
     let missing = firewall::missing_bridge_accept_rules(&bridge.name, bridge.nf_call)?;
-    let is_v4 = walk.address.is_ipv4();
+    let is_v4 = walker.address.is_ipv4();
     let mut missing = missing
         .iter()
         .filter(|rule| (rule.family == firewall::IpFamily::V4) == is_v4);
     Ok(missing.next().map(|_| {
-        let why = format!(
+        let reason = format!(
             "br_netfilter shows frames on `{}` to the FORWARD chain, whose policy drops them",
             bridge.name
         );
@@ -265,7 +299,7 @@ fn check_bridge_forward_rule(walk: &PathWalker<'_>, bridge: &Link) -> Result<Opt
         let hint = format!("{program} -A FORWARD -i {name} -o {name} -j ACCEPT; netpipe adds that rule unless --no-firewall is given");
         Blockage {
             is_certain: true,
-            ..Blockage::new(&walk.ctx.host, why, hint)
+            ..Blockage::new(&walker.ctx.host, reason, hint)
         }
     }))
 }

@@ -1,4 +1,4 @@
-//! Asks DNS from the source's namespace, at the servers that its programs ask.
+//! Sends DNS queries from the source's namespace, to the servers that the source's programs use.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -12,48 +12,53 @@ use netpipe_exec::dns::resolv_conf::{self, ResolvConf};
 use netpipe_spec::default_route_prefix;
 use netpipe_sys::reachability;
 
-/// How long a server may take, as with the resolver of glibc.
+/// The timeout for each DNS server, the same as glibc's resolver uses.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A file of a container; none for another target, whose programs may use any file.
+/// Reads a file from a container's /etc. Returns `None` for other targets, whose programs may use
+/// any file.
 pub(super) fn read_container_etc_file(from: &TraceEndpointNetns, name: &str) -> Option<ResolvConf> {
     let path = format!("/proc/{}/root/etc/{name}", from.container_pid?);
     ResolvConf::read(Path::new(&path)).ok()
 }
 
-/// The addresses of a name in the text of a hosts(5) file. If there are any, resolvers do not ask DNS.
+/// Returns a name's addresses in the text of a hosts(5) file. If there are any, resolvers do not
+/// query DNS.
 pub(super) fn find_in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
-    let address = |line: &str| {
-        let mut words = line.split('#').next()?.split_whitespace();
-        let address = words.next()?.parse().ok()?;
-        words
-            .any(|it| it.eq_ignore_ascii_case(name))
+    let parse_line = |line: &str| {
+        let mut fields = line.split('#').next()?.split_whitespace();
+        let address = fields.next()?.parse().ok()?;
+        fields
+            .any(|alias| alias.eq_ignore_ascii_case(name))
             .then_some(address)
     };
-    text.lines().filter_map(address).collect()
+    text.lines().filter_map(parse_line).collect()
 }
 
-/// The servers that resolvers use, which are at most three.
+/// Returns the name servers that resolvers use: at most the first three.
 pub(super) fn first_three_resolv_conf_servers(conf: &ResolvConf) -> Vec<IpAddr> {
-    let own = conf.listed.map(|it| it.server).into_iter();
-    let others = (!conf.is_alone && !conf.hides_fallback)
+    let netpipe_server = conf.listed.map(|nameserver| nameserver.server).into_iter();
+    let engine_servers = (!conf.is_alone && !conf.hides_fallback)
         .then(|| resolv_conf::parse_nameservers(&conf.engines));
-    own.chain(others.unwrap_or_default()).take(3).collect()
+    netpipe_server
+        .chain(engine_servers.unwrap_or_default())
+        .take(3)
+        .collect()
 }
 
-/// The addresses that the first server which answers has for a name; none if no server answers.
+/// Returns a name's addresses from the first server that responds, or `None` if no server responds.
 pub(super) fn resolve_name_in_source_netns(
     from: &TraceEndpointNetns,
     servers: &[IpAddr],
     name: &str,
 ) -> Option<Vec<IpAddr>> {
-    let both = |server| {
-        let mut all = resolve_name_at_server(server, name, TYPE::A)?;
-        all.extend(resolve_name_at_server(server, name, TYPE::AAAA).unwrap_or_default());
-        Some(all)
+    let resolve_at = |server| {
+        let mut addresses = resolve_name_at_server(server, name, TYPE::A)?;
+        addresses.extend(resolve_name_at_server(server, name, TYPE::AAAA).unwrap_or_default());
+        Some(addresses)
     };
     from.netns
-        .run_inside(|| servers.iter().copied().find_map(both))
+        .run_inside(|| servers.iter().copied().find_map(resolve_at))
         .ok()?
 }
 
@@ -63,21 +68,24 @@ fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<
     let name = Name::new_unchecked(name);
     let question = Question::new(name, kind.into(), CLASS::IN.into(), false);
     query.questions.push(question);
+
     let socket = UdpSocket::bind((default_route_prefix(server).ip(), 0)).ok()?;
     socket.connect((server, 53)).ok()?;
     socket.set_read_timeout(Some(QUERY_TIMEOUT)).ok()?;
     socket.send(&query.build_bytes_vec().ok()?).ok()?;
-    let mut heard = [0; 4096];
-    let length = socket.recv(&mut heard).ok()?;
-    let reply = Packet::parse(&heard[..length]).ok();
-    // After any other result, resolvers try the next server.
-    let reply = reply.filter(|it| matches!(it.rcode(), RCODE::NoError | RCODE::NameError))?;
+
+    let mut buffer = [0; 4096];
+    let length = socket.recv(&mut buffer).ok()?;
+    let reply = Packet::parse(&buffer[..length]).ok();
+    // Resolvers try the next server after any response code other than NOERROR and NXDOMAIN.
+    let reply = reply.filter(|reply| matches!(reply.rcode(), RCODE::NoError | RCODE::NameError))?;
+
     let addresses = reply
         .answers
         .into_iter()
         .filter_map(|record| match record.rdata {
-            RData::A(it) => Some(IpAddr::V4(it.address.into())),
-            RData::AAAA(it) => Some(IpAddr::V6(it.address.into())),
+            RData::A(data) => Some(IpAddr::V4(data.address.into())),
+            RData::AAAA(data) => Some(IpAddr::V6(data.address.into())),
             _ => None,
         });
     Some(addresses.collect())

@@ -20,11 +20,11 @@ pub(super) struct TraceEndpointNetns {
     pub inside: NetnsSnapshot,
     pub is_host: bool,
     pub container_pid: Option<u32>,
-    /// The words before a command that is to run in it.
+    /// The command prefix that runs a program in this namespace, such as `netpipe exec web --`.
     enter: String,
 }
 
-/// The outgoing interface, source address and gateway.
+/// The result of a route lookup: outgoing interface, source address and gateway.
 pub(super) struct EgressRoute {
     pub link: Link,
     pub source: Option<IpAddr>,
@@ -37,15 +37,18 @@ impl TraceEndpointNetns {
     }
 
     pub fn open_target(ctx: &Context, target: &Target) -> Result<Self> {
-        let place = ctx.resolve_target(target, None)?;
-        let is_host = place.netns.is_current()?;
+        let resolved_target = ctx.resolve_target(target, None)?;
+        let is_host = resolved_target.netns.is_current()?;
         Ok(Self {
-            container_pid: place.container.as_ref().and(place.pid()),
-            ..Self::from_netns(target.to_string(), place.netns, is_host)?
+            container_pid: resolved_target
+                .container
+                .as_ref()
+                .and(resolved_target.pid()),
+            ..Self::from_netns(target.to_string(), resolved_target.netns, is_host)?
         })
     }
 
-    /// The router of an attachment's tenant, if it is there.
+    /// Opens the router of an attachment's tenant. Returns `None` if there is no such router.
     pub fn open_tenant_router(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         let (Some(tenant), Some(store)) = (&record.tenant, record.store) else {
             return Ok(None);
@@ -60,18 +63,18 @@ impl TraceEndpointNetns {
     }
 
     fn from_netns(name: String, netns: Netns, is_host: bool) -> Result<Self> {
-        let (inside, _) = NetnsSnapshot::read(&netns, |_| Vec::new())?;
+        let (netns_state, _) = NetnsSnapshot::read(&netns, |_| Vec::new())?;
         Ok(Self {
             enter: format!("netpipe exec {name} --"),
             name,
             netns,
-            inside,
+            inside: netns_state,
             is_host,
             container_pid: None,
         })
     }
 
-    /// The command line that runs `command` in this namespace.
+    /// Returns the command line that runs `command` in this namespace.
     pub fn format_command_in_netns(&self, command: &str) -> String {
         if self.is_host {
             command.to_owned()
@@ -80,16 +83,19 @@ impl TraceEndpointNetns {
         }
     }
 
-    /// Its addresses, without loopback and link-scope ones.
+    /// Returns the namespace's addresses, without loopback and link-scope addresses.
     pub fn global_addresses(&self) -> impl Iterator<Item = &InterfaceAddress> {
         let is_loopback = |index| self.link_by_index(index).is_some_and(Link::is_loopback);
-        let all = self.inside.addresses.iter();
-        all.filter(move |held| !held.link_scope && !is_loopback(held.link))
+        self.inside
+            .addresses
+            .iter()
+            .filter(move |address| !address.link_scope && !is_loopback(address.link))
     }
 
-    /// The one of [`Self::global_addresses`] that is `ip`.
+    /// Finds `ip` among [`Self::global_addresses`].
     pub fn find_address(&self, ip: IpAddr) -> Option<&InterfaceAddress> {
-        self.global_addresses().find(|held| held.ip.ip() == ip)
+        self.global_addresses()
+            .find(|address| address.ip.ip() == ip)
     }
 
     pub fn link_by_index(&self, index: u32) -> Option<&Link> {
@@ -97,8 +103,12 @@ impl TraceEndpointNetns {
     }
 
     pub fn link_by_address(&self, ip: IpAddr) -> Option<&Link> {
-        let mut all = self.inside.addresses.iter();
-        self.link_by_index(all.find(|held| held.ip.ip() == ip)?.link)
+        let address = self
+            .inside
+            .addresses
+            .iter()
+            .find(|address| address.ip.ip() == ip)?;
+        self.link_by_index(address.link)
     }
 
     pub fn link_by_name(&self, name: &str) -> Option<&Link> {
@@ -122,31 +132,33 @@ impl TraceEndpointNetns {
         Blockage::new(&self.name, format!("`{}` is down", link.name), hint)
     }
 
-    /// The interface that has the address; a stop if the address is gone, or the interface cannot send or receive.
+    /// Returns the interface that has `ip`, or a blockage if the address is missing or the
+    /// interface cannot send or receive.
     pub fn require_usable_link(&self, ip: IpAddr) -> Result<&Link, Blockage> {
         let link = self.link_by_address(ip).ok_or_else(|| {
-            let why = format!("it does not have the address {ip}");
+            let reason = format!("it does not have the address {ip}");
             let hint = format!("netpipe check {} --repair", self.name);
-            Blockage::new(&self.name, why, hint)
+            Blockage::new(&self.name, reason, hint)
         })?;
         self.check_link_usable(link).map_or(Ok(link), Err)
     }
 
-    /// The reason why an interface cannot send or receive, if any.
+    /// Returns a blockage if an interface cannot send or receive.
     pub fn check_link_usable(&self, link: &Link) -> Option<Blockage> {
         if !link.up {
             return Some(self.link_down_blockage(link));
         }
         if !link.carrier {
-            let why = format!("`{}` has no carrier: its other end is down", link.name);
+            let reason = format!("`{}` has no carrier: its other end is down", link.name);
             let hint = format!("netpipe check {} --repair", self.name);
-            return Some(Blockage::new(&self.name, why, hint));
+            return Some(Blockage::new(&self.name, reason, hint));
         }
-        let mut held = self.inside.addresses_on_link(link.index);
-        held.any(|held| held.duplicate).then(|| {
-            let why = format!("the address of `{}` is another machine's too", link.name);
+
+        let mut addresses = self.inside.addresses_on_link(link.index);
+        addresses.any(|address| address.duplicate).then(|| {
+            let reason = format!("the address of `{}` is another machine's too", link.name);
             let hint = format!("give {} another address", self.name);
-            Blockage::new(&self.name, why, hint)
+            Blockage::new(&self.name, reason, hint)
         })
     }
 }

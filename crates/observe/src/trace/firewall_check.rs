@@ -1,4 +1,5 @@
-//! Asks the firewalls of the host and of the destination about the parts of a path that meet them.
+//! Simulates the firewalls of the host and of the destination for the parts of a path that pass
+//! them.
 
 use super::endpoint::EgressRoute;
 use super::{Blockage, PathWalker};
@@ -10,50 +11,56 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link::BridgeNfCallFlags;
 
 impl PathWalker<'_> {
-    /// What stops the pings of a flow, or their answers. The flow is kept for [`PathWalker::check_firewalls_for_port`].
+    /// Returns the firewall rule that blocks a flow's pings or their replies. Saves the flow for
+    /// [`PathWalker::check_firewalls_for_port`].
     pub(super) fn check_host_firewall(&mut self, flow: SimulatedFlow) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Ping;
         let flow = SimulatedFlow { service, ..flow };
-        let mut survey = FirewallBlockerCollector::new(self.ctx)?;
-        let there = survey.find_blocking_rules(&flow)?.into_iter().next();
-        // The rule for a bridge allows both directions.
-        let back = if flow.is_bridged {
+        let mut collector = FirewallBlockerCollector::new(self.ctx)?;
+        let forward = collector.find_blocking_rules(&flow)?.into_iter().next();
+        // Skip the reply of a bridged flow: the rule for a bridge allows both directions.
+        let reply = if flow.is_bridged {
             None
         } else {
-            survey
+            collector
                 .find_blocking_rules(&flow.reply_flow())?
                 .into_iter()
                 .next()
         };
         self.flow = Some(flow);
-        let found = match (there, back) {
-            (Some(mut there), Some(back)) if there.is_command && back.is_command => {
-                there.fix = format!("{} && {}", strip_shell_comment(&there.fix), back.fix);
-                Some(there)
+
+        let blocker = match (forward, reply) {
+            (Some(mut forward), Some(reply)) if forward.is_command && reply.is_command => {
+                forward.fix = format!("{} && {}", strip_shell_comment(&forward.fix), reply.fix);
+                Some(forward)
             }
-            (there, back) => there.or(back),
+            (forward, reply) => forward.or(reply),
         };
-        Ok(found.map(|found| firewall_blocker_to_blockage(&self.ctx.host, found)))
+        Ok(blocker.map(|blocker| firewall_blocker_to_blockage(&self.ctx.host, blocker)))
     }
 
-    /// What stops connections to a port, although pings pass.
+    /// Returns the firewall rule that blocks TCP connections to `port`, although pings pass.
     pub(super) fn check_firewalls_for_port(
         &self,
-        leaving: Option<&EgressRoute>,
+        egress: Option<&EgressRoute>,
         port: u16,
     ) -> Result<Option<Blockage>> {
         let service = FlowProtocol::Tcp(port);
-        let found = match self.flow.clone() {
+        let blockers = match self.flow.clone() {
             Some(flow) => FirewallBlockerCollector::new(self.ctx)?
                 .find_blocking_rules(&SimulatedFlow { service, ..flow })?,
             None => Vec::new(),
         };
-        let here = found.into_iter().next();
-        let here = here.map(|found| firewall_blocker_to_blockage(&self.ctx.host, found));
-        Ok(here.or_else(|| self.check_destination_firewall(leaving?, service)))
+
+        Ok(blockers
+            .into_iter()
+            .next()
+            .map(|blocker| firewall_blocker_to_blockage(&self.ctx.host, blocker))
+            .or_else(|| self.check_destination_firewall(egress?, service)))
     }
 
-    /// What the destination's own firewall stops. One that cannot be read stops nothing.
+    /// Returns the rule in the destination's own firewall that blocks the traffic. An unreadable
+    /// firewall is assumed to block nothing.
     pub(super) fn check_destination_firewall(
         &self,
         egress: &EgressRoute,
@@ -62,14 +69,24 @@ impl PathWalker<'_> {
         let to = self.to.filter(|to| !to.is_host)?;
         let link = to.link_by_address(self.address)?;
         let source = egress.source?;
-        let what = format!("traffic from {source}");
-        let flow = SimulatedFlow::new_to_host(what, &link.name, source, self.address, service);
-        let ask = || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCallFlags::default());
-        let mut found = to.netns.run_inside(ask).ok()?.ok()?.into_iter().next()?;
-        // What follows the first command is about this host's files.
-        let first = strip_shell_comment(&found.fix).split(" && ").next()?;
-        found.fix = to.format_command_in_netns(first);
-        Some(firewall_blocker_to_blockage(&to.name, found))
+        let description = format!("traffic from {source}");
+        let flow =
+            SimulatedFlow::new_to_host(description, &link.name, source, self.address, service);
+
+        let simulate =
+            || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCallFlags::default());
+        let mut blocker = to
+            .netns
+            .run_inside(simulate)
+            .ok()?
+            .ok()?
+            .into_iter()
+            .next()?;
+
+        // Keep only the first command of the fix: the later commands edit files of this host.
+        let first_command = strip_shell_comment(&blocker.fix).split(" && ").next()?;
+        blocker.fix = to.format_command_in_netns(first_command);
+        Some(firewall_blocker_to_blockage(&to.name, blocker))
     }
 }
 
@@ -79,9 +96,9 @@ fn strip_shell_comment(command: &str) -> &str {
         .map_or(command, |(command, _)| command)
 }
 
-pub(super) fn firewall_blocker_to_blockage(at: &str, obstacle: FirewallBlockerAdvice) -> Blockage {
+pub(super) fn firewall_blocker_to_blockage(at: &str, blocker: FirewallBlockerAdvice) -> Blockage {
     Blockage {
-        is_certain: matches!(obstacle.cause, DropCause::Policy | DropCause::LastRule),
-        ..Blockage::new(at, obstacle.detail, obstacle.fix).without_drift_repair_hint()
+        is_certain: matches!(blocker.cause, DropCause::Policy | DropCause::LastRule),
+        ..Blockage::new(at, blocker.detail, blocker.fix).without_drift_repair_hint()
     }
 }

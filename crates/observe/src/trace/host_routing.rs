@@ -20,37 +20,46 @@ impl PathWalker<'_> {
         egress: &EgressRoute,
         gateway: IpAddr,
     ) -> Result<Option<Blockage>> {
-        if let Some(stop) = self.walk_across_bridge(egress, gateway)? {
-            return Ok(Some(stop));
+        if let Some(blockage) = self.walk_across_bridge(egress, gateway)? {
+            return Ok(Some(blockage));
         }
+
         let host = &self.wiring.host;
         let record = self.wiring.attachment_of_link(self.from, &egress.link);
         let network = record.and_then(|record| self.wiring.managed_network_of(record));
-        let has_nat = network.is_some_and(|it| it.spec.nat && it.spec.gateways.contains(&gateway));
+        let has_nat = network
+            .is_some_and(|network| network.spec.nat && network.spec.gateways.contains(&gateway));
         let Some(entry) = host.link_by_address(gateway).cloned() else {
             if has_nat {
-                let why = format!("the gateway {gateway} is missing on its bridge");
-                return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, why)));
+                let reason = format!("the gateway {gateway} is missing on its bridge");
+                return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));
             }
             self.add_hop("gateway", "", gateway.to_string());
             return Ok(None);
         };
-        let own = self.ctx.host.clone();
-        let is_own = host.link_by_address(self.address).is_some();
-        if !is_own
+
+        let host_name = self.ctx.host.clone();
+        let is_host_address = host.link_by_address(self.address).is_some();
+        if !is_host_address
             && let Some(key) = forwarding::find_disabled_sysctl(gateway.is_ipv6(), &entry.name)
         {
-            let why = "this host does not forward packets";
-            return Ok(Some(Blockage::new(own, why, format!("sysctl -w {key}=1"))));
+            let reason = "this host does not forward packets";
+            return Ok(Some(Blockage::new(
+                host_name,
+                reason,
+                format!("sysctl -w {key}=1"),
+            )));
         }
-        let on = match host.look_up_route(self.address, self.to, self.wiring) {
-            Ok(on) => on,
-            Err(stop) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(stop))),
+
+        let onward = match host.look_up_route(self.address, self.to, self.wiring) {
+            Ok(onward) => onward,
+            Err(blockage) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(blockage))),
         };
+
         // The kernel routes the host's own addresses over `lo`; show the link that has the address.
         let exit = &host
             .link_by_address(self.address)
-            .unwrap_or(&on.link)
+            .unwrap_or(&onward.link)
             .name
             .clone();
         let detail = match *exit == entry.name {
@@ -59,30 +68,33 @@ impl PathWalker<'_> {
                 format!(
                     "routed from {} to {exit}{}",
                     entry.name,
-                    on.format_nat_suffix()
+                    onward.format_nat_suffix()
                 )
             }
             false => format!("routed from {} to {exit}", entry.name),
         };
-        self.add_hop(&own, exit, detail);
+        self.add_hop(&host_name, exit, detail);
+
         let Some(source) = egress.source else {
-            return Ok(self.walk_host_to_container(&on));
+            return Ok(self.walk_host_to_container(&onward));
         };
-        if let Some(stop) = self
+        if let Some(blockage) = self
             .check_rp_filter(source, &entry)?
-            .or(self.walk_host_to_container(&on))
+            .or(self.walk_host_to_container(&onward))
         {
-            return Ok(Some(stop));
+            return Ok(Some(blockage));
         }
-        self.exit = self.to.is_none().then_some(on);
-        if is_own {
+
+        self.exit = self.to.is_none().then_some(onward);
+        if is_host_address {
             self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address))
         } else {
             self.check_host_firewall(self.build_forwarded_flow(&entry.name, source, exit))
         }
     }
 
-    /// The flow of routed packets. Those of a direct route are allowed by its subnet.
+    /// Builds the flow of routed packets. For a direct route, the firewall's allow rule is scoped
+    /// to the route's subnet.
     fn build_forwarded_flow(&self, entry: &str, source: IpAddr, exit: &str) -> SimulatedFlow {
         let mut flow = SimulatedFlow::new_routed(entry, source, exit, self.address);
         let mut routes = direct_route::list_readable_records(self.ctx)
@@ -99,54 +111,69 @@ impl PathWalker<'_> {
 
     /// Detects two containers that share a bridge but are in different subnets.
     fn check_subnet_mismatch(&self) -> Option<Blockage> {
-        let bridge = |link: &Link| Some(self.wiring.find_segment(link)?.link);
+        let bridge_of = |link: &Link| Some(self.wiring.find_segment(link)?.link);
         let to = self.to?;
-        let theirs = to.find_address(self.address)?;
-        let there = bridge(to.link_by_address(self.address)?)?;
-        let mut own = self.from.inside.links.iter();
-        let own = own.find(|link| bridge(link).as_ref() == Some(&there))?;
-        let is_alike = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
-        let mut ours = self.from.global_addresses();
-        let ours = ours.find(|held| held.link == own.index && is_alike(held.ip.ip()))?;
+        let destination_address = to.find_address(self.address)?;
+        let destination_bridge = bridge_of(to.link_by_address(self.address)?)?;
+
+        let source_link = self
+            .from
+            .inside
+            .links
+            .iter()
+            .find(|link| bridge_of(link).as_ref() == Some(&destination_bridge))?;
+        let is_same_family = |ip: IpAddr| ip.is_ipv4() == self.address.is_ipv4();
+        let source_address = self
+            .from
+            .global_addresses()
+            .find(|address| address.link == source_link.index && is_same_family(address.ip.ip()))?;
+
         Some(
             self.from
-                .subnet_mismatch_blockage(ours, theirs, self.wiring),
+                .subnet_mismatch_blockage(source_address, destination_address, self.wiring),
         )
     }
 
-    /// Strict `rp_filter` drops packets that arrive on another interface than the replies would
-    /// use.
+    /// Detects strict `rp_filter`, which drops packets that arrive on a different interface than
+    /// the replies would leave by.
     fn check_rp_filter(&self, source: IpAddr, entry: &Link) -> Result<Option<Blockage>> {
         let name = &entry.name;
         let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
-        let settings = [name.as_str(), "all"].into_iter().map(key);
-        let settings = settings.filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
+        let settings = [name.as_str(), "all"]
+            .into_iter()
+            .map(key)
+            .filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
         // The kernel uses the larger value; 2 is loose mode.
         let is_strict = settings.max() == Some(1);
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
         }
-        let back = route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
-        Ok(back.is_ok_and(|back| back.link != entry.index).then(|| {
-            let why = format!(
+
+        let return_route =
+            route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
+        Ok(return_route.is_ok_and(|return_route| return_route.link != entry.index).then(|| {
+            let reason = format!(
                 "rp_filter drops packets of {source} that come by `{name}`: the return route uses \
                  another interface"
             );
             let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same of `all`");
-            Blockage::new(&self.ctx.host, why, hint)
+            Blockage::new(&self.ctx.host, reason, hint)
         }))
     }
 
     /// Follows a path that starts on this host.
     pub(super) fn walk_from_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
-        let stop = self.walk_host_to_container(egress);
-        let Some(source) = egress.source.filter(|_| stop.is_none()) else {
-            return Ok(stop);
+        if let Some(blockage) = self.walk_host_to_container(egress) {
+            return Ok(Some(blockage));
+        }
+        let Some(source) = egress.source else {
+            return Ok(None);
         };
-        let what = format!("traffic from this host to `{}`", egress.link.name);
+
+        let description = format!("traffic from this host to `{}`", egress.link.name);
         let mut flow = build_reverse_flow(
             build_ping_flow_to_host(&egress.link, self.address, source),
-            what,
+            description,
             FilterHook::Output,
         );
         flow.scope.destination = Some(self.address.into());
@@ -156,62 +183,68 @@ impl PathWalker<'_> {
     /// Follows the path from the host's interface into the container.
     pub(super) fn walk_host_to_container(&mut self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let inner = match to.require_usable_link(self.address) {
             Ok(inner) => inner,
-            Err(stop) => return Some(stop),
+            Err(blockage) => return Some(blockage),
         };
+
         let exit = &egress.link;
         if egress.gateway.is_none()
-            && wiring
+            && topology
                 .find_parent_nic(inner)
-                .is_some_and(|it| it.index == exit.index)
+                .is_some_and(|parent| parent.index == exit.index)
         {
             self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, exit));
         }
-        if wiring.find_host_veth_end(inner)?.index == exit.index {
+
+        if topology.find_host_veth_end(inner)?.index == exit.index {
             return None;
         }
-        let port = match wiring.find_bridge_port(inner)? {
+        let port = match topology.find_bridge_port(inner)? {
             Ok(port) => port,
-            Err(stop) => return Some(stop),
+            Err(blockage) => return Some(blockage),
         };
-        // The host may have its address on a VLAN of the bridge.
+        // The host's address may be on a VLAN interface of the bridge.
         if [Some(exit.index), exit.peer].contains(&Some(port.bridge.index)) {
             return self.check_port_forwards(&port);
         }
-        let why = format!(
+
+        let reason = format!(
             "packets to {} leave by `{}`, and `{}` is on `{}`",
             self.address, exit.name, to.name, port.bridge.name
         );
         let hint = to
-            .missing_bridge_address_hint(self.address, wiring)
+            .missing_bridge_address_hint(self.address, topology)
             .unwrap_or_else(|| {
                 "ip route show: two interfaces have the same subnet, or a route is wrong".to_owned()
             });
-        Some(Blockage::new(&self.ctx.host, why, hint))
+        Some(Blockage::new(&self.ctx.host, reason, hint))
     }
 
-    /// `leaving` is the container's way, and `exit` the host's.
+    /// Probes the destination from the host, to find out whether packets are lost beyond it.
+    /// `egress` is the container's route, and `exit` the host's.
     pub(super) fn probe_beyond_host(
         &self,
         egress: &EgressRoute,
         exit: &EgressRoute,
     ) -> Result<Option<Blockage>> {
-        let own = &self.ctx.host;
+        let host = &self.ctx.host;
         let to = self.address;
         let link = &exit.link;
         if reachability::answers_ping(to, 8) {
             return Ok(self.check_missing_masquerade(egress, exit));
         }
-        let next = exit.gateway.unwrap_or(to);
-        let by = link
+
+        let next_hop = exit.gateway.unwrap_or(to);
+        let source = link
             .mac
             .map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
-        let ask = |by| arp_probe::probe_addresses_in_use(by, &[next], &self.ctx.interrupt);
-        let answers = by.map(ask).transpose()?;
-        let why = if answers.is_some_and(|answers| answers.from.is_empty()) {
-            format!("nobody on `{}` answers for {next}", link.name)
+        let probe =
+            |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
+        let answers = source.map(probe).transpose()?;
+        let reason = if answers.is_some_and(|answers| answers.from.is_empty()) {
+            format!("nobody on `{}` answers for {next_hop}", link.name)
         } else {
             format!(
                 "packets leave by `{}`, and {to} does not answer this host either",
@@ -219,11 +252,13 @@ impl PathWalker<'_> {
             )
         };
         Ok(Some(
-            Blockage::new(own, why, format!("netpipe trace host {to}")).without_drift_repair_hint(),
+            Blockage::new(host, reason, format!("netpipe trace host {to}"))
+                .without_drift_repair_hint(),
         ))
     }
 
-    /// Detects a source address that the other side cannot answer to.
+    /// Detects a source address that is not masqueraded, so that the destination has no route for
+    /// its replies.
     fn check_missing_masquerade(
         &self,
         egress: &EgressRoute,
@@ -235,17 +270,21 @@ impl PathWalker<'_> {
         if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
             return None;
         }
+
         let record = self.wiring.attachment_of_link(self.from, &egress.link);
         if record.is_some_and(|record| self.wiring.managed_network_of(record).is_some()) {
-            // netpipe has its own rules for these, which the caller compares with the records.
+            // netpipe has its own NAT rules for managed networks, and the caller compares those
+            // with the records.
             return None;
         }
-        let held = self.from.find_address(source)?.ip;
-        let subnet = format!("{}/{}", held.network(), held.prefix());
-        let why = format!(
+
+        let address = self.from.find_address(source)?.ip;
+        let subnet = format!("{}/{}", address.network(), address.prefix());
+        let reason = format!(
             "{to} answers this host, but not {source}: nothing masquerades {subnet} on `{link}`, and \
              the other side may have no route back"
         );
+
         let via = exit.source?;
         let program = if to.is_ipv4() {
             "iptables"
@@ -253,9 +292,9 @@ impl PathWalker<'_> {
             "ip6tables"
         };
         let hint = match self.far {
-            Some(far) => format!(
+            Some(remote) => format!(
                 "on `{}`: netpipe direct-route add {subnet} via {via}",
-                far.owner.host
+                remote.owner.host
             ),
             None => format!(
                 "{program} -t nat -A POSTROUTING -s {subnet} -o {link} -j MASQUERADE # or on {}: \
@@ -263,6 +302,6 @@ impl PathWalker<'_> {
                 exit.gateway.unwrap_or(to)
             ),
         };
-        Some(Blockage::new(&self.ctx.host, why, hint).without_drift_repair_hint())
+        Some(Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint())
     }
 }

@@ -21,8 +21,8 @@ use netpipe_sys::bridge_vlan;
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb::{self, OvsdbClient};
 
-/// How long a container that has just started is waited for. Its record names it only once the agent has heard from
-/// Docker, which may be after `docker run -d` has returned.
+/// How long to wait for a container that has just started. Its record gets its name only when the
+/// agent receives Docker's event, which may be after `docker run -d` has returned.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct HostTopology<'a> {
@@ -34,7 +34,8 @@ pub(super) struct HostTopology<'a> {
     /// The containers of all tenants, on all hosts.
     pub members: TenantAttachmentIndex,
     pub services: AllServicesStatus,
-    /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
+    /// The Open vSwitch bridges, read lazily. Open vSwitch may hang, so it is queried only once,
+    /// and only for its own ports.
     switch: OnceCell<Result<Vec<ovsdb::OvsBridgeRow>>>,
     tunnels: OnceCell<TunnelAndBridgeSnapshot>,
 }
@@ -43,7 +44,7 @@ pub(super) struct HostTopology<'a> {
 #[derive(Clone)]
 pub(super) struct TracedBridgePort {
     pub end: Link,
-    /// Of Open vSwitch, the bridge's own interface.
+    /// The bridge's link. For Open vSwitch, this is the bridge's internal interface.
     pub bridge: Link,
     pub segment: TracedL2Segment,
     pub is_ovs: bool,
@@ -57,11 +58,14 @@ pub(super) struct TracedL2Segment {
 }
 
 impl TracedL2Segment {
-    /// Untagged frames enter the source port's PVID, which must be untagged on the destination port.
+    /// Returns whether untagged frames from this port reach `other`. They enter this port's PVID,
+    /// which must be untagged on the other port.
     pub fn can_reach(&self, other: &Self) -> bool {
         let is_same_vlan = match (&self.vlans, &other.vlans) {
-            (Some(ours), Some(theirs)) => ours.pvid.is_some_and(|id| theirs.untagged.contains(id)),
-            (ours, theirs) => ours.is_none() && theirs.is_none(),
+            (Some(source), Some(destination)) => source
+                .pvid
+                .is_some_and(|id| destination.untagged.contains(id)),
+            (source, destination) => source.is_none() && destination.is_none(),
         };
         self.link == other.link && is_same_vlan
     }
@@ -84,15 +88,17 @@ impl<'a> HostTopology<'a> {
             .interrupt
             .retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_TIMEOUT / 50);
         let records = loop {
-            let found = ctx.registry().and_then(|registry| registry.attachments());
-            // The kernel can be asked without the store.
-            let records = found.map(|found| found.records).unwrap_or_default();
+            let listing = ctx.registry().and_then(|registry| registry.attachments());
+            // Continue without records if the store is unreachable: the kernel alone still allows a
+            // trace.
+            let records = listing.map(|listing| listing.records).unwrap_or_default();
             if !records.iter().any(AttachmentRecord::awaits_engine_move)
                 || !deadline.sleep_before_retry()?
             {
                 break records;
             }
         };
+
         Ok(Self {
             ctx,
             host: TraceEndpointNetns::open_host(ctx)?,
@@ -118,52 +124,58 @@ impl<'a> HostTopology<'a> {
         &'s self,
         end: &'s TraceEndpointNetns,
     ) -> impl Iterator<Item = &'s AttachmentRecord> {
-        // An end may be named by its id, or share the namespace of another container.
-        let is_in = |record: &AttachmentRecord| {
+        // Also match by namespace, because an endpoint may be named by its ID or share another
+        // container's namespace.
+        let is_in_endpoint_netns = |record: &AttachmentRecord| {
             let boot = self.ctx.boot_id();
             let cookie = end.inside.cookie;
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
-        let all = self.records.iter();
-        all.filter(move |record| {
+        self.records.iter().filter(move |record| {
             if end.is_host || record.is_host_target() {
                 end.is_host && record.is_host_target()
             } else {
-                record.owner.target.to_string() == end.name || is_in(record)
+                record.owner.target.to_string() == end.name || is_in_endpoint_netns(record)
             }
         })
     }
 
     pub fn find_host_veth_end(&self, inner: &Link) -> Option<&Link> {
         let is_veth = |link: &Link| link.kind.as_deref() == Some("veth");
-        // An index says nothing of the namespace: a router's links have their own.
-        let is_routers = |link: &Link| {
+        // Exclude links to routers: their peer index refers to the router's namespace, and could
+        // match by accident.
+        let is_router_link = |link: &Link| {
             link.alias
                 .as_deref()
                 .and_then(parse_router_owner_mark)
                 .is_some()
                 || is_host_member_ifname(&link.name)
         };
-        let mut all = self
-            .host_links()
-            .filter(|one| is_veth(inner) && !is_routers(one));
-        all.find(|one| {
-            is_veth(one) && Some(one.index) == inner.peer && one.peer == Some(inner.index)
+
+        if !is_veth(inner) {
+            return None;
+        }
+        self.host_links().find(|link| {
+            !is_router_link(link)
+                && is_veth(link)
+                && Some(link.index) == inner.peer
+                && link.peer == Some(inner.index)
         })
     }
 
-    /// The NIC of a macvlan or similar link, which has no host end.
+    /// Returns the parent NIC of a macvlan or similar link, which has no host end.
     pub fn find_parent_nic(&self, inner: &Link) -> Option<&Link> {
         let is_stacked = inner.peer_elsewhere && inner.kind.as_deref() != Some("veth");
         self.host_links()
             .find(|link| is_stacked && Some(link.index) == inner.peer)
     }
 
-    /// The port of a container's interface, or why it is none. None if it has no end on the host.
+    /// Returns the bridge port of a container's interface, or a blockage if its host end is in no
+    /// bridge. Returns `None` if the interface has no end on the host.
     pub fn find_bridge_port(&self, inner: &Link) -> Option<Result<TracedBridgePort, Blockage>> {
         let end = self.find_host_veth_end(inner)?;
-        let is_its = |link: &&Link| Some(link.index) == end.master && link.is_bridge();
-        Some(match self.host_links().find(is_its) {
+        let is_master_bridge = |link: &&Link| Some(link.index) == end.master && link.is_bridge();
+        Some(match self.host_links().find(is_master_bridge) {
             Some(bridge) => self.read_linux_bridge_port(end, bridge),
             None => self.read_ovs_port(end, inner),
         })
@@ -174,16 +186,17 @@ impl<'a> HostTopology<'a> {
         end: &Link,
         bridge: &Link,
     ) -> Result<TracedBridgePort, Blockage> {
-        let read =
+        let read_vlans =
             || bridge_vlan::get_port_vlans(&mut self.ctx.open_host_netlink().ok()?, end.index).ok();
-        let vlans = match bridge.vlan_filtering.then(read) {
+        let vlans = match bridge.vlan_filtering.then(read_vlans) {
             Some(None) => {
-                let why = format!("the VLANs of `{}` cannot be read", end.name);
+                let reason = format!("the VLANs of `{}` cannot be read", end.name);
                 let hint = format!("bridge vlan show dev {}", end.name);
-                return Err(Blockage::new(&self.ctx.host, why, hint));
+                return Err(Blockage::new(&self.ctx.host, reason, hint));
             }
             vlans => vlans.flatten(),
         };
+
         let link = bridge.name.clone();
         Ok(TracedBridgePort {
             end: end.clone(),
@@ -196,10 +209,14 @@ impl<'a> HostTopology<'a> {
     fn read_ovs_port(&self, end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
         let ctx = self.ctx;
         let name = &end.name;
-        let mut records = self.records.iter();
-        let record = records.find(|one| one.host_ifname.iter().any(|own| own.as_str() == name));
-        let loose = || {
-            let why = format!(
+        let record = self.records.iter().find(|record| {
+            record
+                .host_ifname
+                .iter()
+                .any(|ifname| ifname.as_str() == name)
+        });
+        let not_in_bridge = || {
+            let reason = format!(
                 "`{name}`, the host's end of `{}`, is in no bridge",
                 inner.name
             );
@@ -207,25 +224,30 @@ impl<'a> HostTopology<'a> {
                 || "netpipe did not create it; connect the container again".to_owned(),
                 |record| format!("netpipe check {} --repair", record.owner.target),
             );
-            Blockage::new(&ctx.host, why, hint)
+            Blockage::new(&ctx.host, reason, hint)
         };
-        if !record.map_or_else(|| ctx.has_ovs(), |record| record.kind == LinkKind::Ovs) {
-            return Err(loose());
+
+        let may_be_ovs_port =
+            record.map_or_else(|| ctx.has_ovs(), |record| record.kind == LinkKind::Ovs);
+        if !may_be_ovs_port {
+            return Err(not_in_bridge());
         }
+
         let bridges = self.switch.get_or_init(|| {
             let database = record.and_then(|record| record.ovs_db.clone());
             let database = database.unwrap_or_else(|| ctx.ovsdb_address());
             ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
         });
         let bridges = bridges.as_ref().map_err(|error| {
-            let why = format!("Open vSwitch does not tell where `{name}` is: {error}");
+            let reason = format!("Open vSwitch does not tell where `{name}` is: {error}");
             Blockage::new(
                 &ctx.host,
-                why,
+                reason,
                 "start it, or pass its database with --ovs-db",
             )
         })?;
-        let found = bridges.iter().find_map(|bridge| {
+
+        let bridge_and_port = bridges.iter().find_map(|bridge| {
             Some((
                 bridge,
                 bridge
@@ -233,21 +255,28 @@ impl<'a> HostTopology<'a> {
                     .find(|port| port.name == *name)?,
             ))
         });
-        let (bridge, port) = found.ok_or_else(loose)?;
-        if let Some(error) = port.first_interface().and_then(|one| one.error.as_ref()) {
-            let why = format!(
+        let (bridge, port) = bridge_and_port.ok_or_else(not_in_bridge)?;
+        if let Some(error) = port
+            .first_interface()
+            .and_then(|interface| interface.error.as_ref())
+        {
+            let reason = format!(
                 "Open vSwitch cannot use `{name}`: {}",
                 escape_and_truncate(error)
             );
-            return Err(Blockage::new(&ctx.host, why, "ovs-vsctl show"));
+            return Err(Blockage::new(&ctx.host, reason, "ovs-vsctl show"));
         }
+
         let link = bridge.name.clone();
-        let own = self.host_links().find(|own| own.name == link).cloned();
+        let bridge_link = self
+            .host_links()
+            .find(|host_link| host_link.name == link)
+            .cloned();
         Ok(TracedBridgePort {
             end: end.clone(),
             bridge: Link {
                 name: link.clone(),
-                ..own.unwrap_or_default()
+                ..bridge_link.unwrap_or_default()
             },
             segment: TracedL2Segment {
                 link,
@@ -257,7 +286,7 @@ impl<'a> HostTopology<'a> {
         })
     }
 
-    /// Where a container's interface is plugged in, if that is on this host.
+    /// Returns the bridge or NIC of this host that a container's interface is plugged into.
     pub fn find_segment(&self, inner: &Link) -> Option<TracedL2Segment> {
         match self.find_parent_nic(inner) {
             Some(parent) => Some(TracedL2Segment {
@@ -268,34 +297,37 @@ impl<'a> HostTopology<'a> {
         }
     }
 
-    /// The router for one of an end's addresses, if this host knows one: its own address on that
-    /// bridge, or the gateway that it uses there itself.
+    /// Guesses the gateway for one of an endpoint's addresses: the gateway that the host itself
+    /// uses on that bridge, or else the host's own address there.
     pub fn guess_gateway(
         &self,
         end: &TraceEndpointNetns,
-        held: &InterfaceAddress,
+        address: &InterfaceAddress,
     ) -> Option<IpAddr> {
-        let inner = end.link_by_address(held.ip.ip())?;
+        let inner = end.link_by_address(address.ip.ip())?;
         let name = self.find_segment(inner)?.link;
         let link = self.host_links().find(|link| link.name == name)?.index;
-        let inside = &self.host.inside;
-        let routes = inside.routes.iter().filter(|route| route.link == link);
-        // A macvlan does not reach its own NIC.
-        let own = inside
+
+        let host_state = &self.host.inside;
+        let routes = host_state.routes.iter().filter(|route| route.link == link);
+        // The host's own addresses are no candidates for a macvlan, which cannot reach its parent
+        // NIC.
+        let host_addresses = host_state
             .addresses_on_link(link)
             .filter(|_| self.find_parent_nic(inner).is_none());
-        let mut all = routes
+        let mut candidates = routes
             .filter_map(|route| route.gateway)
-            .chain(own.map(|own| own.ip.ip()));
-        all.find(|ip| held.ip.contains(*ip))
+            .chain(host_addresses.map(|host_address| host_address.ip.ip()));
+        candidates.find(|ip| address.ip.contains(*ip))
     }
 
-    /// The command that attaches a target to the link that `beside` has.
+    /// Returns a command that attaches `target` to the same link as `beside`.
     pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
         let record = beside.and_then(|end| self.attachments_of(end).next());
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
             return format!("netpipe attach {target} LINK ADDRESS");
         };
+
         let networks = self.ctx.registry().and_then(|registry| registry.networks());
         let mut networks = networks.unwrap_or_default().into_iter();
         match networks.find(|(name, _)| record.network.as_ref() == Some(name)) {
@@ -304,20 +336,21 @@ impl<'a> HostTopology<'a> {
                 let vlan = record.vlan.as_ref().map(|vlan| format!(" --vlan {vlan}"));
                 let link = &record.link;
                 let vlan = vlan.unwrap_or_default();
-                let free = record
+                let address_placeholder = record
                     .static_and_leased_addresses()
                     .first()
                     .map(free_address_placeholder);
                 format!(
                     "netpipe attach {target} {link}{vlan} {}",
-                    free.as_deref().unwrap_or("none")
+                    address_placeholder.as_deref().unwrap_or("none")
                 )
             }
         }
     }
 }
 
-/// The end of a command that takes an address which only the user can choose.
+/// Returns the end of a command line with a placeholder for an address that only the user can
+/// choose.
 pub(super) fn free_address_placeholder(subnet: &ipnetwork::IpNetwork) -> String {
     let network = subnet.network();
     let length = subnet.prefix();

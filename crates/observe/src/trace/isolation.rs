@@ -1,6 +1,8 @@
-//! Tells in which tenant each end of a trace is, and finds the ends that tenants keep apart.
+//! Determines the tenant of each endpoint of a trace, and detects endpoints that tenant isolation
+//! separates.
 //!
-//! No packet can prove that: the same address may be somebody else's on the near side.
+//! Probes cannot detect this, because the same address may belong to another container in the
+//! source's tenant.
 
 use std::net::IpAddr;
 
@@ -18,44 +20,47 @@ pub(super) fn attachment_has_address(record: &AttachmentRecord, ip: IpAddr) -> b
     record
         .static_and_leased_addresses()
         .iter()
-        .any(|held| held.ip() == ip)
+        .any(|address| address.ip() == ip)
 }
 
 impl HostTopology<'_> {
-    /// The attachment that an end's interface is.
+    /// Returns the attachment record of an endpoint's interface.
     pub fn attachment_of_link<'s>(
         &'s self,
         end: &'s TraceEndpointNetns,
         link: &Link,
     ) -> Option<&'s AttachmentRecord> {
-        let mut all = self.attachments_of(end);
-        all.find(|record| record.owner.ifname.as_str() == link.name)
+        self.attachments_of(end)
+            .find(|record| record.owner.ifname.as_str() == link.name)
     }
 
-    /// The network of an attachment, if netpipe is its gateway.
+    /// Returns an attachment's network, if netpipe provides its gateway.
     pub fn managed_network_of(&self, record: &AttachmentRecord) -> Option<&TenantOrNatNetwork> {
         self.served.find_by_name(record.network.as_ref()?)
     }
 
-    /// The tenant in which an end's packets to an address travel.
+    /// Returns the tenant through which an endpoint's packets to `ip` travel.
     pub fn tenant_on_route_to<'s>(
         &'s self,
         end: &'s TraceEndpointNetns,
         ip: IpAddr,
     ) -> Option<&'s TenantName> {
-        let own = self
+        let tenants = self
             .attachments_of(end)
-            .filter_map(|one| one.tenant.as_ref());
-        let likely = own.min_by_key(|tenant| self.served.find_by_address(tenant, ip).is_none())?;
-        let routed = || Some(end.look_up_route(ip, None, self).ok()?.link);
-        match end.link_by_address(ip).cloned().or_else(routed) {
+            .filter_map(|record| record.tenant.as_ref());
+        let likely_tenant =
+            tenants.min_by_key(|tenant| self.served.find_by_address(tenant, ip).is_none())?;
+
+        let routed_link = || Some(end.look_up_route(ip, None, self).ok()?.link);
+        match end.link_by_address(ip).cloned().or_else(routed_link) {
             Some(link) => self.attachment_of_link(end, &link)?.tenant.as_ref(),
-            None => Some(likely)
-                .filter(|it| !end.is_host || self.served.find_by_address(it, ip).is_some()),
+            None => Some(likely_tenant)
+                .filter(|tenant| !end.is_host || self.served.find_by_address(tenant, ip).is_some()),
         }
     }
 
-    /// Whether an end outside all tenants may be in the VLAN of a tenant's attachment.
+    /// Returns whether an endpoint outside all tenants may be in the same VLAN as a tenant's
+    /// attachment.
     pub fn may_share_vlan(
         &self,
         end: &TraceEndpointNetns,
@@ -66,10 +71,11 @@ impl HostTopology<'_> {
             && end.link_by_address(ip).is_none()
             && end
                 .look_up_route(ip, None, self)
-                .is_ok_and(|way| way.gateway.is_none())
+                .is_ok_and(|egress| egress.gateway.is_none())
     }
 
-    /// Whether an attachment with this address is the one that an end means by it.
+    /// Returns whether `ip`, as seen from the endpoint, refers to this attachment rather than to
+    /// one of another tenant.
     pub fn is_in_same_address_space(
         &self,
         end: &TraceEndpointNetns,
@@ -77,113 +83,132 @@ impl HostTopology<'_> {
         ip: IpAddr,
     ) -> bool {
         match (self.tenant_on_route_to(end, ip), &record.tenant) {
-            (Some(ours), Some(theirs)) => ours == theirs,
-            (Some(ours), None) => self.served.find_by_address(ours, ip).is_none(),
+            (Some(source_tenant), Some(destination_tenant)) => source_tenant == destination_tenant,
+            (Some(source_tenant), None) => self.served.find_by_address(source_tenant, ip).is_none(),
             (None, Some(_)) => self.may_share_vlan(end, record, ip),
             (None, None) => true,
         }
     }
 
-    /// How the host's NAT or the routers of these attachments differ from the records, if they do.
+    /// Returns a blockage if the host's NAT, or the router of one of these attachments, differs
+    /// from the records.
     pub fn check_router_and_nat_drift<'r>(
         &self,
-        of: impl IntoIterator<Item = &'r AttachmentRecord>,
+        attachments: impl IntoIterator<Item = &'r AttachmentRecord>,
     ) -> Option<Blockage> {
-        let served: Vec<_> = of
+        let managed: Vec<_> = attachments
             .into_iter()
-            .filter(|it| self.managed_network_of(it).is_some())
+            .filter(|record| self.managed_network_of(record).is_some())
             .collect();
-        let lines = |part| {
+
+        let differences = |component| {
             Some(
-                netpipe_tenants::plan_component_convergence(self.ctx, &part)
+                netpipe_tenants::plan_component_convergence(self.ctx, &component)
                     .ok()?
                     .into_descriptions(),
             )
         };
-        let first = |part| lines(part)?.into_iter().next();
-        let mut tenants = served.iter().filter_map(|record| record.tenant.as_ref());
-        let of_router = tenants.find_map(|tenant| {
-            let line = first(ConvergeComponentId::Router(tenant.clone()))?;
+        let first_difference = |component| differences(component)?.into_iter().next();
+
+        let mut tenants = managed.iter().filter_map(|record| record.tenant.as_ref());
+        let router_drift = tenants.find_map(|tenant| {
+            let line = first_difference(ConvergeComponentId::Router(tenant.clone()))?;
             Some(format!(
                 "the router of tenant `{tenant}` is not as recorded: {line}"
             ))
         });
-        let why = of_router.or_else(|| {
-            served.first()?;
-            let line = first(ConvergeComponentId::Nat)?;
+        let reason = router_drift.or_else(|| {
+            managed.first()?;
+            let line = first_difference(ConvergeComponentId::Nat)?;
             Some(format!("the host's NAT is not as recorded: {line}"))
         });
-        Some(Blockage::with_repair_hint(&self.ctx.host, why?))
+        Some(Blockage::with_repair_hint(&self.ctx.host, reason?))
     }
 
     pub fn check_router_exists(&self, tenant: &TenantName) -> Option<Blockage> {
         matches!(open_router_netns(self.ctx, tenant), Ok(None)).then(|| {
-            let why = format!("the router of tenant `{tenant}` is missing");
-            Blockage::with_repair_hint(&self.ctx.host, why)
+            let reason = format!("the router of tenant `{tenant}` is missing");
+            Blockage::with_repair_hint(&self.ctx.host, reason)
         })
     }
 }
 
 impl PathWalker<'_> {
-    /// Detects a destination that is not in the tenant in which the packets travel.
+    /// Detects a destination that is outside the tenant through which the packets travel.
     pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let from = self.from;
         let ip = self.address;
-        let holder = match self.to {
+        let destination = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
-            Some(to) => wiring
+            Some(to) => topology
                 .attachments_of(to)
                 .find(|record| attachment_has_address(record, ip)),
             None => Some(self.far?),
         };
-        let ours = wiring.tenant_on_route_to(from, ip);
-        let Some((holder, theirs)) = holder.and_then(|it| Some((it, it.tenant.as_ref()?))) else {
-            let (ours, network) = (ours?, &wiring.served.find_by_address(ours?, ip)?.name);
-            let why = format!(
-                "`{name}` is in no tenant, and for tenant `{ours}`, {ip} is in its own network \
+
+        let source_tenant = topology.tenant_on_route_to(from, ip);
+        let Some((destination, destination_tenant)) =
+            destination.and_then(|record| Some((record, record.tenant.as_ref()?)))
+        else {
+            let (source_tenant, network) = (
+                source_tenant?,
+                &topology.served.find_by_address(source_tenant?, ip)?.name,
+            );
+            let reason = format!(
+                "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own network \
                  `{network}`"
             );
             let hint = format!("if they are meant to meet: netpipe attach {name} net:{network}");
-            return Some(Blockage::new(&from.name, why, hint).without_drift_repair_hint());
+            return Some(Blockage::new(&from.name, reason, hint).without_drift_repair_hint());
         };
-        if wiring.is_in_same_address_space(from, holder, ip) {
+
+        if topology.is_in_same_address_space(from, destination, ip) {
             return None;
         }
-        let mut own = wiring.attachments_of(from);
-        if let Some(own) = own.find(|own| own.tenant == holder.tenant) {
-            return wiring
-                .check_router_exists(theirs)
-                .or_else(|| Some(self.wrong_egress_link_blockage(own, theirs)));
+        let mut source_attachments = topology.attachments_of(from);
+        if let Some(source) = source_attachments.find(|source| source.tenant == destination.tenant)
+        {
+            return topology
+                .check_router_exists(destination_tenant)
+                .or_else(|| Some(self.wrong_egress_link_blockage(source, destination_tenant)));
         }
-        let why = match ours {
-            Some(ours) => format!(
-                "`{}` is in tenant `{ours}` and `{name}` in `{theirs}`, and tenants are kept apart{}",
+
+        let reason = match source_tenant {
+            Some(source_tenant) => format!(
+                "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, and tenants are kept apart{}",
                 from.name,
-                self.describe_address_owner(|tenant| tenant == ours)
+                self.describe_address_owner(|tenant| tenant == source_tenant)
                     .unwrap_or_default()
             ),
             None => {
                 format!(
-                    "`{name}` is in tenant `{theirs}`, which is reachable only at published ports"
+                    "`{name}` is in tenant `{destination_tenant}`, which is reachable only at published ports"
                 )
             }
         };
         Some(
-            Blockage::new(&from.name, why, self.cross_tenant_access_hint(holder, port))
-                .without_drift_repair_hint(),
+            Blockage::new(
+                &from.name,
+                reason,
+                self.cross_tenant_access_hint(destination, port),
+            )
+            .without_drift_repair_hint(),
         )
     }
 
-    /// Explains the silence of another host of the fabric towards a tenant. That host drops the packets, so no
-    /// counter here shows it.
+    /// Explains why another host of the fabric does not respond to a tenant. That host drops the
+    /// packets, so no local counter shows the drops.
     pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
         let ctx = self.ctx;
         let ip = self.address;
-        let tenant = self.wiring.tenant_on_route_to(self.from, ip);
-        tenant.filter(|it| {
-            ctx.fabric_overlay().is_some() && self.wiring.served.find_by_address(it, ip).is_none()
-        })?;
+        let tenant = self.wiring.tenant_on_route_to(self.from, ip)?;
+        if ctx.fabric_overlay().is_none()
+            || self.wiring.served.find_by_address(tenant, ip).is_some()
+        {
+            return None;
+        }
+
         let mut hosts = mesh::read_hosts_and_container_locations(ctx, &[])
             .ok()?
             .mesh
@@ -193,26 +218,32 @@ impl PathWalker<'_> {
         let (name, _) = hosts.find(|(name, (_, vtep))| {
             *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;
-        let why = format!("{ip} is a host of the fabric, where tenants reach only published ports");
+
+        let reason =
+            format!("{ip} is a host of the fabric, where tenants reach only published ports");
         let hint = "see the ports that are published there: netpipe ls --all-hosts";
-        Some(Blockage::new(name, why, hint).without_drift_repair_hint())
+        Some(Blockage::new(name, reason, hint).without_drift_repair_hint())
     }
 
-    /// Explains packets that do not take the source's link into the destination's tenant.
-    fn wrong_egress_link_blockage(&self, own: &AttachmentRecord, tenant: &TenantName) -> Blockage {
+    /// Explains packets that do not leave by the source's link into the destination's tenant.
+    fn wrong_egress_link_blockage(
+        &self,
+        source: &AttachmentRecord,
+        tenant: &TenantName,
+    ) -> Blockage {
         let from = self.from;
         let ip = self.address;
-        let ifname = &own.owner.ifname;
+        let ifname = &source.owner.ifname;
         let link = from.link_by_name(ifname.as_str());
         link.and_then(|link| from.check_link_usable(link))
             .unwrap_or_else(|| {
-                let why = format!(
+                let reason = format!(
                     "packets to {ip} do not leave by `{ifname}`, its link into tenant `{tenant}`"
                 );
                 let gateways = self
                     .wiring
-                    .managed_network_of(own)
-                    .map(|it| &it.spec.gateways);
+                    .managed_network_of(source)
+                    .map(|network| &network.spec.gateways);
                 let mut gateways = gateways.into_iter().flatten();
                 let via = gateways.find(|gateway| gateway.is_ipv4() == ip.is_ipv4());
                 let via = via.map_or_else(|| "GATEWAY".to_owned(), ToString::to_string);
@@ -220,11 +251,12 @@ impl PathWalker<'_> {
                     "netpipe route {} add {ip} via {via} dev {ifname}",
                     from.name
                 );
-                Blockage::new(&from.name, why, hint)
+                Blockage::new(&from.name, reason, hint)
             })
     }
 
-    /// The end of a sentence that names the holder of the address in one of these tenants.
+    /// Returns a clause that names the address's owner in one of the tenants for which `among` is
+    /// true.
     pub(super) fn describe_address_owner(
         &self,
         among: impl Fn(&TenantName) -> bool,
@@ -238,17 +270,26 @@ impl PathWalker<'_> {
         })
     }
 
-    /// The hint for a way into another tenant's container.
-    fn cross_tenant_access_hint(&self, holder: &AttachmentRecord, port: Option<u16>) -> String {
-        let all = holder.publish.iter();
-        let mut all = all.filter(|one| one.protocol == PortProtocol::Tcp);
-        let found = all.find_map(|one| {
-            let nth = port.map_or(Some(0), |port| port.checked_sub(one.port))?;
-            (nth < one.count).then(|| (one.port + nth, one.host + nth))
-        });
-        let network = holder.network.as_ref().filter(|_| self.from.is_host);
-        match found {
-            None if let Some(network) = network.filter(|_| holder.kind == LinkKind::Routed) => {
+    /// Returns a hint on how to reach a container of another tenant.
+    fn cross_tenant_access_hint(
+        &self,
+        destination: &AttachmentRecord,
+        port: Option<u16>,
+    ) -> String {
+        let published = destination
+            .publish
+            .iter()
+            .filter(|mapping| mapping.protocol == PortProtocol::Tcp)
+            .find_map(|mapping| {
+                let offset = port.map_or(Some(0), |port| port.checked_sub(mapping.port))?;
+                (offset < mapping.count).then(|| (mapping.port + offset, mapping.host + offset))
+            });
+
+        match published {
+            None if self.from.is_host
+                && destination.kind == LinkKind::Routed
+                && let Some(network) = &destination.network =>
+            {
                 format!(
                     "nothing is broken; publish a port with -p, or make the host a member: netpipe attach host net:{network}"
                 )

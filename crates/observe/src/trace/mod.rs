@@ -70,12 +70,13 @@ impl FromStr for TraceEndpointArg {
 pub struct TraceResult {
     pub from: String,
     pub to: String,
-    /// The host of the destination, if that is a container.
+    /// The destination's host, or `None` if the destination is outside the known hosts and
+    /// containers.
     pub host: Option<String>,
     pub source: Option<IpAddr>,
     pub address: IpAddr,
     pub reached: bool,
-    /// The hops, in order.
+    /// The hops of the path, in order.
     pub way: Vec<TraceHop>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<Blockage>,
@@ -85,17 +86,17 @@ pub struct TraceResult {
     /// Facts about access lists and NAT that the probes do not show.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The service that the destination is.
+    /// The service, if the destination is a service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<crate::service::ServiceView>,
-    /// The traces to the name's further addresses, or to the service's backends.
+    /// The traces to the destination's other addresses, or to the service's other backends.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Self>,
 }
 
 #[derive(Debug, Clone, Serialize)]
 pub struct TraceHop {
-    /// A container, this host or another one.
+    /// Where the hop is: the name of a container, a router or a host.
     pub at: String,
     pub link: String,
     pub detail: String,
@@ -106,25 +107,26 @@ pub struct TraceHop {
 pub struct Blockage {
     pub at: String,
     pub why: String,
-    /// The measurement that confirms it, if one was needed.
+    /// The measurement that confirms the cause, if one was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
-    /// A command that fixes it.
+    /// A command that fixes the blockage.
     pub hint: String,
-    /// Whether the hint applies even if an end has drifted from its record.
+    /// Whether the cause is independent of the endpoints' attachments, so that `hint` is kept even
+    /// if an endpoint differs from its record.
     #[serde(skip)]
     is_apart: bool,
-    /// Whether it says more than a rule's counter can: of a firewall that stops all that it does not
-    /// allow, or of a tunnel's port.
+    /// Whether the cause is more specific than a rule's drop counter would be, as for a
+    /// default-deny firewall or a tunnel's port.
     #[serde(skip)]
     is_certain: bool,
 }
 
 impl Blockage {
-    fn new(at: impl Into<String>, why: impl Into<String>, hint: impl Into<String>) -> Self {
+    fn new(at: impl Into<String>, reason: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             at: at.into(),
-            why: why.into(),
+            why: reason.into(),
             proof: None,
             hint: hint.into(),
             is_apart: false,
@@ -132,12 +134,13 @@ impl Blockage {
         }
     }
 
-    /// A part of a router or of NAT that differs from the records.
-    fn with_repair_hint(at: impl Into<String>, why: impl Into<String>) -> Self {
-        Self::new(at, why, "netpipe check --repair").without_drift_repair_hint()
+    /// Creates a blockage for a router or NAT setup that differs from the records, with a hint to
+    /// repair it.
+    fn with_repair_hint(at: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(at, reason, "netpipe check --repair").without_drift_repair_hint()
     }
 
-    /// Marks the cause as independent of how the ends are attached.
+    /// Keeps this blockage's hint even if an endpoint differs from its record.
     fn without_drift_repair_hint(self) -> Self {
         Self {
             is_apart: true,
@@ -153,7 +156,7 @@ impl Blockage {
     }
 }
 
-/// The path found so far.
+/// Follows one path hop by hop, and holds what has been found so far.
 struct PathWalker<'a> {
     ctx: &'a Context,
     wiring: &'a HostTopology<'a>,
@@ -162,23 +165,24 @@ struct PathWalker<'a> {
     to: Option<&'a TraceEndpointNetns>,
     /// The destination's attachment, if it is on another host.
     far: Option<&'a AttachmentRecord>,
-    /// Whether only the address was asked for, so that it does not matter who answers.
+    /// Whether the destination was given as an address, so that any machine may answer for it.
     is_any: bool,
     address: IpAddr,
     hops: Vec<TraceHop>,
-    /// The packets as the host's firewall sees them, if it does.
+    /// The traffic as the host's firewall sees it. `None` if the path does not pass that firewall.
     flow: Option<SimulatedFlow>,
-    /// The host's way out, if it routes the packets to another machine.
+    /// The host's outgoing route, if the host forwards the packets to another machine.
     exit: Option<EgressRoute>,
-    /// The likely reason, should nobody answer for the next hop.
+    /// The blockage to report if ARP or neighbour discovery for the next hop gets no reply.
     if_unanswered: Option<Blockage>,
     /// The tunnels that the path may take.
     crossings: Vec<TunnelProber<'a>>,
-    /// The last router of a tenant on the path.
+    /// The last tenant router on the path.
     router: Option<TraceEndpointNetns>,
-    /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
+    /// Whether the router does proxy ARP for all the source's neighbours, so that an ARP reply
+    /// proves nothing.
     is_proxied: bool,
-    /// Whether the path is closed on purpose.
+    /// Whether the path is blocked by design, as between tenants.
     is_barred: bool,
     /// Whether the access lists on the path let pings pass.
     may_ping: bool,
@@ -188,17 +192,17 @@ impl<'a> PathWalker<'a> {
     fn new(
         topology: &'a HostTopology<'a>,
         from: &'a TraceEndpointNetns,
-        found: &'a endpoint_lookup::TraceDestination,
-        is_any: bool,
+        destination: &'a endpoint_lookup::TraceDestination,
+        is_address_only: bool,
     ) -> Self {
         Self {
             ctx: topology.ctx,
             wiring: topology,
             from,
-            to: found.end.as_ref(),
-            far: found.far.as_ref(),
-            is_any,
-            address: found.address,
+            to: destination.end.as_ref(),
+            far: destination.far.as_ref(),
+            is_any: is_address_only,
+            address: destination.address,
             hops: Vec::new(),
             flow: None,
             exit: None,
@@ -215,20 +219,20 @@ impl<'a> PathWalker<'a> {
         self,
         to: &endpoint_lookup::TraceDestination,
         source: Option<IpAddr>,
-        stop: Option<Blockage>,
+        blockage: Option<Blockage>,
     ) -> TraceResult {
         TraceResult {
             from: self.from.name.clone(),
             to: to.name.clone(),
             host: match (&to.far, &to.end) {
-                (Some(far), _) => Some(far.owner.host.clone()),
+                (Some(remote), _) => Some(remote.owner.host.clone()),
                 (None, end) => end.as_ref().map(|_| self.ctx.host.clone()),
             },
             source,
             address: to.address,
-            reached: stop.is_none(),
+            reached: blockage.is_none(),
             way: self.hops,
-            stop,
+            stop: blockage,
             access: None,
             notes: Vec::new(),
             service: None,
@@ -236,14 +240,14 @@ impl<'a> PathWalker<'a> {
         }
     }
 
-    /// The namespaces on the path, without the host in between.
+    /// Returns the namespaces on the path: source, destination and router, but not the host in
+    /// between.
     fn namespaces_on_path(&self) -> impl Iterator<Item = &TraceEndpointNetns> {
         [Some(self.from), self.to, self.router.as_ref()]
             .into_iter()
             .flatten()
     }
 
-    /// Adds the first hop.
     fn add_first_hop(&mut self, egress: &EgressRoute) {
         let source = egress.source.map(|ip| ip.to_string()).unwrap_or_default();
         self.add_hop(&self.from.name, &egress.link.name, source);
@@ -258,45 +262,52 @@ impl<'a> PathWalker<'a> {
     }
 }
 
-/// Traces to every address of `to`. The result is the first trace that fails, or else the first of all, with the
-/// others in it. So it has `reached` only if all addresses are reached.
+/// Traces to every address of `to`. Returns the first trace that fails, or else the first trace,
+/// with the rest in `others`. So the result has `reached` only if all addresses were reached.
 pub fn trace_and_probe_path(
     ctx: &Context,
     from: &TraceEndpointArg,
     to: &TraceEndpointArg,
     port: Option<u16>,
 ) -> Result<TraceResult> {
-    let wiring = HostTopology::read(ctx)?;
-    let from = endpoint_lookup::resolve_and_open_source_netns(&wiring, from)?;
+    let topology = HostTopology::read(ctx)?;
+    let from = endpoint_lookup::resolve_and_open_source_netns(&topology, from)?;
     let tracer = Tracer {
-        wiring: &wiring,
+        wiring: &topology,
         from: &from,
         port,
     };
-    let mut all = tracer.trace_service(to)?;
-    if all.is_empty() {
-        all = tracer.trace_each_address(to)?;
+
+    let mut traces = tracer.trace_service(to)?;
+    if traces.is_empty() {
+        traces = tracer.trace_each_address(to)?;
     }
-    let service = all.iter().find_map(|one| one.service.clone());
-    for one in &mut all {
-        one.service = None;
+
+    let service = traces.iter().find_map(|trace| trace.service.clone());
+    for trace in &mut traces {
+        trace.service = None;
     }
-    all.sort_by_key(|one| one.reached);
-    let mut all = all.into_iter();
-    let first = all.next();
-    let mut first = first.ok_or_else(|| Error::not_found("the destination has no address"))?;
-    if let (TraceEndpointArg::Target(target), true) = (to, first.reached) {
-        first.stop = name_lookup::check_source_can_resolve(&wiring, target, &from)?;
+
+    traces.sort_by_key(|trace| trace.reached);
+    let mut traces = traces.into_iter();
+    let mut first = traces
+        .next()
+        .ok_or_else(|| Error::not_found("the destination has no address"))?;
+
+    if let TraceEndpointArg::Target(target) = to
+        && first.reached
+    {
+        first.stop = name_lookup::check_source_can_resolve(&topology, target, &from)?;
         first.reached = first.stop.is_none();
     }
     Ok(TraceResult {
         service,
-        others: all.collect(),
+        others: traces.collect(),
         ..first
     })
 }
 
-/// What all traces of one command have in common.
+/// The parameters that all traces of one command share.
 struct Tracer<'a> {
     wiring: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
@@ -304,265 +315,339 @@ struct Tracer<'a> {
 }
 
 impl Tracer<'_> {
-    /// The traces to a destination that is no service's name or address.
+    /// Traces to each address of a destination that is not a service.
     fn trace_each_address(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
-        let Self { wiring, from, port } = *self;
-        let mut all = Vec::new();
-        let found = endpoint_lookup::resolve_destinations(wiring, to, from);
-        for mut found in
-            found.map_err(|error| service::add_other_tenant_hint(wiring, from, to, error))?
-        {
-            wiring.ctx.interrupt.fail_if_interrupted()?;
+        let Self {
+            wiring: topology,
+            from,
+            port,
+        } = *self;
+        let mut results = Vec::new();
+        let destinations = endpoint_lookup::resolve_destinations(topology, to, from)
+            .map_err(|error| service::add_other_tenant_hint(topology, from, to, error))?;
+        for mut destination in destinations {
+            topology.ctx.interrupt.fail_if_interrupted()?;
             if let (TraceEndpointArg::Host, Some(port)) = (to, port) {
-                found.address = wiring.host_address_for_port(from, found.address, port);
+                destination.address =
+                    topology.host_address_for_port(from, destination.address, port);
             }
-            let outer = port.map(|port| SocketAddr::new(found.address, port));
-            if let Some(outer) = outer
-                && let Some(member) = wiring.find_host_behind_gateway(from, outer)?
+
+            let socket_address = port.map(|port| SocketAddr::new(destination.address, port));
+            if let Some(socket_address) = socket_address
+                && let Some(host_address) =
+                    topology.find_host_behind_gateway(from, socket_address)?
             {
                 let mut trace = self.trace_destination(
                     to,
-                    endpoint_lookup::destination_for_address(wiring, member, from)?,
+                    endpoint_lookup::destination_for_address(topology, host_address, from)?,
                 )?;
-                let note = format!("the router leads {outer} to this host's address {member}");
+                let note = format!(
+                    "the router leads {socket_address} to this host's address {host_address}"
+                );
                 trace.notes.push(note);
-                all.push(trace);
+                results.push(trace);
                 continue;
             }
-            let shared =
-                outer.map(|outer| service::trace_published_service_port(wiring, from, outer));
-            match shared.transpose()?.filter(|traces| !traces.is_empty()) {
-                Some(traces) => all.extend(traces),
-                None => all.push(self.trace_destination(to, found)?),
+
+            let service_traces = match socket_address {
+                Some(address) => service::trace_published_service_port(topology, from, address)?,
+                None => Vec::new(),
+            };
+            if service_traces.is_empty() {
+                results.push(self.trace_destination(to, destination)?);
+            } else {
+                results.extend(service_traces);
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     fn trace_destination(
         &self,
         to: &TraceEndpointArg,
-        mut found: endpoint_lookup::TraceDestination,
+        mut destination: endpoint_lookup::TraceDestination,
     ) -> Result<TraceResult> {
-        let Self { wiring, from, port } = *self;
-        let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
-        let outer = port
-            .filter(|_| is_host)
-            .map(|port| SocketAddr::new(found.address, port));
-        let published = outer.and_then(|outer| wiring.find_published_port(from, outer));
-        if let Some(published) = &published {
-            found.name = published.record.owner.target.to_string();
-        }
-        let mut walk = PathWalker::new(
-            wiring,
+        let Self {
+            wiring: topology,
             from,
-            &found,
-            matches!(to, TraceEndpointArg::Address(_)),
-        );
-        let wall = walk.check_tenant_isolation(&found.name, port);
-        let wall = wall
-            .or_else(|| walk.check_separate_networks(&found.name))
-            .filter(|_| published.is_none());
-        let name = match to {
-            TraceEndpointArg::Target(Target::Container(name)) if walk.to.is_none() => {
-                Some(name.as_str())
+            port,
+        } = *self;
+        let is_host = destination.end.as_ref().is_some_and(|end| end.is_host);
+        let published = match port {
+            Some(port) if is_host => {
+                topology.find_published_port(from, SocketAddr::new(destination.address, port))
             }
             _ => None,
         };
-        let gates = match wall {
+        if let Some(published) = &published {
+            destination.name = published.record.owner.target.to_string();
+        }
+
+        let mut walker = PathWalker::new(
+            topology,
+            from,
+            &destination,
+            matches!(to, TraceEndpointArg::Address(_)),
+        );
+        let isolation = walker.check_tenant_isolation(&destination.name, port);
+        let isolation = isolation
+            .or_else(|| walker.check_separate_networks(&destination.name))
+            .filter(|_| published.is_none());
+
+        let dns_name = match to {
+            TraceEndpointArg::Target(Target::Container(dns_name)) if walker.to.is_none() => {
+                Some(dns_name.as_str())
+            }
+            _ => None,
+        };
+        let access_lists = match isolation {
             Some(_) => AccessListsOnPath::default(),
-            None => walk.find_access_lists_on_path(
-                published.as_ref().map(|it| (it.record, it.inner)),
-                name,
+            None => walker.find_access_lists_on_path(
+                published.as_ref().map(|port| (port.record, port.inner)),
+                dns_name,
                 port,
             ),
         };
-        let (source, stop) = match from.look_up_route(found.address, walk.to, wiring) {
+
+        let (source, blockage) = match from.look_up_route(destination.address, walker.to, topology)
+        {
             _ if let Some(published) = &published => {
-                walk.trace_published_port(published, gates.first_denial())?
+                walker.trace_published_port(published, access_lists.first_denial())?
             }
-            _ if wall.is_some() => (None, wall),
-            _ if let Some(link) = from.link_by_address(found.address) => {
-                (Some(found.address), walk.trace_to_own_address(link, port)?)
-            }
-            Err(stop) => (None, Some(walk.blame_missing_router(stop))),
-            Ok(leaving) => (leaving.source, walk.walk_and_probe(&leaving, &gates, port)?),
+            _ if isolation.is_some() => (None, isolation),
+            _ if let Some(link) = from.link_by_address(destination.address) => (
+                Some(destination.address),
+                walker.trace_to_own_address(link, port)?,
+            ),
+            Err(blockage) => (None, Some(walker.blame_missing_router(blockage))),
+            Ok(egress) => (
+                egress.source,
+                walker.walk_and_probe(&egress, &access_lists, port)?,
+            ),
         };
-        gates.append_to_probe_log(wiring);
-        let stop = stop
-            .map(|stop| walk.with_other_tenant_explanation(walk.suggest_repair_if_drifted(stop)));
-        if let Some(stop) = &stop {
-            walk.truncate_hops_at_blockage(stop, &found.name, gates.first_denial().is_some());
+
+        access_lists.append_to_probe_log(topology);
+        let blockage = blockage.map(|blockage| {
+            walker.with_other_tenant_explanation(walker.suggest_repair_if_drifted(blockage))
+        });
+        if let Some(blockage) = &blockage {
+            walker.truncate_hops_at_blockage(
+                blockage,
+                &destination.name,
+                access_lists.first_denial().is_some(),
+            );
         }
+
         Ok(TraceResult {
-            access: gates.find_missing_entry(stop.is_none()),
-            notes: gates.explanatory_notes(wiring.ctx, stop.is_none()),
-            ..walk.into_trace(&found, source, stop)
+            access: access_lists.find_missing_entry(blockage.is_none()),
+            notes: access_lists.explanatory_notes(topology.ctx, blockage.is_none()),
+            ..walker.into_trace(&destination, source, blockage)
         })
     }
 }
 
 impl PathWalker<'_> {
-    /// Follows the path, and tests it with the probes that its access lists permit.
+    /// Follows the path, and then tests it with the probes that its access lists permit.
     fn walk_and_probe(
         &mut self,
         egress: &EgressRoute,
-        gates: &AccessListsOnPath<'_>,
+        access_lists: &AccessListsOnPath<'_>,
         port: Option<u16>,
     ) -> Result<Option<Blockage>> {
-        let expected = self.walk_configured_path(egress)?;
-        if let Some(stop) = self.probe_for_bridge_loop(egress) {
-            return Ok(Some(stop));
+        let predicted = self.walk_configured_path(egress)?;
+        if let Some(blockage) = self.probe_for_bridge_loop(egress) {
+            return Ok(Some(blockage));
         }
-        self.may_ping = gates.allow_pings();
-        let has_left = expected.as_ref().is_none_or(|it| it.at != self.from.name);
-        let stop = match (expected, gates.first_denial(), port) {
-            (Some(stop), ..) if self.is_barred => self.probe_intended_blockage(stop, port)?,
-            (_, Some(denial), _) if has_left => self.probe_intended_blockage(denial, port)?,
-            (Some(stop), ..) if !self.may_ping => self.probe_intended_blockage(stop, port)?,
+
+        self.may_ping = access_lists.allow_pings();
+        let leaves_source = predicted
+            .as_ref()
+            .is_none_or(|blockage| blockage.at != self.from.name);
+        let blockage = match (predicted, access_lists.first_denial(), port) {
+            (Some(blockage), ..) if self.is_barred => {
+                self.probe_intended_blockage(blockage, port)?
+            }
+            (_, Some(denial), _) if leaves_source => self.probe_intended_blockage(denial, port)?,
+            (Some(blockage), ..) if !self.may_ping => {
+                self.probe_intended_blockage(blockage, port)?
+            }
             (None, _, Some(port)) if !self.may_ping => {
                 probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
             }
-            (expected, ..) => probing::probe_path_and_explain_loss(self, egress, expected, port)?,
+            (predicted, ..) => probing::probe_path_and_explain_loss(self, egress, predicted, port)?,
         };
-        if stop.is_none() && !self.has_destination_hop() {
+
+        if blockage.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
         }
-        Ok(stop)
+        Ok(blockage)
     }
 
-    /// Removes the hops that the packets do not get to. `name` is the destination's.
-    fn truncate_hops_at_blockage(&mut self, stop: &Blockage, name: &str, is_denied: bool) {
-        let router = self.hops.iter().rposition(|hop| hop.at == stop.at);
-        if let Some(router) = router.filter(|_| is_denied) {
+    /// Removes the hops that the packets do not reach. `name` is the destination's name.
+    fn truncate_hops_at_blockage(&mut self, blockage: &Blockage, name: &str, is_denied: bool) {
+        let router = self.hops.iter().rposition(|hop| hop.at == blockage.at);
+        if is_denied && let Some(router) = router {
             self.hops.truncate(router + 1);
         } else if let Some(last) = self.hops.last()
-            && (last.at == name || self.far.is_some_and(|far| last.at == far.owner.host))
-            && stop.at != last.at
+            && (last.at == name || self.far.is_some_and(|remote| last.at == remote.owner.host))
+            && blockage.at != last.at
             && self.hops.len() > 1
         {
             self.hops.pop();
         }
     }
 
-    /// Traces to one of the source's own addresses, which never leaves the namespace.
+    /// Traces to one of the source's own addresses, so that the packets never leave its namespace.
     fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
         let name = &self.from.name;
         let address = self.address;
         self.add_hop(name, &link.name, address.to_string());
+
         // Containers may share a namespace, with each other or with the host.
-        let is_elsewhere =
+        let is_other_netns =
             |to: &&TraceEndpointNetns| !self.is_any && !to.netns.is_same(&self.from.netns);
-        let ours = self.wiring.find_segment(link);
-        let (other, theirs) = match (self.to.filter(is_elsewhere), self.far) {
-            (Some(to), _) => {
-                let theirs = to
-                    .link_by_address(address)
-                    .and_then(|it| self.wiring.find_segment(it));
-                let theirs =
-                    theirs.filter(|it| ours.as_ref().is_some_and(|ours| !ours.can_reach(it)));
-                (to.name.clone(), theirs.map(|theirs| theirs.to_string()))
-            }
-            (None, Some(far)) if !self.is_any => {
-                let mut own = self.wiring.attachments_of(self.from);
-                let is_apart = own.all(|own| {
-                    own.network != far.network || !attachments_likely_share_network(own, far)
-                });
-                let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
-                (far.owner.target.to_string(), is_apart.then_some(theirs))
-            }
-            _ => {
-                return port.map_or(Ok(None), |port| {
-                    probing::probe_tcp_port_for_blockage(self, None, port)
-                });
-            }
-        };
-        let (why, hint) = match ours.zip(theirs) {
-            Some((ours, theirs)) => (
+        let source_segment = self.wiring.find_segment(link);
+        let (destination_name, destination_segment) =
+            match (self.to.filter(is_other_netns), self.far) {
+                (Some(to), _) => {
+                    let destination_segment = to
+                        .link_by_address(address)
+                        .and_then(|link| self.wiring.find_segment(link));
+                    let destination_segment = destination_segment.filter(|segment| {
+                        source_segment
+                            .as_ref()
+                            .is_some_and(|source_segment| !source_segment.can_reach(segment))
+                    });
+                    (
+                        to.name.clone(),
+                        destination_segment
+                            .map(|destination_segment| destination_segment.to_string()),
+                    )
+                }
+                (None, Some(remote)) if !self.is_any => {
+                    let mut source_attachments = self.wiring.attachments_of(self.from);
+                    let is_separate = source_attachments.all(|record| {
+                        record.network != remote.network
+                            || !attachments_likely_share_network(record, remote)
+                    });
+                    let destination_segment =
+                        format!("`{}` of host `{}`", remote.link, remote.owner.host);
+                    (
+                        remote.owner.target.to_string(),
+                        is_separate.then_some(destination_segment),
+                    )
+                }
+                _ => {
+                    return match port {
+                        Some(port) => probing::probe_tcp_port_for_blockage(self, None, port),
+                        None => Ok(None),
+                    };
+                }
+            };
+
+        let (reason, hint) = match source_segment.zip(destination_segment) {
+            Some((source_segment, destination_segment)) => (
                 format!(
-                    "`{name}` and `{other}` are in separate networks, and each has {address} in its \
-                     own: on {ours}, and on {theirs}"
+                    "`{name}` and `{destination_name}` are in separate networks, and each has {address} in its \
+                     own: on {source_segment}, and on {destination_segment}"
                 ),
                 "nothing is broken; if they are meant to meet, attach both to one more network"
                     .into(),
             ),
             None => (
-                format!("it has the address {address} of `{other}` itself"),
+                format!("it has the address {address} of `{destination_name}` itself"),
                 format!("give one of them another address; see {name} in: netpipe ip list"),
             ),
         };
         Ok(Some(
-            Blockage::new(name, why, hint).without_drift_repair_hint(),
+            Blockage::new(name, reason, hint).without_drift_repair_hint(),
         ))
     }
 
-    /// Explains a source without a route by its missing router, which has taken its link along.
-    fn blame_missing_router(&self, stop: Blockage) -> Blockage {
+    /// Replaces a "no route" blockage with the missing tenant router, if that is the cause:
+    /// deleting a router also deletes the source's link.
+    fn blame_missing_router(&self, blockage: Blockage) -> Blockage {
         let tenant = self.wiring.tenant_on_route_to(self.from, self.address);
         let missing = tenant.and_then(|tenant| self.wiring.check_router_exists(tenant));
-        missing.unwrap_or(stop)
+        missing.unwrap_or(blockage)
     }
 
-    /// Adds that an address which nobody has here is in use in another tenant.
-    fn with_other_tenant_explanation(&self, mut stop: Blockage) -> Blockage {
+    /// If no endpoint of the source's tenant has the address, adds to the explanation that another
+    /// tenant uses it.
+    fn with_other_tenant_explanation(&self, mut blockage: Blockage) -> Blockage {
         if self.to.is_none() && self.far.is_none() {
-            let ours = self.wiring.tenant_on_route_to(self.from, self.address);
-            stop.why
-                .extend(self.describe_address_owner(|tenant| Some(tenant) != ours));
+            let source_tenant = self.wiring.tenant_on_route_to(self.from, self.address);
+            blockage
+                .why
+                .extend(self.describe_address_owner(|tenant| Some(tenant) != source_tenant));
         }
-        stop
+        blockage
     }
 
-    /// Suggests a repair first if an end has drifted from its record.
-    fn suggest_repair_if_drifted(&self, stop: Blockage) -> Blockage {
-        let ends = [Some(self.from), self.to].into_iter().flatten();
-        let differs = |end: &&TraceEndpointNetns| {
+    /// Replaces the hint with a repair command if an endpoint differs from its record.
+    fn suggest_repair_if_drifted(&self, blockage: Blockage) -> Blockage {
+        let ends = [Some(self.from), self.to];
+        let has_drift = |end: &&TraceEndpointNetns| {
             let target = end.name.parse().ok().filter(|_| !end.is_host);
-            let checked = target.and_then(|target| {
+            let attachments = target.and_then(|target| {
                 check::list_attachments_with_drift(self.ctx, &target, None).ok()
             });
-            let mut drift = checked.iter().flatten().flat_map(|one| &one.drift);
-            // The rule of a bridge explains nothing but a firewall's drops.
-            drift.any(|one| stop.is_certain || !matches!(one, Drift::NoRule(_)))
+            let mut drift = attachments
+                .iter()
+                .flatten()
+                .flat_map(|attachment| &attachment.drift);
+            // A missing accept rule for the bridge explains only drops by the firewall.
+            drift.any(|drift| blockage.is_certain || !matches!(drift, Drift::NoRule(_)))
         };
-        match ends.filter(|_| !stop.is_apart).find(differs) {
+
+        if blockage.is_apart {
+            return blockage;
+        }
+        match ends.into_iter().flatten().find(has_drift) {
             Some(end) => Blockage {
                 hint: format!("netpipe check {} --repair", end.name),
-                ..stop
+                ..blockage
             },
-            None => stop,
+            None => blockage,
         }
     }
 
-    /// Follows the configured path, and returns the first thing that would stop every packet.
+    /// Follows the configured path without sending packets, and returns the first blockage that
+    /// would stop every packet.
     fn walk_configured_path(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
         let from = self.from;
         self.add_first_hop(egress);
-        if let Some(stop) = from
+        if let Some(blockage) = from
             .check_link_usable(&egress.link)
             .or_else(|| self.check_source_port_security(egress))
         {
-            return Ok(Some(stop));
+            return Ok(Some(blockage));
         }
-        if let Some(own) = self.source_attachment_via_router(egress) {
-            return self.walk_through_router(egress, own);
+
+        if let Some(attachment) = self.source_attachment_via_router(egress) {
+            return self.walk_through_router(egress, attachment);
         }
-        let stop = match egress.gateway {
+
+        let blockage = match egress.gateway {
             _ if from.is_host => self.walk_from_host(egress)?,
             None => self.walk_across_bridge(egress, self.address)?,
             Some(gateway) => self.walk_via_gateway(egress, gateway)?,
         };
-        if stop.is_none() {
+        if blockage.is_none() {
             self.add_destination_hop();
         }
-        let stop = stop.or_else(|| self.check_return_route(egress));
-        let stop = stop.or_else(|| self.check_reply_port_security(egress));
-        Ok(stop.or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
+
+        Ok(blockage
+            .or_else(|| self.check_return_route(egress))
+            .or_else(|| self.check_reply_port_security(egress))
+            .or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
     }
 
     fn has_destination_hop(&self) -> bool {
-        let last = self.hops.last().filter(|_| self.hops.len() > 1);
-        last.is_some_and(|hop| hop.detail == self.address.to_string())
+        match &self.hops[..] {
+            [_, .., last] => last.detail == self.address.to_string(),
+            _ => false,
+        }
     }
 
     fn add_destination_hop(&mut self) {
@@ -575,8 +660,8 @@ impl PathWalker<'_> {
                 &link.unwrap_or_default(),
                 self.address.to_string(),
             );
-        } else if let Some(far) = self.far {
-            self.add_hop(&far.owner.host, "", self.address.to_string());
+        } else if let Some(remote) = self.far {
+            self.add_hop(&remote.owner.host, "", self.address.to_string());
         }
     }
 
@@ -584,10 +669,13 @@ impl PathWalker<'_> {
     fn check_return_route(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
         let source = egress.source?;
-        let stop = to
+        let blockage = to
             .look_up_route(source, Some(self.from), self.wiring)
             .err()?;
-        let why = format!("answers do not come back: {}", stop.why);
-        Some(Blockage { why, ..stop })
+        let reason = format!("answers do not come back: {}", blockage.why);
+        Some(Blockage {
+            why: reason,
+            ..blockage
+        })
     }
 }

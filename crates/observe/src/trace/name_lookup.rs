@@ -1,4 +1,4 @@
-//! Resolves a name as the source's DNS would, to every address that a client may get.
+//! Resolves a name as the source's DNS server would, to every address that a client may get.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
@@ -12,28 +12,31 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
 use netpipe_spec::{Target, escape_and_truncate, join_with_commas};
 
-/// An address of a name, with the attachment that has it.
+/// An address that a name resolves to, with the attachment that has the address.
 pub(super) type AddressWithAttachment = (IpAddr, AttachmentRecord);
 
-/// The answers of the source's tenants, from all hosts.
+/// Resolves a name in the source's tenants, across all hosts.
 pub(super) fn resolve_in_tenants_of_source(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
-    let found = find_tenant_dns_entries(topology, name, from)?;
-    match_dns_records_to_attachments(topology, found.iter().collect(), from)
+    let dns_records = find_tenant_dns_entries(topology, name, from)?;
+    match_dns_records_to_attachments(topology, dns_records.iter().collect(), from)
 }
 
-/// The addresses of those answers, which may also be a service's.
+/// Resolves a name in the source's tenants to bare addresses, which may include a service's.
 pub(super) fn resolve_tenant_addresses(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<IpAddr>> {
-    let found = find_tenant_dns_entries(topology, name, from)?;
+    let dns_records = find_tenant_dns_entries(topology, name, from)?;
     Ok(filter_by_source_family(
-        found.iter().map(|one| one.address).collect(),
+        dns_records
+            .iter()
+            .map(|dns_record| dns_record.address)
+            .collect(),
         from,
     ))
 }
@@ -43,79 +46,100 @@ fn find_tenant_dns_entries(
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<NameRecord>> {
-    let own = topology
+    let attachments: Vec<_> = topology
         .attachments_of(from)
-        .filter(|own| own.tenant.is_some());
-    let own: Vec<_> = own.collect();
-    if own.is_empty() {
+        .filter(|record| record.tenant.is_some())
+        .collect();
+    if attachments.is_empty() {
         return Ok(Vec::new());
     }
-    let all = NameTablesByTenant::read(topology.ctx)?;
-    let mut found = Vec::new();
-    for record in own {
-        let near = record
+
+    let tables = NameTablesByTenant::read(topology.ctx)?;
+    let mut dns_records = Vec::new();
+    for record in attachments {
+        let source_subnet = record
             .static_and_leased_addresses()
             .first()
-            .map(|it| it.ip().into());
-        let names = all.names_for_tenant(record.tenant.as_ref());
-        let more = names.and_then(|names| names.find(name, near));
-        found.extend(more.into_iter().flatten().cloned());
+            .map(|address| address.ip().into());
+        let names = tables.names_for_tenant(record.tenant.as_ref());
+        let matches = names.and_then(|names| names.find(name, source_subnet));
+        dns_records.extend(matches.into_iter().flatten().cloned());
     }
-    Ok(found)
+    Ok(dns_records)
 }
 
-/// The answers among the networks without a tenant.
+/// Resolves a name in the networks that have no tenant.
 pub(super) fn resolve_in_tenantless_networks(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
-    let all = NameTablesByTenant::read(topology.ctx)?;
-    let mut own = topology
+    let tables = NameTablesByTenant::read(topology.ctx)?;
+    let source_subnet = topology
         .attachments_of(from)
-        .filter(|own| own.tenant.is_none());
-    let near = own.find_map(|own| own.static_and_leased_addresses().first().copied());
-    let found = all
+        .filter(|record| record.tenant.is_none())
+        .find_map(|record| record.static_and_leased_addresses().first().copied());
+    let dns_records = tables
         .names_for_tenant(None)
-        .and_then(|names| names.find(name, near));
-    match_dns_records_to_attachments(topology, found.unwrap_or_default(), from)
+        .and_then(|names| names.find(name, source_subnet));
+    match_dns_records_to_attachments(topology, dns_records.unwrap_or_default(), from)
 }
 
 fn match_dns_records_to_attachments(
     topology: &HostTopology<'_>,
-    mut found: Vec<&NameRecord>,
+    mut dns_records: Vec<&NameRecord>,
     from: &TraceEndpointNetns,
 ) -> Result<Vec<AddressWithAttachment>> {
-    if found.is_empty() {
+    if dns_records.is_empty() {
         return Ok(Vec::new());
     }
-    let addresses = filter_by_source_family(found.iter().map(|one| one.address).collect(), from);
-    found.retain(|one| addresses.contains(&one.address));
-    found.sort_by_key(|one| (one.address, &one.tenant, &one.host));
-    found.dedup_by_key(|one| (one.address, one.tenant.clone(), one.host.clone()));
+
+    let addresses = filter_by_source_family(
+        dns_records
+            .iter()
+            .map(|dns_record| dns_record.address)
+            .collect(),
+        from,
+    );
+    dns_records.retain(|dns_record| addresses.contains(&dns_record.address));
+    dns_records
+        .sort_by_key(|dns_record| (dns_record.address, &dns_record.tenant, &dns_record.host));
+    dns_records.dedup_by_key(|dns_record| {
+        (
+            dns_record.address,
+            dns_record.tenant.clone(),
+            dns_record.host.clone(),
+        )
+    });
+
     let records = topology
         .ctx
         .registry()?
         .read_all_hosts_records()?
         .attachments
         .records;
-    let ends = records
+    let ends: Vec<_> = records
         .into_iter()
-        .flat_map(|it| [it.peer_view(), Some(it)]);
-    let ends: Vec<_> = ends.flatten().collect();
-    let answer = |one: &NameRecord| {
-        let is_its = |it: &&AttachmentRecord| {
-            it.owner.host == one.host
-                && it.tenant == one.tenant
-                && attachment_has_address(it, one.address)
+        .flat_map(|record| [record.peer_view(), Some(record)])
+        .flatten()
+        .collect();
+
+    let with_attachment = |dns_record: &NameRecord| {
+        let has_address = |record: &&AttachmentRecord| {
+            record.owner.host == dns_record.host
+                && record.tenant == dns_record.tenant
+                && attachment_has_address(record, dns_record.address)
         };
-        Some((one.address, ends.iter().find(is_its)?.clone()))
+        Some((dns_record.address, ends.iter().find(has_address)?.clone()))
     };
-    Ok(found.into_iter().filter_map(answer).collect())
+    Ok(dns_records
+        .into_iter()
+        .filter_map(with_attachment)
+        .collect())
 }
 
-/// The addresses of a name with a dot: from the agent if the source's list `out` has the name, or else from the host's
-/// resolver.
+/// Resolves a name that contains a dot: through the agent if the source's outbound list has the
+/// name, and otherwise with the host's resolver.
 pub(super) fn resolve_external_name(
     topology: &HostTopology<'_>,
     name: &str,
@@ -125,12 +149,19 @@ pub(super) fn resolve_external_name(
     if !listed.is_empty() {
         return filter_by_source_family(listed, from);
     }
-    let found = name.contains('.').then(|| (name, 0).to_socket_addrs());
-    let found = found.and_then(std::io::Result::ok).into_iter().flatten();
-    filter_by_source_family(found.map(|one| one.ip()).collect(), from)
+
+    let addresses = if name.contains('.')
+        && let Ok(resolved) = (name, 0).to_socket_addrs()
+    {
+        resolved.map(|address| address.ip()).collect()
+    } else {
+        Vec::new()
+    };
+    filter_by_source_family(addresses, from)
 }
 
-/// The reason why the source's own lookup of a name fails, although the records or this host have addresses for it.
+/// Returns a blockage if the source's own lookup of the name fails, although the records or this
+/// host have addresses for it.
 pub(super) fn check_source_can_resolve(
     topology: &HostTopology<'_>,
     target: &Target,
@@ -142,6 +173,7 @@ pub(super) fn check_source_can_resolve(
     ) else {
         return Ok(None);
     };
+
     let mut expected = resolve_tenant_addresses(topology, name, from)?;
     let servers = dns_client::first_three_resolv_conf_servers(&conf);
     if expected.is_empty() && conf.listed.is_some() {
@@ -151,60 +183,71 @@ pub(super) fn check_source_can_resolve(
                 .map(|(ip, _)| ip),
         );
     }
-    let is_wrong =
-        |all: &[IpAddr]| !expected.is_empty() && !all.iter().any(|ip| expected.contains(ip));
-    let stop = |why: String, hint: String| {
-        let stop = Blockage::new(
+
+    let is_wrong = |addresses: &[IpAddr]| {
+        !expected.is_empty() && !addresses.iter().any(|ip| expected.contains(ip))
+    };
+    let to_blockage = |reason: String, hint: String| {
+        let blockage = Blockage::new(
             &from.name,
-            format!("it cannot resolve `{}`: {why}", escape_and_truncate(name)),
+            format!(
+                "it cannot resolve `{}`: {reason}",
+                escape_and_truncate(name)
+            ),
             hint,
         );
-        stop.with_proof("packets to the address itself pass")
+        blockage.with_proof("packets to the address itself pass")
     };
-    let hosts = dns_client::read_container_etc_file(from, "hosts").map(|it| it.engines);
-    let fixed = dns_client::find_in_hosts_file(&hosts.unwrap_or_default(), name);
-    if !fixed.is_empty() {
-        let why = format!(
+
+    let hosts = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engines);
+    let hosts_file_addresses = dns_client::find_in_hosts_file(&hosts.unwrap_or_default(), name);
+    if !hosts_file_addresses.is_empty() {
+        let reason = format!(
             "its /etc/hosts has the address {}",
-            join_with_commas(&fixed)
+            join_with_commas(&hosts_file_addresses)
         );
         let hint = "remove the name from its `extra_hosts` or `--add-host`";
-        return Ok(is_wrong(&fixed).then(|| stop(why, hint.into())));
+        return Ok(is_wrong(&hosts_file_addresses).then(|| to_blockage(reason, hint.into())));
     }
-    let is_outside = || {
+
+    let is_external_name = || {
         name.contains('.')
             && !name.contains('@')
             && topology.ctx.resolve_target(target, None).is_err()
-            && resolve_in_tenantless_networks(topology, name, from).is_ok_and(|it| it.is_empty())
+            && resolve_in_tenantless_networks(topology, name, from)
+                .is_ok_and(|answers| answers.is_empty())
     };
-    if servers.is_empty() || expected.is_empty() && !is_outside() {
+    if servers.is_empty() || expected.is_empty() && !is_external_name() {
         return Ok(None);
     }
+
     let name = name.as_str();
-    let asked = join_with_commas(&servers);
-    let mut found = dns_client::resolve_name_in_source_netns(from, &servers, name);
+    let server_list = join_with_commas(&servers);
+    let mut resolved = dns_client::resolve_name_in_source_netns(from, &servers, name);
     for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engines) {
-        if found.as_ref().is_some_and(Vec::is_empty) {
-            found = dns_client::resolve_name_in_source_netns(
+        if resolved.as_ref().is_some_and(Vec::is_empty) {
+            resolved = dns_client::resolve_name_in_source_netns(
                 from,
                 &servers,
                 &format!("{name}.{domain}"),
             );
         }
     }
-    let why = match found {
-        None => format!("its DNS server {asked} fails, or does not answer"),
-        Some(all) if all.is_empty() => {
-            format!("its DNS server {asked} has no address for that name")
+
+    let reason = match resolved {
+        None => format!("its DNS server {server_list} fails, or does not answer"),
+        Some(addresses) if addresses.is_empty() => {
+            format!("its DNS server {server_list} has no address for that name")
         }
-        Some(all) if is_wrong(&all) => {
+        Some(addresses) if is_wrong(&addresses) => {
             format!(
-                "its DNS server {asked} answers with {}",
-                join_with_commas(&all)
+                "its DNS server {server_list} answers with {}",
+                join_with_commas(&addresses)
             )
         }
         Some(_) => return Ok(None),
     };
+
     let hint = match netpipe_context::agent::running_pid(&topology.ctx.state_dir) {
         None => {
             "start the agent, which starts the DNS server: systemctl start netpipe-agent".into()
@@ -214,64 +257,74 @@ pub(super) fn check_source_can_resolve(
             from.name
         ),
     };
-    Ok(Some(stop(why, hint)))
+    Ok(Some(to_blockage(reason, hint)))
 }
 
-/// The addresses of the families that the source has. If there is none, one other shows why the trace fails.
-fn filter_by_source_family(mut all: Vec<IpAddr>, from: &TraceEndpointNetns) -> Vec<IpAddr> {
-    all.sort_unstable();
-    all.dedup();
-    let first = all.first().copied();
-    all.retain(|ip| {
+/// Keeps the addresses of the IP families that the source has. If none remain, keeps one other
+/// address, so that the trace can show why it fails.
+fn filter_by_source_family(mut addresses: Vec<IpAddr>, from: &TraceEndpointNetns) -> Vec<IpAddr> {
+    addresses.sort_unstable();
+    addresses.dedup();
+
+    let first = addresses.first().copied();
+    addresses.retain(|ip| {
         from.global_addresses()
-            .any(|own| own.ip.is_ipv4() == ip.is_ipv4())
+            .any(|source_address| source_address.ip.is_ipv4() == ip.is_ipv4())
     });
-    all.extend(first.filter(|_| all.is_empty()));
-    all
+    if addresses.is_empty() {
+        addresses.extend(first);
+    }
+    addresses
 }
 
-/// Explains a name by a stopped container in one of the source's tenants. Docker's containers have no attachment
-/// while they are stopped, but the notes of their addresses name them.
+/// Returns an error if the name belongs to a stopped container in one of the source's tenants. A
+/// stopped Docker container has no attachment, but its address reservations still name it.
 pub(super) fn stopped_container_error(
     topology: &HostTopology<'_>,
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Option<Error> {
     let registry = topology.ctx.registry().ok()?;
-    let asked = target.to_string();
+    let requested = target.to_string();
     let tenants = topology
         .attachments_of(from)
-        .filter_map(|it| it.tenant.as_ref());
-    let of_tenants = tenants.flat_map(|tenant| topology.served.networks_of_tenant(tenant));
-    let own = topology
+        .filter_map(|record| record.tenant.as_ref());
+    let tenant_networks = tenants.flat_map(|tenant| topology.served.networks_of_tenant(tenant));
+    let source_networks = topology
         .attachments_of(from)
-        .filter_map(|it| it.network.as_ref());
-    let mut networks = own.chain(of_tenants.map(|network| &network.name));
+        .filter_map(|record| record.network.as_ref());
+    let mut networks = source_networks.chain(tenant_networks.map(|network| &network.name));
+
     networks.find_map(|network| {
-        let bare = asked.strip_suffix(&format!(".{network}")).unwrap_or(&asked);
-        let taken = registry.used_addresses(Some(network)).ok()?;
-        taken.iter().find_map(|(_, _, held)| {
-            let ReservationNote::Docker(host, holder) =
-                ReservationNote::from(held.note.as_deref()?)
+        let bare_name = requested
+            .strip_suffix(&format!(".{network}"))
+            .unwrap_or(&requested);
+        let allocations = registry.used_addresses(Some(network)).ok()?;
+        allocations.iter().find_map(|(_, _, address_record)| {
+            let ReservationNote::Docker(host, container) =
+                ReservationNote::from(address_record.note.as_deref()?)
             else {
                 return None;
             };
-            (!holder.uses && container_has_name_or_service(&holder.name, bare)).then(|| {
-                let name = escape_and_truncate(&holder.name);
-                let host = escape_and_truncate(host);
-                Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
-                    .with_hint(format!("start it on {host}: docker start {name}"))
-            })
+            (!container.uses && container_has_name_or_service(&container.name, bare_name)).then(
+                || {
+                    let name = escape_and_truncate(&container.name);
+                    let host = escape_and_truncate(host);
+                    Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
+                        .with_hint(format!("start it on {host}: docker start {name}"))
+                },
+            )
         })
     })
 }
 
-/// Whether a container has this name, or is called `PROJECT-NAME-NUMBER` as those of a Compose service are.
+/// Returns whether a container has this name, or is named `PROJECT-NAME-NUMBER` like a Compose
+/// service's containers.
 fn container_has_name_or_service(container: &str, name: &str) -> bool {
     let numbered = container.rsplit_once('-');
     let numbered = numbered.filter(|(_, number)| number.parse::<u32>().is_ok());
     let project = numbered.and_then(|(start, _)| start.strip_suffix(name));
-    container.eq_ignore_ascii_case(name) || project.is_some_and(|it| it.ends_with('-'))
+    container.eq_ignore_ascii_case(name) || project.is_some_and(|prefix| prefix.ends_with('-'))
 }
 
 #[cfg(test)]

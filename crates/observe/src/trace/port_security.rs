@@ -1,4 +1,4 @@
-//! Finds the packets and answers that port security drops.
+//! Detects packets and replies that port security drops.
 
 use std::net::IpAddr;
 
@@ -8,37 +8,39 @@ use netpipe_plan::port_security::SecuredPort;
 use netpipe_sys::link::Link;
 
 impl PathWalker<'_> {
-    /// Checks the port by which the packets leave their source.
+    /// Checks port security on the bridge port by which packets leave the source.
     pub(super) fn check_source_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         self.check_port_security(self.from, &egress.link, egress.source?)
     }
 
-    /// Checks the port by which the answers leave the destination.
+    /// Checks port security on the bridge port by which replies leave the destination.
     pub(super) fn check_reply_port_security(&self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to?;
-        let back = to
+        let return_route = to
             .look_up_route(egress.source?, Some(self.from), self.wiring)
             .ok()?;
-        self.check_port_security(to, &back.link, self.address)
+        self.check_port_security(to, &return_route.link, self.address)
     }
 
-    /// Looks for a secured neighbour that has taken the destination's address by itself, so that no record has it.
+    /// Looks for a neighbour with port security that has assigned itself the destination's address,
+    /// which therefore has no record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
         if self.to.is_some() || self.far.is_some() || egress.gateway.is_some() {
             return None;
         }
-        let ours = self.wiring.find_segment(&egress.link)?;
+
+        let source_segment = self.wiring.find_segment(&egress.link)?;
         let mut secured = self
             .wiring
             .records
             .iter()
-            .filter(|it| it.has_port_security());
+            .filter(|record| record.has_port_security());
         secured.find_map(|record| {
             let end = TraceEndpointNetns::open_target(self.ctx, &record.owner.target).ok()?;
             let link = end.link_by_address(self.address)?;
             self.wiring
                 .find_segment(link)
-                .filter(|theirs| ours.can_reach(theirs))?;
+                .filter(|segment| source_segment.can_reach(segment))?;
             self.check_port_security(&end, link, self.address)
         })
     }
@@ -56,20 +58,21 @@ impl PathWalker<'_> {
             .filter_map(|record| Some((record, SecuredPort::from_record(record)?)))
             .find(|(_, port)| port.name.as_str() == host_end.name)?;
 
-        let (refused, remedy) = match link.mac.filter(|mac| *mac != record.mac) {
+        let (rejected_source, remedy) = match link.mac.filter(|mac| *mac != record.mac) {
             Some(mac) => (format!("the MAC {mac}"), format!("--mac {mac} --exact")),
             None if port.allows_source(source) => return None,
             None => (format!("the address {source}"), "that address".into()),
         };
+
         let name = &end.name;
-        let why = format!(
-            "port security drops what `{name}` sends from {refused}, which netpipe has not given to its `{}`",
+        let reason = format!(
+            "port security drops what `{name}` sends from {rejected_source}, which netpipe has not given to its `{}`",
             link.name
         );
         let hint = format!("if `{name}` may use it, repeat its `attach` command with {remedy}");
         Some(Blockage {
             is_certain: true,
-            ..Blockage::new(&self.ctx.host, why, hint)
+            ..Blockage::new(&self.ctx.host, reason, hint)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Traces a connection to a port of this host that leads to a container.
+//! Traces a connection to a published port of this host.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -13,57 +13,68 @@ use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::host_member::host_gateway;
 
-/// A port of the host, and where it leads.
+/// A published port of the host, and the container's address and port behind it.
 pub(super) struct TracedPortMapping<'a> {
     pub record: &'a AttachmentRecord,
     outer: SocketAddr,
     pub inner: SocketAddr,
 }
 
-fn publishes_tcp_port(one: &PortMapping, port: u16) -> bool {
-    one.protocol == PortProtocol::Tcp && one.host_ports().contains(&port)
+fn publishes_tcp_port(mapping: &PortMapping, port: u16) -> bool {
+    mapping.protocol == PortProtocol::Tcp && mapping.host_ports().contains(&port)
 }
 
-/// The container's own address and port, if it publishes this port at this address of its host.
+/// Returns the container's address and port if the attachment publishes `outer`, an address and
+/// port of its host.
 pub(super) fn attachment_dnat_address(
     record: &AttachmentRecord,
     outer: SocketAddr,
 ) -> Option<SocketAddr> {
-    let own = Vec::from_iter(
+    let addresses = Vec::from_iter(
         record
             .static_and_leased_addresses()
             .iter()
-            .map(|held| held.ip()),
+            .map(|address| address.ip()),
     );
-    find_dnat_address(&record.publish, &own, outer)
+    find_dnat_address(&record.publish, &addresses, outer)
 }
 
-/// The same for a container with these ports and addresses.
+/// Returns the address and port to which `outer` is translated, for a container with these
+/// published ports and addresses.
 pub(super) fn find_dnat_address(
     ports: &[PortMapping],
-    own: &[IpAddr],
+    addresses: &[IpAddr],
     outer: SocketAddr,
 ) -> Option<SocketAddr> {
     let ip = outer.ip();
     let port = outer.port();
-    let one = ports.iter().find(|one| {
-        let is_at = one.address.is_none_or(|at| at == ip || at.is_unspecified());
-        publishes_tcp_port(one, port) && is_at && one.covers_ip_family(ip.is_ipv6())
+    let mapping = ports.iter().find(|mapping| {
+        let matches_address = mapping
+            .address
+            .is_none_or(|bound| bound == ip || bound.is_unspecified());
+        publishes_tcp_port(mapping, port)
+            && matches_address
+            && mapping.covers_ip_family(ip.is_ipv6())
     })?;
-    let own = own.iter().find(|held| held.is_ipv4() == ip.is_ipv4())?;
-    Some(SocketAddr::new(*own, one.port + (port - one.host)))
+    let address = addresses
+        .iter()
+        .find(|address| address.is_ipv4() == ip.is_ipv4())?;
+    Some(SocketAddr::new(
+        *address,
+        mapping.port + (port - mapping.host),
+    ))
 }
 
 impl HostTopology<'_> {
-    /// Whether an end's connections to this address get to the published ports of this host.
+    /// Returns whether an endpoint's connections to `ip` reach this host's published ports.
     pub fn address_reaches_this_host(&self, from: &TraceEndpointNetns, ip: IpAddr) -> bool {
         let tenant = self.tenant_on_route_to(from, ip);
-        let is_nearer = !from.is_host && from.link_by_address(ip).is_some()
+        let is_shadowed = !from.is_host && from.link_by_address(ip).is_some()
             || tenant.is_some_and(|tenant| self.served.find_by_address(tenant, ip).is_some());
-        !is_nearer && ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
+        !is_shadowed && ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
     }
 
-    /// What an end's connections to this address and port lead to, if that is a published port.
+    /// Returns the published port that an endpoint's connections to `outer` reach, if any.
     pub fn find_published_port(
         &self,
         from: &TraceEndpointNetns,
@@ -81,7 +92,8 @@ impl HostTopology<'_> {
         })
     }
 
-    /// The host's address in an end's tenant, if `outer` is one of its open ports at `host-gateway` or at a gateway.
+    /// Returns the host's address in the source's tenant, if `outer` is a port that the host has
+    /// opened at `host-gateway` or at a gateway address.
     pub fn find_host_behind_gateway(
         &self,
         from: &TraceEndpointNetns,
@@ -91,14 +103,19 @@ impl HostTopology<'_> {
         let tenant = self
             .tenant_on_route_to(from, outer.ip())
             .filter(|_| is_routed);
-        let mut members = self.records.iter().filter(|it| it.is_host_target());
-        let member = members.find(|it| it.tenant.as_ref() == tenant);
-        member.map_or(Ok(None), |it| {
-            host_gateway::find_dnat_destination(self.ctx, it, outer)
-        })
+
+        let host_attachment = self
+            .records
+            .iter()
+            .find(|record| record.is_host_target() && record.tenant.as_ref() == tenant);
+        match host_attachment {
+            Some(record) => host_gateway::find_dnat_destination(self.ctx, record, outer),
+            None => Ok(None),
+        }
     }
 
-    /// The address that `host` means with this port: the usual one, unless the port is only at others.
+    /// Returns the address to trace for `host:PORT`: `usual`, unless the port is published only on
+    /// other addresses.
     pub fn host_address_for_port(
         &self,
         from: &TraceEndpointNetns,
@@ -106,50 +123,60 @@ impl HostTopology<'_> {
         port: u16,
     ) -> IpAddr {
         let ports = self.records.iter().flat_map(|record| &record.publish);
-        let named = ports.filter_map(|one| one.address.filter(|_| publishes_tcp_port(one, port)));
-        let others = self.host.global_addresses().map(|held| held.ip.ip());
-        let mut all = [usual].into_iter().chain(named).chain(others);
-        let found = all.find(|ip| {
+        let bound_addresses = ports.filter_map(|mapping| {
+            mapping
+                .address
+                .filter(|_| publishes_tcp_port(mapping, port))
+        });
+        let other_addresses = self.host.global_addresses().map(|address| address.ip.ip());
+        let mut candidates = [usual]
+            .into_iter()
+            .chain(bound_addresses)
+            .chain(other_addresses);
+        let published = candidates.find(|ip| {
             self.find_published_port(from, SocketAddr::new(*ip, port))
                 .is_some()
         });
-        found.unwrap_or(usual)
+        published.unwrap_or(usual)
     }
 }
 
 impl<'a> PathWalker<'a> {
-    /// Gives the source address, and what stops the connection. `denial` is that of an access list.
+    /// Traces a connection to a published port. Returns the source address and the blockage, if
+    /// any. `denial` is the blockage by an access list.
     pub(super) fn trace_published_port(
         &mut self,
         port: &TracedPortMapping<'a>,
         denial: Option<Blockage>,
     ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
         let from = self.from;
-        let leaving = match from.look_up_route(self.address, None, self.wiring) {
-            Ok(leaving) => leaving,
-            Err(stop) => return Ok((None, Some(self.blame_missing_router(stop)))),
+        let egress = match from.look_up_route(self.address, None, self.wiring) {
+            Ok(egress) => egress,
+            Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
         };
-        let mut expected = None;
+
+        let mut predicted = None;
         if !from.is_host {
-            self.add_first_hop(&leaving);
-            expected = match (
-                from.check_link_usable(&leaving.link),
-                self.source_attachment_via_router(&leaving),
+            self.add_first_hop(&egress);
+            predicted = match (
+                from.check_link_usable(&egress.link),
+                self.source_attachment_via_router(&egress),
             ) {
-                (Some(stop), _) => Some(stop),
-                (None, Some(own)) => self
-                    .walk_into_router(&leaving, own)?
-                    .or_else(|| self.walk_out_of_router(own).err()),
-                (None, None) => self.walk_into_bridge(&leaving).err(),
+                (Some(blockage), _) => Some(blockage),
+                (None, Some(attachment)) => self
+                    .walk_into_router(&egress, attachment)?
+                    .or_else(|| self.walk_out_of_router(attachment).err()),
+                (None, None) => self.walk_into_bridge(&egress).err(),
             };
         }
+
         let to = TraceEndpointNetns::open_target(self.ctx, &port.record.owner.target).ok();
-        if expected.is_none() {
+        if predicted.is_none() {
             self.router = TraceEndpointNetns::open_tenant_router(self.ctx, port.record)?;
-            expected = self.walk_port_to_container(port, to.as_ref()).err();
+            predicted = self.walk_port_to_container(port, to.as_ref()).err();
         }
-        let stop = self.probe_published_port(port, to.as_ref(), expected.or(denial))?;
-        Ok((leaving.source, stop))
+        let blockage = self.probe_published_port(port, to.as_ref(), predicted.or(denial))?;
+        Ok((egress.source, blockage))
     }
 
     /// Follows the path from the host's port to the container.
@@ -160,49 +187,51 @@ impl<'a> PathWalker<'a> {
     ) -> OkOrBlockage {
         let record = port.record;
         let inner = port.inner;
-        let here = self.ctx.host.as_str();
+        let host = self.ctx.host.as_str();
         let name = record.owner.target.to_string();
         let outer = port.outer.port();
-        let nat = format!("port {outer} is published: NAT to {inner}");
+        let nat_detail = format!("port {outer} is published: NAT to {inner}");
+
         match self.to_tenant_attachment(record) {
-            None => self.add_hop(here, record.link.as_str(), nat),
-            Some(member) => {
-                self.wiring
-                    .check_router_exists(member.tenant)
-                    .map_or(Ok(()), Err)?;
-                if let Some(uplink) = member.network.uplink_name() {
-                    self.check_uplink(member, &uplink)?;
+            None => self.add_hop(host, record.link.as_str(), nat_detail),
+            Some(attachment) => {
+                if let Some(blockage) = self.wiring.check_router_exists(attachment.tenant) {
+                    return Err(blockage);
+                }
+                if let Some(uplink) = attachment.network.uplink_name() {
+                    self.check_uplink(attachment, &uplink)?;
                     let detail = format!("port {outer} is published: NAT to the router");
-                    self.add_hop(here, uplink.as_str(), detail);
+                    self.add_hop(host, uplink.as_str(), detail);
                 }
                 if to.is_some() {
-                    let door = self.require_router_link_to(member)?;
-                    self.check_router_route(inner.ip(), door.as_str())?;
+                    let router_link = self.require_router_link_to(attachment)?;
+                    self.check_router_route(inner.ip(), router_link.as_str())?;
                     self.add_hop(
-                        &member.router_label(),
-                        door.as_str(),
+                        &attachment.router_label(),
+                        router_link.as_str(),
                         format!("NAT to {inner}"),
                     );
                 }
             }
         }
+
         let to = to.ok_or_else(|| {
-            let why = format!("port {outer} leads to `{name}`, which does not run");
+            let reason = format!("port {outer} leads to `{name}`, which does not run");
             let hint = format!("start it, or free the port: netpipe detach {name}");
-            Blockage::new(here, why, hint).without_drift_repair_hint()
+            Blockage::new(host, reason, hint).without_drift_repair_hint()
         })?;
         let link = to.require_usable_link(inner.ip())?;
         self.add_hop(&name, &link.name, inner.to_string());
         Ok(())
     }
 
-    /// Connects to the host's port. If that fails, a connection from the container's gateway tells on
-    /// which side the cause is.
+    /// Connects to the published port. If that fails, connects from the container's gateway, which
+    /// shows on which side of the gateway the cause lies.
     fn probe_published_port(
         &self,
         port: &TracedPortMapping<'_>,
         to: Option<&TraceEndpointNetns>,
-        expected: Option<Blockage>,
+        predicted: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
         let from = self.from;
         let outer = port.outer;
@@ -215,50 +244,53 @@ impl<'a> PathWalker<'a> {
         if connect()? == TcpProbeResult::Accepted {
             return Ok(None);
         }
+
         let proof = "the connection was not accepted";
-        let (None, Some(to)) = (&expected, to) else {
-            return Ok(expected.map(|stop| stop.with_proof(proof)));
+        let (None, Some(to)) = (&predicted, to) else {
+            return Ok(predicted.map(|blockage| blockage.with_proof(proof)));
         };
+
         let gateway = self.router.as_ref().unwrap_or(&self.wiring.host);
         let name = &to.name;
-        let number = inner.port();
-        let why = match gateway
+        let inner_port = inner.port();
+        let reason = match gateway
             .netns
             .run_inside(|| reachability::probe_tcp_port(inner))?
         {
             TcpProbeResult::Refused => {
-                format!("nothing listens on port {number} of {}", inner.ip())
+                format!("nothing listens on port {inner_port} of {}", inner.ip())
             }
             TcpProbeResult::Silence => {
-                format!("connections to port {number} get no answer, also from its gateway")
+                format!("connections to port {inner_port} get no answer, also from its gateway")
             }
             TcpProbeResult::Accepted => {
                 let counted =
                     before.confirm_drop_cause(self, reachability::TCP_PROBE_SYN_COUNT, &|| {
                         connect().map(drop)
                     })?;
-                let why = format!(
-                    "`{name}` listens on port {number}, but connections to {outer} do not get there"
+                let reason = format!(
+                    "`{name}` listens on port {inner_port}, but connections to {outer} do not get there"
                 );
-                let own = self.wiring.attachments_of(from).chain([port.record]);
-                let lost = || {
+                let attachments = self.wiring.attachments_of(from).chain([port.record]);
+                let explain_loss = || {
                     let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
-                    let lost =
-                        || Blockage::new(&self.ctx.host, why, hint).without_drift_repair_hint();
+                    let unknown_cause =
+                        || Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint();
                     self.wiring
-                        .check_router_and_nat_drift(own)
-                        .unwrap_or_else(lost)
+                        .check_router_and_nat_drift(attachments)
+                        .unwrap_or_else(unknown_cause)
                         .with_proof(proof)
                 };
-                return Ok(Some(counted.unwrap_or_else(lost)));
+                return Ok(Some(counted.unwrap_or_else(explain_loss)));
             }
         };
+
         let hint = format!(
             "see what listens there: {}",
             to.format_command_in_netns("ss -ltn")
         );
         Ok(Some(
-            Blockage::new(name, why, hint)
+            Blockage::new(name, reason, hint)
                 .with_proof(proof)
                 .without_drift_repair_hint(),
         ))

@@ -1,4 +1,4 @@
-//! The route that an end has to an address, or why it has none.
+//! Looks up an endpoint's route to an address, and diagnoses a missing route.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
 
 impl TraceEndpointNetns {
-    /// The outgoing interface for an address, or the reason why there is none.
+    /// Returns the route to an address, or a blockage that explains why there is none.
     ///
     /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.
     pub fn look_up_route(
@@ -20,33 +20,39 @@ impl TraceEndpointNetns {
         other: Option<&Self>,
         topology: &HostTopology<'_>,
     ) -> Result<EgressRoute, Blockage> {
-        let ask = || route_get::lookup_route_to_ip(&mut NetlinkSocket::open()?, to, None);
-        let way = self.netns.run_inside(ask).ok().and_then(Result::ok);
-        let way = way.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
-        let link = self.link_by_index(way.link);
+        let look_up = || route_get::lookup_route_to_ip(&mut NetlinkSocket::open()?, to, None);
+        let route = self.netns.run_inside(look_up).ok().and_then(Result::ok);
+        let route = route.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
+        let link = self.link_by_index(route.link);
         let link = link.ok_or_else(|| self.diagnose_missing_route(to, other, topology))?;
-        let own = self.inside.addresses_on_link(link.index);
-        let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
+
+        let mut link_addresses = self
+            .inside
+            .addresses_on_link(link.index)
+            .filter(|address| address.ip.is_ipv4() == to.is_ipv4() && !address.link_scope);
         Ok(EgressRoute {
-            source: way.source.or_else(|| own.next().map(|held| held.ip.ip())),
-            gateway: way.gateway,
+            source: route
+                .source
+                .or_else(|| link_addresses.next().map(|address| address.ip.ip())),
+            gateway: route.gateway,
             link: link.clone(),
         })
     }
 
-    /// The hint for a host that is not in the subnet of this container's address.
+    /// Returns a hint to add an address to the bridge, if the host has none in the subnet of this
+    /// container's `ip`.
     pub fn missing_bridge_address_hint(
         &self,
         ip: IpAddr,
         topology: &HostTopology<'_>,
     ) -> Option<String> {
-        let held = self.find_address(ip)?;
+        let address = self.find_address(ip)?;
         let port = topology.find_bridge_port(self.link_by_address(ip)?)?.ok()?;
-        let mut own = topology.host.inside.addresses_on_link(port.bridge.index);
+        let mut bridge_addresses = topology.host.inside.addresses_on_link(port.bridge.index);
         let bridge = &port.bridge.name;
-        let free = free_address_placeholder(&held.ip);
-        let is_missing = !own.any(|own| own.ip.contains(ip));
-        is_missing.then(|| format!("netpipe bridge add {bridge} --address {free}"))
+        let placeholder = free_address_placeholder(&address.ip);
+        let is_missing = !bridge_addresses.any(|bridge_address| bridge_address.ip.contains(ip));
+        is_missing.then(|| format!("netpipe bridge add {bridge} --address {placeholder}"))
     }
 
     fn diagnose_missing_route(
@@ -61,6 +67,7 @@ impl TraceEndpointNetns {
             let hint = hint.unwrap_or_else(|| format!("ip route add {to} via ROUTER"));
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
+
         let Some(link) = self.non_builtin_links().next() else {
             let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
@@ -71,9 +78,10 @@ impl TraceEndpointNetns {
         {
             return self.link_down_blockage(link);
         }
-        let mut own = self.global_addresses();
-        let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
-            let why = format!("`{}` has no address of the family of {to}", link.name);
+
+        let mut addresses = self.global_addresses();
+        let Some(address) = addresses.find(|address| address.ip.is_ipv4() == to.is_ipv4()) else {
+            let reason = format!("`{}` has no address of the family of {to}", link.name);
             let hint = match topology.attachment_of_link(self, link) {
                 Some(record) => format!(
                     "netpipe attach {name} {} ADDRESS --ifname {}",
@@ -82,52 +90,62 @@ impl TraceEndpointNetns {
                 ),
                 None => topology.attach_command_hint(name, other),
             };
-            return Blockage::new(name, why, hint);
+            return Blockage::new(name, reason, hint);
         };
-        let meets = other.and_then(|other| other.find_address(to));
-        if let Some(near) = self.global_addresses().find(|held| held.ip.contains(to)) {
-            let subnet = format!("{}/{}", near.ip.network(), near.ip.prefix());
-            let why = format!("its route to its own subnet {subnet} is missing");
-            let dev = self.inside.link_name(near.link).unwrap_or("INTERFACE");
+
+        let destination_address = other.and_then(|other| other.find_address(to));
+        if let Some(on_link) = self
+            .global_addresses()
+            .find(|address| address.ip.contains(to))
+        {
+            let subnet = format!("{}/{}", on_link.ip.network(), on_link.ip.prefix());
+            let reason = format!("its route to its own subnet {subnet} is missing");
+            let dev = self.inside.link_name(on_link.link).unwrap_or("INTERFACE");
             let hint = self.format_command_in_netns(&format!("ip route add {subnet} dev {dev}"));
-            return Blockage::new(name, why, hint).without_drift_repair_hint();
+            return Blockage::new(name, reason, hint).without_drift_repair_hint();
         }
-        if let Some(theirs) = meets {
-            return self.subnet_mismatch_blockage(held, theirs, topology);
+        if let Some(destination) = destination_address {
+            return self.subnet_mismatch_blockage(address, destination, topology);
         }
-        let hint = self.missing_route_hint("default", held, topology);
+
+        let hint = self.missing_route_hint("default", address, topology);
         Blockage::new(name, format!("it has no route to {to}"), hint)
     }
 
-    /// The interface in that subnet, if it is down: the kernel has then removed its routes.
+    /// Returns the interface in the subnet of `to` if it is down, in which case the kernel has
+    /// removed its routes.
     fn find_down_link_in_subnet(&self, to: IpAddr) -> Option<&Link> {
-        let held = self.global_addresses().find(|held| held.ip.contains(to))?;
-        self.link_by_index(held.link).filter(|link| !link.up)
+        let address = self
+            .global_addresses()
+            .find(|address| address.ip.contains(to))?;
+        self.link_by_index(address.link).filter(|link| !link.up)
     }
 
     pub fn subnet_mismatch_blockage(
         &self,
-        ours: &InterfaceAddress,
-        theirs: &InterfaceAddress,
+        source: &InterfaceAddress,
+        destination: &InterfaceAddress,
         topology: &HostTopology<'_>,
     ) -> Blockage {
-        let own = ours.ip;
-        let far = theirs.ip;
+        let source_ip = source.ip;
+        let destination_ip = destination.ip;
         let name = &self.name;
-        let why = format!("{own} and {far} are in different subnets, and no route connects them");
-        let subnet = format!("{}/{}", far.network(), far.prefix());
-        let route = self.missing_route_hint(&subnet, ours, topology);
+        let reason = format!(
+            "{source_ip} and {destination_ip} are in different subnets, and no route connects them"
+        );
+        let subnet = format!("{}/{}", destination_ip.network(), destination_ip.prefix());
+        let route = self.missing_route_hint(&subnet, source, topology);
         let hint = format!("give both addresses of one subnet, or add a route: {route}");
-        Blockage::new(name, why, hint)
+        Blockage::new(name, reason, hint)
     }
 
     fn missing_route_hint(
         &self,
         destination: &str,
-        held: &InterfaceAddress,
+        address: &InterfaceAddress,
         topology: &HostTopology<'_>,
     ) -> String {
-        let router = topology.guess_gateway(self, held);
+        let router = topology.guess_gateway(self, address);
         let router = router.map_or_else(|| "ROUTER".to_owned(), |ip| ip.to_string());
         format!("netpipe route {} add {destination} via {router}", self.name)
     }

@@ -1,7 +1,8 @@
 //! Traces a connection to a service: to its address, or to a port of a host that its backends publish.
 //!
-//! The router picks a backend at random, so one probe proves little. Each healthy backend is therefore examined by
-//! itself, and the service's own address is tried only when all of them pass.
+//! The router picks a backend at random, so one probe proves little. Each healthy backend is
+//! therefore traced separately, and the service's own address is probed only if all backends are
+//! reachable.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -21,89 +22,107 @@ use netpipe_tenants::services::desired::Frontend;
 use netpipe_tenants::{mesh, services};
 
 impl Tracer<'_> {
-    /// The traces to a service's name or address; none if the destination is no service of the source's tenants.
+    /// Traces to a service's name or address. Returns nothing if the destination is no service of
+    /// the source's tenants.
     pub(super) fn trace_service(&self, to: &TraceEndpointArg) -> Result<Vec<TraceResult>> {
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let from = self.from;
-        if wiring.services.all.is_empty() {
+        if topology.services.all.is_empty() {
             return Ok(Vec::new());
         }
+
         let addresses = match to {
             TraceEndpointArg::Address(ip) => vec![*ip],
             TraceEndpointArg::Target(Target::Container(name)) => {
-                name_lookup::resolve_tenant_addresses(wiring, name.as_str(), from)?
+                name_lookup::resolve_tenant_addresses(topology, name.as_str(), from)?
             }
             _ => Vec::new(),
         };
-        let mut all = Vec::new();
+
+        let mut traces = Vec::new();
         for ip in addresses {
-            let tenant = wiring.tenant_on_route_to(from, ip);
-            let mut services = wiring.services.all.iter();
-            let is_its =
-                |one: &&ServiceView| Some(&one.tenant) == tenant && one.addresses.contains(&ip);
-            if let Some(service) = services.find(is_its) {
-                all.extend(self.trace_backends(service, ip)?);
+            let tenant = topology.tenant_on_route_to(from, ip);
+            let mut services = topology.services.all.iter();
+            let has_address = |service: &&ServiceView| {
+                Some(&service.tenant) == tenant && service.addresses.contains(&ip)
+            };
+            if let Some(service) = services.find(has_address) {
+                traces.extend(self.trace_backends(service, ip)?);
             }
         }
-        Ok(all)
+        Ok(traces)
     }
 
     fn trace_backends(&self, service: &ServiceView, ip: IpAddr) -> Result<Vec<TraceResult>> {
-        let Self { wiring, from, port } = *self;
-        let of_family = |one: &BackendView| {
-            let mut own = one.addresses.iter().copied();
-            own.find(|own| own.is_ipv4() == ip.is_ipv4())
+        let Self {
+            wiring: topology,
+            from,
+            port,
+        } = *self;
+        let address_of = |backend: &BackendView| {
+            backend
+                .addresses
+                .iter()
+                .copied()
+                .find(|address| address.is_ipv4() == ip.is_ipv4())
         };
-        let mut all = Vec::new();
-        for (backend, own) in service
+
+        let mut traces = Vec::new();
+        for (backend, address) in service
             .healthy_backends()
-            .filter_map(|it| Some((it, of_family(it)?)))
+            .filter_map(|backend| Some((backend, address_of(backend)?)))
         {
-            wiring.ctx.interrupt.fail_if_interrupted()?;
-            let mut found = endpoint_lookup::destination_for_address(wiring, own, from)?;
-            found.name.clone_from(&backend.target);
-            all.push(self.trace_destination(&TraceEndpointArg::Address(own), found)?);
+            topology.ctx.interrupt.fail_if_interrupted()?;
+            let mut destination =
+                endpoint_lookup::destination_for_address(topology, address, from)?;
+            destination.name.clone_from(&backend.target);
+            traces.push(self.trace_destination(&TraceEndpointArg::Address(address), destination)?);
         }
-        if all.iter().all(|one| one.reached) {
-            let front = TracedFrontend {
-                wiring,
+
+        if traces.iter().all(|trace| trace.reached) {
+            let frontend = TracedFrontend {
+                wiring: topology,
                 from,
                 service,
                 address: ip,
             };
-            let stop = if all.is_empty() {
-                let backends = service.backends.iter().filter(|it| of_family(it).is_some());
+            let blockage = if traces.is_empty() {
+                let backends = service
+                    .backends
+                    .iter()
+                    .filter(|backend| address_of(backend).is_some());
                 Some(
-                    front
+                    frontend
                         .diagnose_no_healthy_backend(&no_healthy_backend_message(backends), port)?,
                 )
-            } else if let Some(stop) =
-                front.check_stale_router_backends(&all.iter().map(|one| one.address).collect())
+            } else if let Some(blockage) = frontend
+                .check_stale_router_backends(&traces.iter().map(|trace| trace.address).collect())
             {
-                Some(stop)
+                Some(blockage)
             } else {
-                let why =
+                let reason =
                     "the backends answer at their own addresses, but not at the service address";
-                front.probe_reachability(port)?.err().map(|proof| {
-                    let drift = wiring.check_router_and_nat_drift(wiring.attachments_of(from));
-                    let stop = drift
-                        .unwrap_or_else(|| Blockage::with_repair_hint(front.router_label(), why));
-                    stop.with_proof(proof)
+                frontend.probe_reachability(port)?.err().map(|proof| {
+                    let drift = topology.check_router_and_nat_drift(topology.attachments_of(from));
+                    let blockage = drift.unwrap_or_else(|| {
+                        Blockage::with_repair_hint(frontend.router_label(), reason)
+                    });
+                    blockage.with_proof(proof)
                 })
             };
-            all.insert(0, front.build_trace_result(None, stop));
+            traces.insert(0, frontend.build_trace_result(None, blockage));
         }
-        Ok(tag_first_trace_with_service(all, service))
+        Ok(tag_first_trace_with_service(traces, service))
     }
 }
 
-/// The traces to a port that the backends of a service publish; none if it is no such port.
+/// Traces to a port that a service's backends publish. Returns nothing if `outer` is no such port.
 pub(super) fn trace_published_service_port(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
     outer: SocketAddr,
 ) -> Result<Vec<TraceResult>> {
-    let here = topology.ctx.host.as_str();
+    let local_host = topology.ctx.host.as_str();
     let ip = outer.ip();
     let port = outer.port();
     if topology.services.all.is_empty() {
@@ -112,56 +131,70 @@ pub(super) fn trace_published_service_port(
     let Some(host) = find_host_by_address(topology, from, ip) else {
         return Ok(Vec::new());
     };
-    // A port that is not on every host leads only to the backends of its own host.
-    let publishes = |one: &&BackendView| {
-        let mut ports = one
+
+    // A port that is not published on every host leads only to the backends on that host.
+    let publishes = |backend: &&BackendView| {
+        let mut ports = backend
             .ports
             .iter()
-            .filter(|it| it.protocol == PortProtocol::Tcp);
-        let is_there =
-            ports.any(|it| it.host_ports().contains(&port) && (it.fabric || one.host == host));
-        is_there && backend_dnat_address(one, outer).is_some()
+            .filter(|mapping| mapping.protocol == PortProtocol::Tcp);
+        let is_published = ports.any(|mapping| {
+            mapping.host_ports().contains(&port) && (mapping.fabric || backend.host == host)
+        });
+        is_published && backend_dnat_address(backend, outer).is_some()
     };
     let mut services = topology.services.all.iter();
-    let Some(service) = services.find(|it| it.backends.iter().any(|one| publishes(&one))) else {
+    let Some(service) =
+        services.find(|service| service.backends.iter().any(|backend| publishes(&backend)))
+    else {
         return Ok(Vec::new());
     };
-    let front = TracedFrontend {
+
+    let frontend = TracedFrontend {
         wiring: topology,
         from,
         service,
         address: ip,
     };
     let backends = Vec::from_iter(service.backends.iter().filter(publishes));
-    let healthy = Vec::from_iter(backends.iter().copied().filter(|one| one.is_healthy()));
+    let healthy = Vec::from_iter(
+        backends
+            .iter()
+            .copied()
+            .filter(|backend| backend.is_healthy()),
+    );
     let denied = Vec::from_iter(
         healthy
             .iter()
-            .filter_map(|it| front.trace_access_list_denial(it, &host, port)),
+            .filter_map(|backend| frontend.trace_access_list_denial(backend, &host, port)),
     );
-    let stop = if let Some(stop) = (host == here)
-        .then(|| front.check_host_port_conflict(port))
-        .flatten()
+
+    let blockage = if host == local_host
+        && let Some(blockage) = frontend.check_host_port_conflict(port)
     {
-        Some(stop)
+        Some(blockage)
     } else if healthy.is_empty() {
-        Some(front.diagnose_no_healthy_backend(&no_healthy_backend_message(backends), Some(port))?)
+        Some(
+            frontend
+                .diagnose_no_healthy_backend(&no_healthy_backend_message(backends), Some(port))?,
+        )
     } else if !denied.is_empty() {
         return Ok(tag_first_trace_with_service(denied, service));
     } else {
-        let failed = front.probe_reachability(Some(port))?.err();
-        failed.map(|proof| {
-            front
+        let failure = frontend.probe_reachability(Some(port))?.err();
+        failure.map(|proof| {
+            frontend
                 .diagnose_silent_port(&healthy, outer)
                 .with_proof(proof)
         })
     };
-    let trace = front.build_trace_result(Some((&host, port)), stop);
+
+    let trace = frontend.build_trace_result(Some((&host, port)), blockage);
     Ok(tag_first_trace_with_service(vec![trace], service))
 }
 
-/// The host that the source means by an address. Other hosts count only from this host itself, because their lists
-/// see no other source's own address.
+/// Returns the host that the source reaches at `ip`. Other hosts count only for a trace from this
+/// host itself, because their access lists do not see any other source's own address.
 fn find_host_by_address(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -170,10 +203,16 @@ fn find_host_by_address(
     if topology.address_reaches_this_host(from, ip) {
         return Some(topology.ctx.host.clone());
     }
-    topology.ctx.fabric_overlay().filter(|_| from.is_host)?;
-    let mut hosts = mesh::read_fabric_hosts(topology.ctx).ok()?.0.into_iter();
-    let found = hosts.find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip));
-    found.map(|(name, _)| name)
+    if topology.ctx.fabric_overlay().is_none() || !from.is_host {
+        return None;
+    }
+
+    mesh::read_fabric_hosts(topology.ctx)
+        .ok()?
+        .0
+        .into_iter()
+        .find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip))
+        .map(|(name, _)| name)
 }
 
 fn backend_dnat_address(backend: &BackendView, outer: SocketAddr) -> Option<SocketAddr> {
@@ -181,16 +220,17 @@ fn backend_dnat_address(backend: &BackendView, outer: SocketAddr) -> Option<Sock
 }
 
 fn tag_first_trace_with_service(
-    mut all: Vec<TraceResult>,
+    mut traces: Vec<TraceResult>,
     service: &ServiceView,
 ) -> Vec<TraceResult> {
-    if let Some(first) = all.first_mut() {
+    if let Some(first) = traces.first_mut() {
         first.service = Some(service.clone());
     }
-    all
+    traces
 }
 
-/// Explains a name that was not found by the service of a tenant that the source is not in.
+/// Adds a hint to a "not found" error if the name is a service of a tenant that the source is not
+/// in.
 pub(super) fn add_other_tenant_hint(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -202,12 +242,12 @@ pub(super) fn add_other_tenant_hint(
     };
     let name = target.to_string();
     let mut services = topology.services.all.iter();
-    let is_in = |one: &ServiceView| {
+    let is_in_source_tenant = |service: &ServiceView| {
         topology
             .attachments_of(from)
-            .any(|it| it.tenant.as_ref() == Some(&one.tenant))
+            .any(|record| record.tenant.as_ref() == Some(&service.tenant))
     };
-    match services.find(|one| one.name.as_str().eq_ignore_ascii_case(&name) && !is_in(one)) {
+    match services.find(|service| service.name.as_str().eq_ignore_ascii_case(&name) && !is_in_source_tenant(service)) {
         Some(service) => error.with_hint(format!(
             "`{name}` is a service of tenant `{}`, which `{}` is not in: trace from a container of that tenant",
             service.tenant, from.name
@@ -230,34 +270,38 @@ impl TracedFrontend<'_> {
     }
 
     fn backend_attachment(&self, backend: &BackendView) -> Option<&AttachmentRecord> {
-        let members = &self.wiring.members;
+        let attachments = &self.wiring.members;
         Some(
-            &members
+            &attachments
                 .find_by_address(&self.service.tenant, *backend.addresses.first()?)?
                 .record,
         )
     }
 
-    /// The stop at a router whose backends for the service address are not these, as without an agent.
+    /// Returns a blockage if the router's backends for the service address differ from `healthy`,
+    /// as happens without an agent.
     fn check_stale_router_backends(&self, healthy: &BTreeSet<IpAddr>) -> Option<Blockage> {
-        let mut all = services::read_active_backends(self.wiring.ctx, &self.service.tenant).ok()?;
-        let used = all
+        let mut active_backends =
+            services::read_active_backends(self.wiring.ctx, &self.service.tenant).ok()?;
+        let used = active_backends
             .remove(&Frontend::Address(self.address))
             .unwrap_or_default();
         let used = BTreeSet::from_iter(used.iter().map(SocketAddr::ip));
+
         let text = if used.is_empty() {
             "no backend".to_owned()
         } else {
             join_with_commas(&used)
         };
-        let why = format!(
+        let reason = format!(
             "it sends connections to {text}, but the healthy backends are {}",
             join_with_commas(healthy)
         );
-        (used != *healthy).then(|| Blockage::with_repair_hint(self.router_label(), why))
+        (used != *healthy).then(|| Blockage::with_repair_hint(self.router_label(), reason))
     }
 
-    /// Tries a connection, or a ping without a port. The inner error is the proof of a failure.
+    /// Probes the address with a TCP connection, or with pings if there is no port. The inner error
+    /// describes the evidence of a failure.
     fn probe_reachability(&self, port: Option<u16>) -> Result<Result<(), &'static str>> {
         let address = self.address;
         let Some(port) = port else {
@@ -269,6 +313,7 @@ impl TracedFrontend<'_> {
                 .then_some(())
                 .ok_or("the pings were not answered"));
         };
+
         let to = SocketAddr::new(address, port);
         Ok(
             match self
@@ -283,42 +328,47 @@ impl TracedFrontend<'_> {
         )
     }
 
-    fn diagnose_no_healthy_backend(&self, lack: &str, port: Option<u16>) -> Result<Blockage> {
-        let why = format!("service `{}` has {lack}", self.service.name);
+    fn diagnose_no_healthy_backend(&self, problem: &str, port: Option<u16>) -> Result<Blockage> {
+        let reason = format!("service `{}` has {problem}", self.service.name);
         let hint = if self.service.backends.is_empty() {
             "start a container of the service".to_owned()
         } else {
             self.service.show_command_hint()
         };
-        let stop = Blockage::new(self.router_label(), why, hint).without_drift_repair_hint();
+
+        let blockage = Blockage::new(self.router_label(), reason, hint).without_drift_repair_hint();
         Ok(match self.probe_reachability(port)? {
-            Err(proof) => stop.with_proof(proof),
+            Err(proof) => blockage.with_proof(proof),
             Ok(()) => Blockage::with_repair_hint(
-                stop.at,
-                format!("{}, but its address still answers", stop.why),
+                blockage.at,
+                format!("{}, but its address still answers", blockage.why),
             ),
         })
     }
 
-    /// The stop at a port on every host that this host has left to another holder.
+    /// Returns a blockage if a port that the service publishes on every host is used by something
+    /// else on this host.
     fn check_host_port_conflict(&self, port: u16) -> Option<Blockage> {
         let ctx = self.wiring.ctx;
-        let mut all = fabric_ports::find_ports_taken_on_this_host(ctx)
+        let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx)
             .ok()?
             .into_iter();
-        let found =
-            all.find(|one| one.protocol == PortProtocol::Tcp && one.port == port && !one.is_open)?;
+        let conflict = conflicts.find(|conflict| {
+            conflict.protocol == PortProtocol::Tcp && conflict.port == port && !conflict.is_open
+        })?;
+
         let name = &self.service.name;
-        let holder = found.holder;
-        let why =
-            format!("port {port} does not lead to service `{name}` here: it is taken by {holder}");
+        let owner = conflict.holder;
+        let reason =
+            format!("port {port} does not lead to service `{name}` here: it is taken by {owner}");
         Some(
-            Blockage::new(&ctx.host, why, "free the port, or use another host")
+            Blockage::new(&ctx.host, reason, "free the port, or use another host")
                 .without_drift_repair_hint(),
         )
     }
 
-    /// The trace to a backend behind a host's port, if an access list stops it.
+    /// Returns the trace to a backend behind a host's port, if an access list denies the
+    /// connection.
     fn trace_access_list_denial(
         &self,
         backend: &BackendView,
@@ -326,27 +376,28 @@ impl TracedFrontend<'_> {
         port: u16,
     ) -> Option<TraceResult> {
         let inner = backend_dnat_address(backend, SocketAddr::new(self.address, port))?;
-        let found = self.to_destination();
-        let walk = PathWalker::new(self.wiring, self.from, &found, true);
-        let gates = walk.find_access_lists_on_path(
+        let destination = self.to_destination();
+        let walker = PathWalker::new(self.wiring, self.from, &destination, true);
+        let access_lists = walker.find_access_lists_on_path(
             Some((self.backend_attachment(backend)?, inner)),
             None,
             Some(port),
         );
         Some(TraceResult {
             to: backend.target.clone(),
-            access: gates.find_missing_entry(false),
-            ..self.build_trace_result(Some((host, port)), Some(gates.first_denial()?))
+            access: access_lists.find_missing_entry(false),
+            ..self.build_trace_result(Some((host, port)), Some(access_lists.first_denial()?))
         })
     }
 
-    /// Explains a port that does not answer, by trying each backend from this host's router.
+    /// Explains a published port that does not respond, by probing each local backend from this
+    /// host's router.
     fn diagnose_silent_port(&self, healthy: &[&BackendView], outer: SocketAddr) -> Blockage {
         let ctx = self.wiring.ctx;
-        for backend in healthy.iter().filter(|one| one.host == ctx.host) {
+        for backend in healthy.iter().filter(|backend| backend.host == ctx.host) {
             let router = self
                 .backend_attachment(backend)
-                .and_then(|it| TraceEndpointNetns::open_tenant_router(ctx, it).ok()?);
+                .and_then(|record| TraceEndpointNetns::open_tenant_router(ctx, record).ok()?);
             let Some((router, inner)) = router.zip(backend_dnat_address(backend, outer)) else {
                 continue;
             };
@@ -356,30 +407,32 @@ impl TracedFrontend<'_> {
                     .run_inside(|| reachability::probe_tcp_port(inner)),
                 Ok(TcpProbeResult::Refused)
             ) {
-                let why = format!("nothing listens on port {} of {}", inner.port(), inner.ip());
+                let reason = format!("nothing listens on port {} of {}", inner.port(), inner.ip());
                 let hint = format!(
                     "see what listens there: netpipe exec {} -- ss -ltn",
                     backend.target
                 );
-                return Blockage::new(&backend.target, why, hint).without_drift_repair_hint();
+                return Blockage::new(&backend.target, reason, hint).without_drift_repair_hint();
             }
         }
+
         let inner = healthy
             .iter()
-            .find_map(|one| backend_dnat_address(one, outer));
+            .find_map(|backend| backend_dnat_address(backend, outer));
         let name = &self.service.name;
         let port = inner.unwrap_or(outer).port();
-        let why = format!("service `{name}` has healthy backends, but {outer} does not answer");
+        let reason = format!("service `{name}` has healthy backends, but {outer} does not answer");
         let hint = format!(
             "try each backend from a container of the tenant: netpipe trace CONTAINER {name}:{port}"
         );
+
         let drift = self.wiring.check_router_and_nat_drift(
             healthy
                 .iter()
-                .filter_map(|one| self.backend_attachment(one)),
+                .filter_map(|backend| self.backend_attachment(backend)),
         );
         drift.unwrap_or_else(|| {
-            Blockage::new(self.router_label(), why, hint).without_drift_repair_hint()
+            Blockage::new(self.router_label(), reason, hint).without_drift_repair_hint()
         })
     }
 
@@ -392,34 +445,41 @@ impl TracedFrontend<'_> {
         }
     }
 
-    /// `published` is the host and its port, unless the address is the service's own.
+    /// Builds the trace to this frontend. `published` is the host and its port, or `None` for the
+    /// service's own address.
     fn build_trace_result(
         &self,
         published: Option<(&str, u16)>,
-        stop: Option<Blockage>,
+        blockage: Option<Blockage>,
     ) -> TraceResult {
         let from = self.from;
-        let found = self.to_destination();
-        let mut walk = PathWalker::new(self.wiring, from, &found, true);
-        let leaving = from.look_up_route(self.address, None, self.wiring).ok();
-        let source = leaving.as_ref().and_then(|it| it.source);
-        if let Some(leaving) = &leaving {
-            walk.add_first_hop(leaving);
+        let destination = self.to_destination();
+        let mut walker = PathWalker::new(self.wiring, from, &destination, true);
+        let egress = from.look_up_route(self.address, None, self.wiring).ok();
+        let source = egress.as_ref().and_then(|egress| egress.source);
+
+        if let Some(egress) = &egress {
+            walker.add_first_hop(egress);
         }
         if let Some((host, port)) = published {
-            walk.add_hop(
+            walker.add_hop(
                 host,
                 "",
                 format!("port {port} is published: NAT to the router"),
             );
         }
-        let at_host = published
-            .zip(stop.as_ref())
-            .is_some_and(|((host, _), it)| it.at == host);
-        if !at_host {
-            let detail = format!("{}, {}", found.name, self.service.format_healthy_count());
-            walk.add_hop(&self.router_label(), "", detail);
+
+        let is_blocked_at_host = published
+            .zip(blockage.as_ref())
+            .is_some_and(|((host, _), blockage)| blockage.at == host);
+        if !is_blocked_at_host {
+            let detail = format!(
+                "{}, {}",
+                destination.name,
+                self.service.format_healthy_count()
+            );
+            walker.add_hop(&self.router_label(), "", detail);
         }
-        walk.into_trace(&found, source, stop)
+        walker.into_trace(&destination, source, blockage)
     }
 }

@@ -9,14 +9,16 @@ use netpipe_tenants::exit::diagnose::ExitFault;
 use netpipe_tenants::{exit, lookup};
 
 impl PathWalker<'_> {
-    /// The way of the destination's family, if the tenant has an exit.
+    /// Returns the tenant's exit for the destination's IP family, if the tenant has one.
     pub(super) fn find_tenant_exit(&self, tenant: &TenantName) -> Result<Option<ResolvedExit>> {
-        let mut all = exit::compare::read_and_resolve_exits(
+        let mut exits = exit::compare::read_and_resolve_exits(
             self.ctx,
             &lookup::read_managed_networks(self.ctx)?,
         )?
         .into_iter();
-        Ok(all.find(|it| it.tenant == *tenant && it.address.is_ipv6() == self.address.is_ipv6()))
+        Ok(exits.find(|exit| {
+            exit.tenant == *tenant && exit.address.is_ipv6() == self.address.is_ipv6()
+        }))
     }
 
     pub(super) fn walk_through_exit(
@@ -24,34 +26,40 @@ impl PathWalker<'_> {
         outbound: &ResolvedExit,
     ) -> Result<Option<Blockage>> {
         let ip = self.address;
-        let wiring = self.wiring;
-        let here = self.ctx.host.as_str();
+        let topology = self.wiring;
+        let host = self.ctx.host.as_str();
         let fault = ExitFault::detect(outbound)
-            .map(|it| Blockage::new(here, it.what, it.hint).without_drift_repair_hint());
-        let Ok(way) = &outbound.way else {
+            .map(|fault| Blockage::new(host, fault.what, fault.hint).without_drift_repair_hint());
+        let Ok(route) = &outbound.way else {
             let is_certain = true;
-            return Ok(fault.map(|stop| Blockage { is_certain, ..stop }));
+            return Ok(fault.map(|blockage| Blockage {
+                is_certain,
+                ..blockage
+            }));
         };
-        let link = match &way.bound {
+
+        let link = match &route.bound {
             Some(bound) => bound.link.to_string(),
-            None => match wiring.host.look_up_route(ip, self.to, wiring) {
-                Ok(on) => on.link.name,
-                Err(stop) => return Ok(Some(stop.without_drift_repair_hint())),
+            None => match topology.host.look_up_route(ip, self.to, topology) {
+                Ok(egress) => egress.link.name,
+                Err(blockage) => return Ok(Some(blockage.without_drift_repair_hint())),
             },
         };
+
         let uplink = outbound.uplink_name();
         let tenant = &outbound.tenant;
         let detail = format!(
             "routed from {uplink} to {link}, NAT to {}, the exit of {tenant}",
-            way.source
+            route.source
         );
-        self.add_hop(here, &link, detail);
-        let stop = self.check_host_firewall(SimulatedFlow::new_routed(
+        self.add_hop(host, &link, detail);
+
+        let blockage = self.check_host_firewall(SimulatedFlow::new_routed(
             uplink.as_str(),
             outbound.address,
             &link,
             ip,
         ))?;
-        Ok(stop.or(fault))
+        Ok(blockage.or(fault))
     }
 }

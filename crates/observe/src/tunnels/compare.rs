@@ -9,24 +9,25 @@ use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind,
 
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
-    /// The tunnel, bridge or port.
+    /// The name of the affected tunnel, bridge or port.
     pub subject: String,
-    /// The other end's host, if nothing comes back through the tunnel.
+    /// The remote end's host, if no reply comes back through the tunnel.
     pub lost_host: Option<String>,
     pub what: String,
     pub hint: String,
-    /// Whether it may be meant, or breaks nothing yet.
+    /// Whether the fault is only a risk: it may be intended, or it breaks nothing yet.
     pub is_risk: bool,
-    /// The only VLAN of this host that it affects.
+    /// The only local VLAN that the fault affects, or `None` for all.
     pub vlan: Option<u16>,
-    /// Whether an answer through the tunnel disproves it: the store lacks what was made by hand, and knows no NAT.
+    /// Whether a reply through the tunnel would disprove the fault. The records omit anything
+    /// configured by hand, and do not show NAT.
     pub is_doubtful: bool,
 }
 
 impl TunnelFault {
-    pub fn new(what: String, hint: impl Into<String>) -> Self {
+    pub fn new(detail: String, hint: impl Into<String>) -> Self {
         Self {
-            what,
+            what: detail,
             hint: hint.into(),
             ..Self::default()
         }
@@ -53,158 +54,206 @@ impl TunnelFault {
 }
 
 impl TunnelTopology {
-    /// The mistakes that keep frames from their place at one remote of a tunnel, the gravest first.
-    pub fn find_config_mismatches(&self, ours: &TunnelEnd, remote: IpAddr) -> Vec<TunnelFault> {
-        let Some(theirs) = self.find_remote_end(ours, remote) else {
-            // Release 0.4.0 has no records of Open vSwitch's tunnels.
-            let on_ovs = self
-                .attachments
-                .iter()
-                .filter(|it| it.kind == LinkKind::Ovs);
-            let has_switch = |host: &str| on_ovs.clone().any(|it| it.owner.host == host);
-            let mut known = self.ends_at_address(remote).map(|it| &it.record);
-            let known =
-                known.find(|it| !remote.is_multicast() && (it.ovs || !has_switch(&it.host)));
-            let fault =
-                known.map(|it| missing_remote_end_fault(ours, &it.host, None).unconfirmed_if(true));
-            let members = ours.record.remotes().filter(|it| *it != remote);
-            let members = String::from_iter(members.map(|it| format!(" --remote {it}")));
-            return Vec::from_iter(fault.map(|mut it| {
-                it.hint += &members;
-                it
-            }));
+    /// Returns the configuration mistakes between a tunnel and one of its remotes, the most severe
+    /// first.
+    pub fn find_config_mismatches(
+        &self,
+        local_end: &TunnelEnd,
+        remote: IpAddr,
+    ) -> Vec<TunnelFault> {
+        let Some(remote_end) = self.find_remote_end(local_end, remote) else {
+            // Skip hosts that use Open vSwitch without a tunnel record: release 0.4.0 did not
+            // record Open vSwitch's tunnels.
+            let uses_ovs = |host: &str| {
+                self.attachments
+                    .iter()
+                    .any(|record| record.kind == LinkKind::Ovs && record.owner.host == host)
+            };
+            let Some(record) = self
+                .ends_at_address(remote)
+                .map(|end| &end.record)
+                .find(|record| !remote.is_multicast() && (record.ovs || !uses_ovs(&record.host)))
+            else {
+                return Vec::new();
+            };
+
+            let mut fault =
+                missing_remote_end_fault(local_end, &record.host, None).unconfirmed_if(true);
+            let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
+            fault
+                .hint
+                .extend(other_remotes.map(|ip| format!(" --remote {ip}")));
+            return vec![fault];
         };
-        if ours.kind_key_and_port() != theirs.kind_key_and_port() {
-            return vec![self.explain_mismatch(ours, theirs).unconfirmed_if(true)];
+
+        if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
+            return vec![
+                self.explain_mismatch(local_end, remote_end)
+                    .unconfirmed_if(true),
+            ];
         }
-        if !theirs.has_as_remote(ours) {
+        if !remote_end.has_as_remote(local_end) {
             let is_unknown = |ip| self.ends_at_address(ip).next().is_none();
-            let may_be_nat = theirs.record.remotes().any(is_unknown);
-            return vec![missing_peer_fault(theirs, ours).unconfirmed_if(may_be_nat)];
+            let may_be_nat = remote_end.record.remotes().any(is_unknown);
+            return vec![missing_peer_fault(remote_end, local_end).unconfirmed_if(may_be_nat)];
         }
-        let mut vlans = &self.used_vlans(ours) | &self.used_vlans(theirs);
-        let listed = ours.vlan_ids().chain(theirs.vlan_ids());
-        let one_sided = listed.filter(|id| ours.carries_vlan(*id) != theirs.carries_vlan(*id));
+
+        let mut vlans = &self.used_vlans(local_end) | &self.used_vlans(remote_end);
+        let listed = local_end.vlan_ids().chain(remote_end.vlan_ids());
+        let one_sided =
+            listed.filter(|id| local_end.carries_vlan(*id) != remote_end.carries_vlan(*id));
         vlans.extend(one_sided.take(8));
-        let each = || vlans.iter().copied();
-        let joined = each().filter_map(|id| self.check_cross_connected_networks(ours, theirs, id));
-        let lost = each().filter_map(|id| self.check_vlan_on_both_ends(ours, theirs, id));
-        joined.chain(lost).collect()
+
+        let vlan_ids = || vlans.iter().copied();
+        let cross_connected = vlan_ids()
+            .filter_map(|id| self.check_cross_connected_networks(local_end, remote_end, id));
+        let not_carried =
+            vlan_ids().filter_map(|id| self.check_vlan_on_both_ends(local_end, remote_end, id));
+        cross_connected.chain(not_carried).collect()
     }
 
-    fn explain_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> TunnelFault {
-        let (setting, own, other) = match (ours.kind_key_and_port(), theirs.kind_key_and_port()) {
+    fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
+        let (setting, local_value, remote_value) = match (
+            local_end.kind_key_and_port(),
+            remote_end.kind_key_and_port(),
+        ) {
             ((a, ..), (b, ..)) if a != b => ("kind", a.to_string(), b.to_string()),
             ((_, a, _), (_, b, _)) if a != b => ("key", format_or_none(a), format_or_none(b)),
             ((.., a), (.., b)) => ("UDP port", format_or_none(a), format_or_none(b)),
         };
-        let name = &ours.record.name;
-        let far = theirs.label();
-        let what = format!("tunnel `{name}` has {setting} {own}, and {far} has {other}");
-        // An end that works with other hosts stays. Otherwise both hosts must advise the same change.
-        let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
-        let stays = works(ours) || !works(theirs) && ours.record.host > theirs.record.host;
-        let hint = match (stays, works(theirs)) {
-            (false, _) => {
-                readd_tunnel_with_option_hint(&ours.record, &format!("{setting} {other}"))
-            }
-            (true, false) => {
-                readd_tunnel_with_option_hint(&theirs.record, &format!("{setting} {own}"))
-            }
+
+        let name = &local_end.record.name;
+        let remote_label = remote_end.label();
+        let detail = format!(
+            "tunnel `{name}` has {setting} {local_value}, and {remote_label} has {remote_value}"
+        );
+
+        // Never advise changing an end that works with other hosts. If neither does, decide by host
+        // name, so that both hosts advise the same change.
+        let has_partner =
+            |end: &TunnelEnd| self.ends.iter().any(|other_end| end.pairs_with(other_end));
+        let keep_local = has_partner(local_end)
+            || !has_partner(remote_end) && local_end.record.host > remote_end.record.host;
+        let hint = match (keep_local, has_partner(remote_end)) {
+            (false, _) => readd_tunnel_with_option_hint(
+                &local_end.record,
+                &format!("{setting} {remote_value}"),
+            ),
+            (true, false) => readd_tunnel_with_option_hint(
+                &remote_end.record,
+                &format!("{setting} {local_value}"),
+            ),
             (true, true) => format!("use the same {setting} on all hosts of both tunnels"),
         };
-        TunnelFault::new(what, hint)
+        TunnelFault::new(detail, hint)
     }
 
-    /// Detects a tunnel that joins two networks, as swapped keys do. Hosts may use different VLANs and bridges for one
-    /// network, so it is certain only if one of the two is also elsewhere on the other host, by its name or VLAN.
+    /// Detects a tunnel that joins two different networks, as swapped keys do. Hosts may use
+    /// different VLANs and bridges for one network, so the fault is certain only if one of the two
+    /// networks also exists elsewhere on the other host, by name or VLAN.
     fn check_cross_connected_networks(
         &self,
-        ours: &TunnelEnd,
-        theirs: &TunnelEnd,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let here = ours.host_bridge_vlan(vlan);
-        let there = ours.arrival_vlan_at(theirs, vlan)?;
-        let own = self.attachments_in_vlan(here);
-        let other = self.attachments_in_vlan(there);
-        let one = *own.first()?;
-        let two = *other.first()?;
-        if own
-            .iter()
-            .any(|a| other.iter().any(|b| attachments_likely_share_network(a, b)))
-        {
+        let local_segment = local_end.host_bridge_vlan(vlan);
+        let remote_segment = local_end.arrival_vlan_at(remote_end, vlan)?;
+        let local_attachments = self.attachments_in_vlan(local_segment);
+        let remote_attachments = self.attachments_in_vlan(remote_segment);
+        let local = *local_attachments.first()?;
+        let remote = *remote_attachments.first()?;
+        if local_attachments.iter().any(|a| {
+            remote_attachments
+                .iter()
+                .any(|b| attachments_likely_share_network(a, b))
+        }) {
             return None;
         }
-        // Unrelated bridges often have the same name.
-        let is_certain = self.attachments.iter().filter_map(|it| {
-            let pairs = [(there.0, one), (here.0, two)];
-            let (_, of) = pairs.into_iter().find(|pair| pair.0 == it.owner.host)?;
-            attachments_likely_share_network(it, of).then(|| {
-                attachment_non_default_network_name(of).is_some()
-                    || of.vlan.is_some() && one.vlan != two.vlan
+
+        // A matching bridge name alone is no proof, because unrelated bridges often have the same
+        // name.
+        let evidence = self.attachments.iter().filter_map(|record| {
+            let pairs = [(remote_segment.0, local), (local_segment.0, remote)];
+            let (_, counterpart) = pairs.into_iter().find(|pair| pair.0 == record.owner.host)?;
+            attachments_likely_share_network(record, counterpart).then(|| {
+                attachment_non_default_network_name(counterpart).is_some()
+                    || counterpart.vlan.is_some() && local.vlan != remote.vlan
             })
         });
-        let names =
-            attachment_non_default_network_name(one).zip(attachment_non_default_network_name(two));
-        let differs = names.is_some_and(|(own, other)| own != other);
-        let is_certain = is_certain.max().or(differs.then_some(false))?;
-        let name = &ours.record.name;
-        let far = theirs.label();
-        let one = format_network_bridge_and_vlan(one);
-        let two = format_network_bridge_and_vlan(two);
-        let what =
-            format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
+        let names = attachment_non_default_network_name(local)
+            .zip(attachment_non_default_network_name(remote));
+        let differs = names.is_some_and(|(local_name, remote_name)| local_name != remote_name);
+        let is_certain = evidence.max().or(differs.then_some(false))?;
+
+        let name = &local_end.record.name;
+        let remote_label = remote_end.label();
+        let local_network = format_network_bridge_and_vlan(local);
+        let remote_network = format_network_bridge_and_vlan(remote);
+        let detail = format!(
+            "tunnel `{name}` joins {local_network} with {remote_network}, because its other end is {remote_label}"
+        );
         let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
         Some(
-            TunnelFault::new(what, hint)
+            TunnelFault::new(detail, hint)
                 .warning_only_if(!is_certain)
                 .limited_to_vlan(vlan),
         )
     }
 
-    /// Detects a VLAN that one end carries and the other does not take. A member of a mesh needs only its own VLANs.
+    /// Detects a VLAN that one end carries and the other end does not accept. A host in a mesh
+    /// needs only its own VLANs.
     fn check_vlan_on_both_ends(
         &self,
-        ours: &TunnelEnd,
-        theirs: &TunnelEnd,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
         vlan: u16,
     ) -> Option<TunnelFault> {
-        let here = ours.host_bridge_vlan(vlan);
-        let there = theirs.host_bridge_vlan(vlan);
-        let has = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
-        let is_used = |place| !self.attachments_in_vlan(place).is_empty();
-        let is_needed = is_used(here) && is_used(there);
+        let local_segment = local_end.host_bridge_vlan(vlan);
+        let remote_segment = remote_end.host_bridge_vlan(vlan);
+        let has_vlan = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
+        let is_used = |segment| !self.attachments_in_vlan(segment).is_empty();
+        let is_needed = is_used(local_segment) && is_used(remote_segment);
         let is_lone_trunk = |end: &TunnelEnd| end.record.remotes().count() == 1 && end.is_trunk();
-        let matters = is_needed || is_lone_trunk(ours) && is_lone_trunk(theirs);
-        // A port is in the default VLAN whether or not anybody has asked for that.
-        let is_asked = vlan != DEFAULT_VLAN && (has(ours) || has(theirs));
-        if !(matters && is_asked)
-            || ours.arrival_vlan_at(theirs, vlan) == Some(there)
-            || self.simulate_broadcast(here).contains(&there)
+        let matters = is_needed || is_lone_trunk(local_end) && is_lone_trunk(remote_end);
+        // Ignore the default VLAN, which every port is in without being configured for it.
+        let is_configured = vlan != DEFAULT_VLAN && (has_vlan(local_end) || has_vlan(remote_end));
+        if !(matters && is_configured)
+            || local_end.arrival_vlan_at(remote_end, vlan) == Some(remote_segment)
+            || self
+                .simulate_broadcast(local_segment)
+                .contains(&remote_segment)
         {
             return None;
         }
-        let name = &ours.record.name;
-        let far = theirs.label();
-        let [own, other] = [ours, theirs].map(|end| format_or_none(end.vlans.as_ref()));
-        let what = format!(
-            "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {own}, and those of {far} are {other}"
+
+        let name = &local_end.record.name;
+        let remote_label = remote_end.label();
+        let [local_vlans, remote_vlans] =
+            [local_end, remote_end].map(|end| format_or_none(end.vlans.as_ref()));
+        let detail = format!(
+            "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {local_vlans}, and those of {remote_label} are {remote_vlans}"
         );
+
         let id = VlanId::new(vlan)?;
-        let lacking = if has(ours) { theirs } else { ours };
+        let lacking = if has_vlan(local_end) {
+            remote_end
+        } else {
+            local_end
+        };
         let host = &lacking.record.host;
         let port = &lacking.record.name;
-        // Tagging a VLAN at one end would cut off the peers that expect it untagged.
-        let mut both = ours.vlans.iter().chain(&theirs.vlans);
+        // Suggest `vlan add` only if no end has the VLAN untagged: tagging it at one end would cut
+        // off the peers that expect it untagged.
+        let mut port_vlans = local_end.vlans.iter().chain(&remote_end.vlans);
         let hint = match (
             &lacking.record.bridge,
-            both.any(|it| it.untagged.contains(id)),
+            port_vlans.any(|vlans| vlans.untagged.contains(id)),
         ) {
             (Some(bridge), false) => format!("on `{host}`: netpipe vlan add {bridge} {port} {id}"),
             _ => "use the same --vlan or --trunk at all ends".into(),
         };
-        let fault = TunnelFault::new(what, hint);
+        let fault = TunnelFault::new(detail, hint);
         Some(
             fault
                 .warning_only_if(!is_needed)
@@ -213,83 +262,99 @@ impl TunnelTopology {
         )
     }
 
-    /// Detects a host that the other end has in its mesh, and that this one does not reach. The peers of Linux's VXLAN
-    /// may be meant as spokes that do not meet.
+    /// Detects a host that is in the remote end's mesh, but that the local end does not reach. With
+    /// Linux VXLAN peers, this may be an intended hub-and-spoke layout.
     pub fn check_missing_mesh_peer(
         &self,
-        ours: &TunnelEnd,
-        theirs: &TunnelEnd,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
     ) -> Option<TunnelFault> {
-        let is_new =
-            |it: &&TunnelEnd| it.record.host != ours.record.host && !ours.has_as_remote(it);
-        let members = self.ends.iter().filter(|it| theirs.pairs_with(it));
-        let missing = members.filter(is_new).find(|member| {
+        let is_unlisted = |end: &&TunnelEnd| {
+            end.record.host != local_end.record.host && !local_end.has_as_remote(end)
+        };
+        let members = self.ends.iter().filter(|end| remote_end.pairs_with(end));
+        let missing = members.filter(is_unlisted).find(|member| {
             let is_cut = |id| {
                 Some(
                     !self
-                        .simulate_broadcast(ours.host_bridge_vlan(id))
-                        .contains(&ours.arrival_vlan_at(member, id)?),
+                        .simulate_broadcast(local_end.host_bridge_vlan(id))
+                        .contains(&local_end.arrival_vlan_at(member, id)?),
                 )
             };
-            self.used_vlans(ours)
+            self.used_vlans(local_end)
                 .iter()
                 .any(|id| is_cut(*id) == Some(true))
         })?;
-        Some(missing_peer_fault(ours, missing).warning_only_if(!theirs.record.is_mesh()))
+        Some(missing_peer_fault(local_end, missing).warning_only_if(!remote_end.record.is_mesh()))
     }
 
-    /// Detects ends with different MTUs. A link accepts four bytes more, the size of a tag.
-    pub fn check_mtu_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
-        let own = ours.record.mtu;
-        let other = theirs.record.mtu;
-        let wide = if own > other { ours } else { theirs };
-        let mtu = own.min(other);
-        let fits = self.max_container_mtu(wide).is_none_or(|it| it <= mtu + 4);
-        let name = &ours.record.name;
-        let far = theirs.label();
-        let what = format!("tunnel `{name}` has the MTU {own}, and {far} has {other}");
-        let fault =
-            TunnelFault::new(what, mtu_change_hint(&wide.record, mtu)).warning_only_if(fits);
-        (own.abs_diff(other) > 4 && !(fits && wide.record.ovs)).then_some(fault)
+    /// Detects ends with different MTUs. Up to four bytes of difference are tolerated, because a
+    /// link also accepts a VLAN tag.
+    pub fn check_mtu_mismatch(
+        &self,
+        local_end: &TunnelEnd,
+        remote_end: &TunnelEnd,
+    ) -> Option<TunnelFault> {
+        let local_mtu = local_end.record.mtu;
+        let remote_mtu = remote_end.record.mtu;
+        let larger_end = if local_mtu > remote_mtu {
+            local_end
+        } else {
+            remote_end
+        };
+        let mtu = local_mtu.min(remote_mtu);
+        let fits = self
+            .max_container_mtu(larger_end)
+            .is_none_or(|container_mtu| container_mtu <= mtu + 4);
+
+        let name = &local_end.record.name;
+        let remote_label = remote_end.label();
+        let detail =
+            format!("tunnel `{name}` has the MTU {local_mtu}, and {remote_label} has {remote_mtu}");
+        let fault = TunnelFault::new(detail, mtu_change_hint(&larger_end.record, mtu))
+            .warning_only_if(fits);
+        (local_mtu.abs_diff(remote_mtu) > 4 && !(fits && larger_end.record.ovs)).then_some(fault)
     }
 }
 
 fn format_or_none(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "none".into(), |it| it.to_string())
+    value.map_or_else(|| "none".into(), |value| value.to_string())
 }
 
-/// Its network, unless that is only named after its bridge.
+/// Returns an attachment's network, unless that is merely the default network named after its
+/// bridge.
 fn attachment_non_default_network_name(record: &AttachmentRecord) -> Option<&NetworkName> {
     let implied = NetworkName::default_for_link(&record.link, record.access_vlan());
     record.network.as_ref().filter(|name| **name != implied)
 }
 
-/// Whether two attachments on different hosts look like members of one network.
-pub fn attachments_likely_share_network(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
-    one.vlan == two.vlan
-        && if one.network.is_some() && two.network.is_some() {
-            one.network == two.network
+/// Returns whether two attachments on different hosts appear to be in the same network.
+pub fn attachments_likely_share_network(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    a.vlan == b.vlan
+        && if a.network.is_some() && b.network.is_some() {
+            a.network == b.network
         } else {
-            one.vlan.is_some() || one.link == two.link
+            a.vlan.is_some() || a.link == b.link
         }
 }
 
 pub fn format_network_bridge_and_vlan(record: &AttachmentRecord) -> String {
-    let name = attachment_non_default_network_name(record).map(|it| format!("network `{it}` on "));
+    let name = attachment_non_default_network_name(record)
+        .map(|network| format!("network `{network}` on "));
     let vlan = record.access_vlan().map(|id| format!(" in VLAN {id}"));
     let [name, vlan] = [name, vlan].map(Option::unwrap_or_default);
     format!("{name}`{}`{vlan}", record.link)
 }
 
 pub fn missing_remote_end_fault(
-    ours: &TunnelEnd,
+    local_end: &TunnelEnd,
     host: &str,
     bridge: Option<&IfName>,
 ) -> TunnelFault {
-    let name = &ours.record.name;
-    let command = format_add_remote_end_command(ours, bridge);
-    let what = format!("the store has no other end of tunnel `{name}` on host `{host}`");
-    TunnelFault::new(what, format!("on `{host}`: {command}"))
+    let name = &local_end.record.name;
+    let command = format_add_remote_end_command(local_end, bridge);
+    let detail = format!("the store has no other end of tunnel `{name}` on host `{host}`");
+    TunnelFault::new(detail, format!("on `{host}`: {command}"))
 }
 
 pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
@@ -299,7 +364,8 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
     let address = to
         .local_address()
         .map_or("ADDRESS".into(), |ip| ip.to_string());
-    let what = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
+
+    let detail = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
     let command = if from.kind_key_and_port() == to.kind_key_and_port()
         && record.encap.kind != TunnelKind::Gre
     {
@@ -307,31 +373,37 @@ pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
     } else {
         format_add_remote_end_command(to, record.bridge.as_ref()) + " # or with another name"
     };
-    TunnelFault::new(what, format!("on `{}`: {command}", record.host))
+    TunnelFault::new(detail, format!("on `{}`: {command}", record.host))
 }
 
-/// The command that makes the other end of a tunnel.
+/// Returns the command that creates the remote end of a tunnel.
 pub fn format_add_remote_end_command(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
     let record = &end.record;
     let TunnelEncapParams { kind, id, port, .. } = record.encap;
     let key = if kind.is_gre() { "--key" } else { "--vni" };
-    let port = port.filter(|_| port != kind.default_udp_port());
+    let port = if port == kind.default_udp_port() {
+        None
+    } else {
+        port
+    };
     let bridge = bridge.or(record.bridge.as_ref());
-    let trunk = record.port_vlans().and_then(|it| it.as_trunk());
-    let mut words = vec![format!("netpipe tunnel add {kind} {}", record.name)];
-    words.extend(match record.encap.remote.filter(IpAddr::is_multicast) {
+    let trunk = record.port_vlans().and_then(|vlans| vlans.as_trunk());
+
+    let mut args = vec![format!("netpipe tunnel add {kind} {}", record.name)];
+    args.extend(match record.encap.remote.filter(IpAddr::is_multicast) {
         Some(group) => Some(format!("--group {group} --dev NIC")),
         None => end.local_address().map(|ip| format!("--remote {ip}")),
     });
-    words.extend(id.map(|id| format!("{key} {id}")));
-    words.extend(port.map(|port| format!("--port {port}")));
-    words.extend(bridge.map(|name| format!("--bridge {name}")));
-    words.extend(record.vlan.map(|id| format!("--vlan {id}")));
-    words.extend(trunk.map(|trunk| format!("--trunk {trunk}")));
-    words.join(" ")
+    args.extend(id.map(|id| format!("{key} {id}")));
+    args.extend(port.map(|port| format!("--port {port}")));
+    args.extend(bridge.map(|name| format!("--bridge {name}")));
+    args.extend(record.vlan.map(|id| format!("--vlan {id}")));
+    args.extend(trunk.map(|trunk| format!("--trunk {trunk}")));
+    args.join(" ")
 }
 
-/// This is no command, because one that is derived from the record would drop what the record lacks.
+/// Returns a hint in words rather than a command, because a command derived from the record would
+/// drop the settings that the record lacks.
 fn readd_tunnel_with_option_hint(
     TunnelRecord { host, name, .. }: &TunnelRecord,
     setting: &str,
@@ -341,7 +413,8 @@ fn readd_tunnel_with_option_hint(
     )
 }
 
-/// A tunnel of Open vSwitch has no MTU of its own.
+/// Returns a hint on how to change a tunnel's MTU. An Open vSwitch tunnel has no MTU itself, so its
+/// containers' MTU must change.
 pub fn mtu_change_hint(record: &TunnelRecord, mtu: u32) -> String {
     let host = &record.host;
     let option = format!("--mtu {mtu}");

@@ -1,4 +1,5 @@
-//! The tunnels and containers of all hosts in the store, and where a broadcast gets among them.
+//! The tunnels and attachments of all hosts in the store, and a simulation of where a broadcast
+//! spreads among them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,10 +8,10 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, TunnelKind, VlanId};
 
-/// The VLAN of the frames that are in no other one.
+/// The VLAN of frames that belong to no other VLAN.
 pub const DEFAULT_VLAN: u16 = 1;
 
-/// A host, its bridge, and a VLAN there.
+/// A layer 2 segment: a host, one of its bridges, and a VLAN on that bridge.
 pub type HostBridgeVlan<'a> = (&'a str, Option<&'a IfName>, u16);
 
 pub fn attachment_host_bridge_vlan(record: &AttachmentRecord) -> HostBridgeVlan<'_> {
@@ -20,7 +21,8 @@ pub fn attachment_host_bridge_vlan(record: &AttachmentRecord) -> HostBridgeVlan<
 
 pub struct TunnelEnd {
     pub record: TunnelRecord,
-    /// On this host the kernel's, and elsewhere the recorded ones. With none, it may pass all frames as they are.
+    /// The VLANs of the tunnel's bridge port: from the kernel on this host, and from the record on
+    /// others. `None` means that it may pass all frames unchanged.
     pub vlans: Option<PortVlans>,
 }
 
@@ -34,20 +36,21 @@ impl TunnelEnd {
     }
 
     pub fn is_trunk(&self) -> bool {
-        self.vlans.iter().any(|it| !it.tagged.is_empty())
+        self.vlans.iter().any(|vlans| !vlans.tagged.is_empty())
     }
 
     pub fn local_address(&self) -> Option<IpAddr> {
         self.record.encap.local
     }
 
-    /// The settings in which both ends must agree.
+    /// Returns the settings on which both ends of a tunnel must agree.
     pub fn kind_key_and_port(&self) -> (TunnelKind, Option<u32>, Option<u16>) {
-        let kept = self.record.encap.to_kernel_form();
-        (kept.kind, kept.id, kept.port)
+        let encap = self.record.encap.to_kernel_form();
+        (encap.kind, encap.id, encap.port)
     }
 
-    /// Whether it gets the packets to an address or group.
+    /// Returns whether this end receives packets sent to `ip`, a unicast address or a multicast
+    /// group.
     pub fn receives_on(&self, ip: IpAddr) -> bool {
         self.local_address() == Some(ip)
             || ip.is_multicast() && self.record.encap.remote == Some(ip)
@@ -65,25 +68,39 @@ impl TunnelEnd {
     }
 
     pub fn vlan_ids(&self) -> impl Iterator<Item = u16> {
-        let all = self.vlans.iter();
-        all.flat_map(|it| it.untagged.ids().chain(it.tagged.ids()).map(VlanId::get))
+        self.vlans.iter().flat_map(|vlans| {
+            vlans
+                .untagged
+                .ids()
+                .chain(vlans.tagged.ids())
+                .map(VlanId::get)
+        })
     }
 
     pub fn carries_vlan(&self, vlan: u16) -> bool {
-        let both = self.vlans.as_ref().zip(VlanId::new(vlan));
-        both.is_none_or(|(own, id)| own.contains(id))
+        self.vlans
+            .as_ref()
+            .zip(VlanId::new(vlan))
+            .is_none_or(|(vlans, id)| vlans.contains(id))
     }
 
-    /// Where the frames of a VLAN arrive at the other end, unless one of the two drops them.
+    /// Returns the segment in which a VLAN's frames arrive at `other`, or `None` if either end
+    /// drops them.
     pub fn arrival_vlan_at<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostBridgeVlan<'a>> {
-        let id = VlanId::new(vlan).filter(|_| self.carries_vlan(vlan))?;
-        let own = self.vlans.as_ref();
-        let is_tagged = own.map_or(vlan != DEFAULT_VLAN, |it| it.tagged.contains(id));
+        let id = VlanId::new(vlan)?;
+        if !self.carries_vlan(vlan) {
+            return None;
+        }
+
+        let is_tagged = self
+            .vlans
+            .as_ref()
+            .map_or(vlan != DEFAULT_VLAN, |vlans| vlans.tagged.contains(id));
         match &other.vlans {
             _ if is_tagged => other
                 .carries_vlan(vlan)
                 .then(|| other.host_bridge_vlan(vlan)),
-            Some(theirs) => Some(other.host_bridge_vlan(theirs.pvid?.get())),
+            Some(other_vlans) => Some(other.host_bridge_vlan(other_vlans.pvid?.get())),
             None => Some(other.host_bridge_vlan(DEFAULT_VLAN)),
         }
     }
@@ -97,93 +114,105 @@ pub struct TunnelTopology {
 }
 
 impl TunnelTopology {
-    pub fn attachments_in_vlan(&self, place: HostBridgeVlan<'_>) -> Vec<&AttachmentRecord> {
+    pub fn attachments_in_vlan(&self, segment: HostBridgeVlan<'_>) -> Vec<&AttachmentRecord> {
         Vec::from_iter(
             self.attachments
                 .iter()
-                .filter(|it| attachment_host_bridge_vlan(it) == place),
+                .filter(|record| attachment_host_bridge_vlan(record) == segment),
         )
     }
 
-    /// The VLANs that have containers on a tunnel's bridge.
+    /// Returns the VLANs that have containers on a tunnel's bridge.
     pub fn used_vlans(&self, end: &TunnelEnd) -> BTreeSet<u16> {
-        let all = self.attachments.iter().map(attachment_host_bridge_vlan);
-        BTreeSet::from_iter(
-            all.filter(|it| *it == end.host_bridge_vlan(it.2))
-                .map(|it| it.2),
-        )
+        self.attachments
+            .iter()
+            .map(attachment_host_bridge_vlan)
+            .filter(|segment| *segment == end.host_bridge_vlan(segment.2))
+            .map(|(.., vlan)| vlan)
+            .collect()
     }
 
-    /// The largest MTU of the containers whose frames a tunnel carries.
+    /// Returns the largest MTU of the containers whose frames a tunnel carries.
     pub fn max_container_mtu(&self, end: &TunnelEnd) -> Option<u32> {
-        let vlans = self
-            .used_vlans(end)
+        self.used_vlans(end)
             .into_iter()
-            .filter(|id| end.carries_vlan(*id));
-        let all = vlans.flat_map(|id| self.attachments_in_vlan(end.host_bridge_vlan(id)));
-        all.map(|it| it.mtu).max()
+            .filter(|id| end.carries_vlan(*id))
+            .flat_map(|id| self.attachments_in_vlan(end.host_bridge_vlan(id)))
+            .map(|record| record.mtu)
+            .max()
     }
 
     pub fn ends_at_address(&self, ip: IpAddr) -> impl Iterator<Item = &TunnelEnd> {
-        self.ends.iter().filter(move |it| it.receives_on(ip))
+        self.ends.iter().filter(move |end| end.receives_on(ip))
     }
 
-    /// The tunnel at an address that belongs best to `ours`, unless it is the other end of another one.
-    pub fn find_remote_end(&self, ours: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
-        let is_here = |it: &&TunnelEnd| it.record.host == ours.record.host;
-        let is_free = |it: &TunnelEnd| {
+    /// Finds the tunnel end at `remote` that best matches `local_end`. An end with different
+    /// settings counts only if no other local tunnel pairs with it.
+    pub fn find_remote_end(&self, local_end: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
+        let is_local = |end: &&TunnelEnd| end.record.host == local_end.record.host;
+        let is_unpaired = |end: &TunnelEnd| {
             !self
                 .ends
                 .iter()
-                .filter(is_here)
-                .any(|own| own.pairs_with(it))
+                .filter(is_local)
+                .any(|local| local.pairs_with(end))
         };
-        let has_name = |it: &TunnelEnd| it.record.name == ours.record.name;
-        // Tunnels that have nothing in common may share a group.
-        let is_meant = |it| is_free(it) && (!remote.is_multicast() || has_name(it));
+        let has_same_name = |end: &TunnelEnd| end.record.name == local_end.record.name;
+        // Unrelated tunnels may share a multicast group, so require the same name there.
+        let may_be_intended =
+            |end| is_unpaired(end) && (!remote.is_multicast() || has_same_name(end));
+
         self.ends_at_address(remote)
-            .filter(|it| !is_here(it))
-            .filter(|&it| {
-                it.kind_key_and_port() == ours.kind_key_and_port()
-                    || it.has_as_remote(ours) && is_meant(it)
+            .filter(|end| !is_local(end))
+            .filter(|&end| {
+                end.kind_key_and_port() == local_end.kind_key_and_port()
+                    || end.has_as_remote(local_end) && may_be_intended(end)
             })
-            .max_by_key(|it| {
-                let has_vlans = it.vlans == ours.vlans;
+            .max_by_key(|end| {
+                let has_same_vlans = end.vlans == local_end.vlans;
                 (
-                    ours.pairs_with(it),
-                    it.has_as_remote(ours),
-                    has_name(it),
-                    has_vlans,
+                    local_end.pairs_with(end),
+                    end.has_as_remote(local_end),
+                    has_same_name(end),
+                    has_same_vlans,
                 )
             })
     }
 
-    /// Where a broadcast arrives. That includes its start only if there is a cycle.
+    /// Returns the segments that a broadcast from `start` reaches. They include `start` only if
+    /// there is a loop.
     pub fn simulate_broadcast<'a>(
         &'a self,
         start: HostBridgeVlan<'a>,
     ) -> BTreeSet<HostBridgeVlan<'a>> {
         let mut seen = BTreeSet::new();
-        let mut left = vec![(start, None::<&TunnelRecord>)];
-        while let Some((place, came)) = left.pop() {
-            // A bridge sends nothing back by the same port, or from one isolated port to another.
-            let is_barred = |it: &TunnelRecord| {
-                came.is_some_and(|by| by.name == it.name || by.is_mesh() && it.is_mesh())
+        let mut pending = vec![(start, None::<&TunnelRecord>)];
+        while let Some((segment, ingress)) = pending.pop() {
+            // A bridge never forwards a frame back out of its ingress port, or from one isolated
+            // (mesh) port to another.
+            let is_blocked = |record: &TunnelRecord| {
+                ingress.is_some_and(|ingress| {
+                    ingress.name == record.name || ingress.is_mesh() && record.is_mesh()
+                })
             };
-            let outs = self
+            let local_ends = self
                 .ends
                 .iter()
-                .filter(|it| it.host_bridge_vlan(place.2) == place);
-            for out in outs.filter(|it| place.1.is_some() && !is_barred(&it.record)) {
-                for far in self.ends.iter().filter(|far| out.pairs_with(far)) {
-                    let next = out
-                        .arrival_vlan_at(far, place.2)
-                        .filter(|it| seen.insert((*it, &far.record.name)));
-                    left.extend(next.map(|it| (it, Some(&far.record))));
+                .filter(|end| end.host_bridge_vlan(segment.2) == segment);
+            for egress in local_ends.filter(|end| segment.1.is_some() && !is_blocked(&end.record)) {
+                for remote_end in self
+                    .ends
+                    .iter()
+                    .filter(|remote_end| egress.pairs_with(remote_end))
+                {
+                    let next = egress
+                        .arrival_vlan_at(remote_end, segment.2)
+                        .filter(|arrival| seen.insert((*arrival, &remote_end.record.name)));
+                    pending.extend(next.map(|arrival| (arrival, Some(&remote_end.record))));
                 }
             }
         }
-        seen.into_iter().map(|(place, _)| place).collect()
+        seen.into_iter().map(|(segment, _)| segment).collect()
     }
 }
 
@@ -192,10 +221,10 @@ mod tests {
     use super::{DEFAULT_VLAN, TunnelEnd, TunnelTopology};
     use serde_json::json;
 
-    /// Tunnels by their host, key and remote hosts.
-    fn build_topology(all: &[(u8, u32, &[u8])]) -> TunnelTopology {
+    /// Builds a topology from tunnels given as (host, key, remote hosts).
+    fn build_topology(tunnels: &[(u8, u32, &[u8])]) -> TunnelTopology {
         let ip = |host: &u8| format!("192.0.2.{host}");
-        let ends = all.iter().map(|(host, key, remotes)| {
+        let ends = tunnels.iter().map(|(host, key, remotes)| {
             let record = json!({
                 "version": 1, "host": format!("h{host}"), "name": format!("to{}-{key}", remotes[0]), "state": "active",
                 "boot_id": "b", "store": "00112233", "kind": "gretap", "local": ip(host), "remote": ip(&remotes[0]),
@@ -210,11 +239,12 @@ mod tests {
         }
     }
 
-    fn hosts_reached_by_broadcast(all: &[(u8, u32, &[u8])]) -> String {
-        let site = build_topology(all);
-        site.simulate_broadcast(site.ends[0].host_bridge_vlan(DEFAULT_VLAN))
+    fn hosts_reached_by_broadcast(tunnels: &[(u8, u32, &[u8])]) -> String {
+        let topology = build_topology(tunnels);
+        topology
+            .simulate_broadcast(topology.ends[0].host_bridge_vlan(DEFAULT_VLAN))
             .iter()
-            .map(|it| it.0)
+            .map(|segment| segment.0)
             .collect()
     }
 
@@ -240,12 +270,12 @@ mod tests {
 
     #[test]
     fn the_member_with_the_odd_key_is_told_to_change() {
-        let site = build_topology(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 8, &[1, 2])]);
-        let of = |nth: usize, to: u8| {
-            site.find_config_mismatches(&site.ends[nth], [192, 0, 2, to].into())
+        let topology = build_topology(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 8, &[1, 2])]);
+        let faults_of = |index: usize, to: u8| {
+            topology.find_config_mismatches(&topology.ends[index], [192, 0, 2, to].into())
         };
-        assert!(of(0, 2).is_empty());
-        for faults in [of(0, 3), of(2, 1)] {
+        assert!(faults_of(0, 2).is_empty());
+        for faults in [faults_of(0, 3), faults_of(2, 1)] {
             let hint = &faults[0].hint;
             assert!(
                 hint.contains("on `h3`") && hint.contains("with key 7"),

@@ -21,7 +21,7 @@ struct CgroupMeasurements<'a> {
     used: CgroupUsage,
     detail: CgroupDetailedStats,
     interfaces: Vec<&'a InterfaceStats>,
-    /// In seconds since the boot.
+    /// When the container started, in seconds since boot.
     started: Option<f64>,
     is_host: bool,
 }
@@ -35,13 +35,14 @@ impl<'a> CgroupMeasurements<'a> {
         let group = container.group.as_ref()?;
         let mut labels = MetricLabels::default();
         // Prometheus rejects the whole scrape if two labels have the same sanitised name.
-        let own = container
+        let container_labels = container
             .labels
             .iter()
             .map(|(name, value)| (sanitize_label_name(name), value));
-        for (name, value) in own.collect::<BTreeMap<_, _>>() {
+        for (name, value) in container_labels.collect::<BTreeMap<_, _>>() {
             labels.add(&format!("container_label_{name}"), value);
         }
+
         labels.add("id", &format!("/{}", group.display()));
         labels.add("image", &container.image);
         labels.add("name", &container.target);
@@ -55,21 +56,22 @@ impl<'a> CgroupMeasurements<'a> {
         })
     }
 
-    /// The host, which cAdvisor reports as the root cgroup.
+    /// Reads the host's measurements, which cAdvisor reports as the root cgroup.
     fn read_host(
         host: &'a HostStats,
         controllers: &CgroupControllerMounts,
         files: &OpenFileCache,
     ) -> Self {
-        let mut used = controllers.read_usage(files, Path::new(""));
-        if used.memory.usage == 0 {
+        let mut usage = controllers.read_usage(files, Path::new(""));
+        if usage.memory.usage == 0 {
             // cgroup v2 reports no usage for the root.
-            used.memory.usage = used.memory.anonymous + used.memory.cache;
+            usage.memory.usage = usage.memory.anonymous + usage.memory.cache;
         }
-        used.memory.limit = Some(host.memory.total_bytes);
+        usage.memory.limit = Some(host.memory.total_bytes);
+
         Self {
             labels: MetricLabels::from_pairs(&[("id", "/")]),
-            used,
+            used: usage,
             detail: CgroupDetailedStats {
                 swap_limit: host.memory.swap_total_bytes,
                 ..controllers.read_detailed_stats(files, Path::new(""))
@@ -83,13 +85,13 @@ impl<'a> CgroupMeasurements<'a> {
 
 /// Sanitises a container's label name for Prometheus.
 fn sanitize_label_name(name: &str) -> String {
-    let is_good = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '_';
     name.chars()
-        .map(|c| if is_good(c) { c } else { '_' })
+        .map(|c| if is_valid(c) { c } else { '_' })
         .collect()
 }
 
-/// A metric's name or part of it, its help text, and its value.
+/// A metric's name (or part of the name), its help text, and a function that extracts its value.
 type IntegerMetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
 type TrafficDirectionDef = (
     &'static str,
@@ -103,7 +105,7 @@ type CgroupMetricDef = (
     fn(&CgroupMeasurements<'_>) -> Option<f64>,
 );
 
-/// The type of a metric. The names of counters end in `_total`, with one exception.
+/// Returns a metric's type. Counters' names end in `_total`, with one exception.
 fn metric_kind_from_name(name: &str) -> MetricKind {
     if name.ends_with("_total") || name == "container_memory_failcnt" {
         MetricKind::Counter
@@ -112,32 +114,32 @@ fn metric_kind_from_name(name: &str) -> MetricKind {
     }
 }
 
-/// The metrics with one value for each group.
+/// The metrics that have one value for each cgroup.
 const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_cpu_cfs_periods_total",
         "Number of elapsed enforcement period intervals.",
-        |one| Some(one.detail.throttling?.periods as f64),
+        |cgroup| Some(cgroup.detail.throttling?.periods as f64),
     ),
     (
         "container_cpu_cfs_throttled_periods_total",
         "Number of throttled period intervals.",
-        |one| Some(one.detail.throttling?.throttled as f64),
+        |cgroup| Some(cgroup.detail.throttling?.throttled as f64),
     ),
     (
         "container_cpu_cfs_throttled_seconds_total",
         "Total time duration the container has been throttled.",
-        |one| Some(one.detail.throttling?.seconds),
+        |cgroup| Some(cgroup.detail.throttling?.seconds),
     ),
     (
         "container_cpu_system_seconds_total",
         "Cumulative system cpu time consumed in seconds.",
-        |one| Some(one.detail.cpu_system),
+        |cgroup| Some(cgroup.detail.cpu_system),
     ),
     (
         "container_cpu_user_seconds_total",
         "Cumulative user cpu time consumed in seconds.",
-        |one| Some(one.detail.cpu_user),
+        |cgroup| Some(cgroup.detail.cpu_user),
     ),
     (
         "container_last_seen",
@@ -147,80 +149,80 @@ const CGROUP_METRICS: [CgroupMetricDef; 22] = [
     (
         "container_memory_cache",
         "Number of bytes of page cache memory.",
-        |one| Some(one.used.memory.cache as f64),
+        |cgroup| Some(cgroup.used.memory.cache as f64),
     ),
     (
         "container_memory_failcnt",
         "Number of memory usage hits limits",
-        |one| Some(one.detail.limit_hits as f64),
+        |cgroup| Some(cgroup.detail.limit_hits as f64),
     ),
     (
         "container_memory_mapped_file",
         "Size of memory mapped files in bytes.",
-        |one| Some(one.used.memory.mapped as f64),
+        |cgroup| Some(cgroup.used.memory.mapped as f64),
     ),
     (
         "container_memory_max_usage_bytes",
         "Maximum memory usage recorded in bytes",
-        |one| Some(one.detail.most_memory as f64),
+        |cgroup| Some(cgroup.detail.most_memory as f64),
     ),
-    ("container_memory_rss", "Size of RSS in bytes.", |one| {
-        Some(one.used.memory.anonymous as f64)
+    ("container_memory_rss", "Size of RSS in bytes.", |cgroup| {
+        Some(cgroup.used.memory.anonymous as f64)
     }),
     (
         "container_memory_swap",
         "Container swap usage in bytes.",
-        |one| Some(one.used.memory.swap as f64),
+        |cgroup| Some(cgroup.used.memory.swap as f64),
     ),
     (
         "container_memory_usage_bytes",
         "Current memory usage in bytes, including all memory regardless of when it was accessed",
-        |one| Some(one.used.memory.usage as f64),
+        |cgroup| Some(cgroup.used.memory.usage as f64),
     ),
     (
         "container_memory_working_set_bytes",
         "Current working set in bytes.",
-        |one| Some(one.used.memory.working_set() as f64),
+        |cgroup| Some(cgroup.used.memory.working_set() as f64),
     ),
     (
         "container_spec_cpu_period",
         "CPU period of the container.",
-        |one| one.detail.cpu_period,
+        |cgroup| cgroup.detail.cpu_period,
     ),
     (
         "container_spec_cpu_quota",
         "CPU quota of the container.",
-        |one| one.detail.cpu_quota,
+        |cgroup| cgroup.detail.cpu_quota,
     ),
     (
         "container_spec_cpu_shares",
         "CPU share of the container.",
-        |one| one.detail.cpu_shares,
+        |cgroup| cgroup.detail.cpu_shares,
     ),
     (
         "container_spec_memory_limit_bytes",
         "Memory limit for the container.",
-        |one| Some(one.used.memory.limit.unwrap_or(0) as f64),
+        |cgroup| Some(cgroup.used.memory.limit.unwrap_or(0) as f64),
     ),
     (
         "container_spec_memory_reservation_limit_bytes",
         "Memory reservation limit for the container.",
-        |one| Some(one.detail.reservation as f64),
+        |cgroup| Some(cgroup.detail.reservation as f64),
     ),
     (
         "container_spec_memory_swap_limit_bytes",
         "Memory swap limit for the container.",
-        |one| Some(one.detail.swap_limit as f64),
+        |cgroup| Some(cgroup.detail.swap_limit as f64),
     ),
     (
         "container_start_time_seconds",
         "Start time of the container since unix epoch in seconds.",
-        |one| Some(procfs::boot_time_secs().ok()? as f64 + one.started?),
+        |cgroup| Some(procfs::boot_time_secs().ok()? as f64 + cgroup.started?),
     ),
     (
         "container_processes",
         "Number of processes running inside the container.",
-        |one| Some(one.detail.processes as f64),
+        |cgroup| Some(cgroup.detail.processes as f64),
     ),
 ];
 
@@ -235,23 +237,28 @@ pub(super) fn append_metrics(
         .host
         .iter()
         .map(|host| CgroupMeasurements::read_host(host, &controllers, files));
-    let others = stats.containers.iter();
-    let all = host.chain(
-        others.filter_map(|one| CgroupMeasurements::read_container(one, &controllers, files)),
-    );
-    let all: Vec<(MetricLabels, CgroupMeasurements<'_>)> =
-        all.map(|one| (one.labels.clone(), one)).collect();
+    let containers = stats
+        .containers
+        .iter()
+        .filter_map(|container| CgroupMeasurements::read_container(container, &controllers, files));
+    let cgroups: Vec<(MetricLabels, CgroupMeasurements<'_>)> = host
+        .chain(containers)
+        .map(|cgroup| (cgroup.labels.clone(), cgroup))
+        .collect();
+
     for (name, help, value) in CGROUP_METRICS {
-        text.write_metric_family(metric_kind_from_name(name), name, help, &all, value);
+        text.write_metric_family(metric_kind_from_name(name), name, help, &cgroups, value);
     }
-    append_cpu_metrics(&all, text);
-    append_page_fault_metrics(&all, text);
-    disks::append_space_and_io_metrics(stats.host.as_ref(), &all, text);
-    append_network_metrics(&all, text);
+    append_cpu_metrics(&cgroups, text);
+    append_page_fault_metrics(&cgroups, text);
+    disks::append_space_and_io_metrics(stats.host.as_ref(), &cgroups, text);
+    append_network_metrics(&cgroups, text);
     if let Some(host) = &stats.host {
         append_machine_metrics(host, text);
     }
-    let is_unread = |one: &ContainerStats| one.group.is_some() && one.used.is_none();
+
+    let is_unread =
+        |container: &ContainerStats| container.group.is_some() && container.used.is_none();
     let name = "container_scrape_error";
     let help = "Whether a container could not be read.";
     let has_failed = stats.containers.iter().any(is_unread);
@@ -260,35 +267,35 @@ pub(super) fn append_metrics(
 }
 
 fn append_cpu_metrics(
-    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
     let name = "container_cpu_usage_seconds_total";
     let help = "Cumulative cpu time consumed in seconds.";
     text.write_header(MetricKind::Counter, name, help);
-    for (labels, one) in all {
-        if one.detail.by_processor.is_empty() {
+    for (labels, cgroup) in cgroups {
+        if cgroup.detail.by_processor.is_empty() {
             let labels = labels.with_label("cpu", "total");
-            text.write_sample(name, &labels, one.used.cpu.as_secs_f64());
+            text.write_sample(name, &labels, cgroup.used.cpu.as_secs_f64());
         }
-        for (nth, used) in one.detail.by_processor.iter().enumerate() {
-            if !used.is_zero() {
-                let labels = labels.with_label("cpu", &format!("cpu{nth:02}"));
-                text.write_sample(name, &labels, used.as_secs_f64());
+        for (cpu, time) in cgroup.detail.by_processor.iter().enumerate() {
+            if !time.is_zero() {
+                let labels = labels.with_label("cpu", &format!("cpu{cpu:02}"));
+                text.write_sample(name, &labels, time.as_secs_f64());
             }
         }
     }
 }
 
 fn append_page_fault_metrics(
-    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
     let name = "container_memory_failures_total";
     let help = "Cumulative count of memory allocation failures.";
     text.write_header(MetricKind::Counter, name, help);
-    for (labels, one) in all {
-        let memory = &one.used.memory;
+    for (labels, cgroup) in cgroups {
+        let memory = &cgroup.used.memory;
         for (kind, value) in [
             ("pgfault", memory.faults),
             ("pgmajfault", memory.major_faults),
@@ -304,38 +311,41 @@ fn append_page_fault_metrics(
     }
 }
 
-/// Interfaces that cAdvisor leaves out.
+/// The name prefixes of interfaces that cAdvisor does not report.
 const IGNORED_IFNAME_PREFIXES: [&str; 3] = ["lo", "veth", "docker"];
 
 fn append_network_metrics(
-    all: &[(MetricLabels, CgroupMeasurements<'_>)],
+    cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
     let values: [IntegerMetricDef<OneWayTrafficStats>; 4] = [
-        ("bytes", "bytes", |flow| flow.bytes),
-        ("errors", "errors encountered while", |flow| flow.errors),
-        ("packets_dropped", "packets dropped while", |flow| {
-            flow.dropped
+        ("bytes", "bytes", |traffic| traffic.bytes),
+        ("errors", "errors encountered while", |traffic| {
+            traffic.errors
         }),
-        ("packets", "packets", |flow| flow.packets),
+        ("packets_dropped", "packets dropped while", |traffic| {
+            traffic.dropped
+        }),
+        ("packets", "packets", |traffic| traffic.packets),
     ];
-    let ways: [TrafficDirectionDef; 2] = [
-        ("receive", "received", |one| &one.received),
-        ("transmit", "transmitted", |one| &one.sent),
+    let directions: [TrafficDirectionDef; 2] = [
+        ("receive", "received", |interface| &interface.received),
+        ("transmit", "transmitted", |interface| &interface.sent),
     ];
-    for (way, past, flow) in ways {
-        for (unit, what, value) in values {
-            let name = format!("container_network_{way}_{unit}_total");
-            let help = format!("Cumulative count of {what} {past}");
+
+    for (direction, past_tense, traffic_of) in directions {
+        for (unit, subject, value) in values {
+            let name = format!("container_network_{direction}_{unit}_total");
+            let help = format!("Cumulative count of {subject} {past_tense}");
             text.write_header(MetricKind::Counter, &name, &help);
-            for (labels, group) in all {
-                for one in &group.interfaces {
+            for (labels, cgroup) in cgroups {
+                for interface in &cgroup.interfaces {
                     if !IGNORED_IFNAME_PREFIXES
                         .iter()
-                        .any(|start| one.ifname.starts_with(start))
+                        .any(|prefix| interface.ifname.starts_with(prefix))
                     {
-                        let labels = labels.with_label("interface", &one.ifname);
-                        text.write_sample(&name, &labels, value(flow(one)));
+                        let labels = labels.with_label("interface", &interface.ifname);
+                        text.write_sample(&name, &labels, value(traffic_of(interface)));
                     }
                 }
             }
@@ -350,30 +360,34 @@ fn read_trimmed_file(path: &str) -> String {
         .to_owned()
 }
 
-/// The socket and the core of each processor that is online.
+/// Returns the distinct (socket, core) ID pairs of the online CPUs.
 fn read_cpu_socket_and_core_ids() -> BTreeSet<(String, String)> {
-    let all = fs::read_dir("/sys/devices/system/cpu").into_iter();
-    let all = all.flatten().flatten().filter_map(|processor| {
-        let read = |name| fs::read_to_string(processor.path().join("topology").join(name)).ok();
-        read("physical_package_id").zip(read("core_id"))
-    });
-    all.collect()
+    fs::read_dir("/sys/devices/system/cpu")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|processor| {
+            let read = |name| fs::read_to_string(processor.path().join("topology").join(name)).ok();
+            read("physical_package_id").zip(read("core_id"))
+        })
+        .collect()
 }
 
-/// `machine_…`: the host's hardware.
+/// Appends the `machine_…` metrics, which describe the host's hardware.
 fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
-    let machine = read_trimmed_file("/etc/machine-id");
-    let firmware = read_trimmed_file("/sys/class/dmi/id/product_uuid");
-    let own = if firmware.is_empty() {
-        &machine
+    let machine_id = read_trimmed_file("/etc/machine-id");
+    let firmware_uuid = read_trimmed_file("/sys/class/dmi/id/product_uuid");
+    let system_uuid = if firmware_uuid.is_empty() {
+        &machine_id
     } else {
-        &firmware
+        &firmware_uuid
     };
     let labels = MetricLabels::from_pairs(&[
         ("boot_id", &boot::read_boot_id().unwrap_or_default()),
-        ("machine_id", &machine),
-        ("system_uuid", own),
+        ("machine_id", &machine_id),
+        ("system_uuid", system_uuid),
     ]);
+
     let cores = read_cpu_socket_and_core_ids();
     let sockets: BTreeSet<_> = cores.iter().map(|(socket, _)| socket).collect();
     for (name, help, count) in [
@@ -383,11 +397,13 @@ fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     ] {
         text.write_labelled_gauge(name, help, &labels, count);
     }
+
     let memory = host.memory.total_bytes;
     text.write_labelled_gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
     let name = "machine_scrape_error";
     let help = "Whether the hardware could not be read.";
     text.write_gauge(name, help, u8::from(cores.is_empty()));
+
     // Dashboards discover their hosts by this metric.
     let versions = MetricLabels::from_pairs(&[
         (
