@@ -1,11 +1,12 @@
-//! The program that `netpipe kv serve` becomes.
+//! The `netpipe-member` program: the key-value server that `netpipe kv serve` executes.
 
 use std::process::ExitCode;
 
 use netpipe_kv_server::allocator::{ALLOCATOR, Allocator};
 
-/// A member frees on one thread what it got on another, whole tables at a time: the C library's
-/// allocator has all others wait for that, and keeps twice the memory.
+/// Replaces the C library's allocator. The server frees whole tables on a different thread than
+/// allocated them; the C allocator blocks all other threads meanwhile, and retains twice the
+/// memory.
 #[global_allocator]
 static GLOBAL_ALLOCATOR: Allocator = ALLOCATOR;
 

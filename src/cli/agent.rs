@@ -1,4 +1,4 @@
-//! `netpipe agent` and `netpipe events`
+//! The `netpipe agent`, `netpipe dns-server` and `netpipe events` commands.
 
 use std::path::PathBuf;
 
@@ -97,11 +97,12 @@ impl AgentCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         match self.command {
             Some(AgentSubcommand::Status) => print_status(global, out),
-            Some(AgentSubcommand::Pause { thing, seconds }) => {
-                pause_repairs(global, out, thing.as_deref(), seconds)
-            }
-            Some(AgentSubcommand::Resume { thing }) => {
-                resume_repairs(global, out, thing.as_deref())
+            Some(AgentSubcommand::Pause {
+                thing: object_arg,
+                seconds,
+            }) => pause_repairs(global, out, object_arg.as_deref(), seconds),
+            Some(AgentSubcommand::Resume { thing: object_arg }) => {
+                resume_repairs(global, out, object_arg.as_deref())
             }
             None => {
                 let out = &init_logging_and_tune_malloc(self.log_format, global);
@@ -109,18 +110,28 @@ impl AgentCommand {
                     .start_background_services(global, out)
                     .inspect_err(server::send_startup_error_to_queued_calls)?;
                 let interrupt = Interrupt::install_handlers()?;
+
                 let state_dir = settings.state_dir.clone();
                 let is_json = out.is_json();
-                let plugin = self.docker_plugin.as_deref();
-                let log =
+                let plugin_socket = self.docker_plugin.as_deref();
+                let log_event =
                     move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
-                let mode = if self.no_dns {
+                let dns_mode = if self.no_dns {
                     DnsServerMode::Off
                 } else {
                     DnsServerMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
                 };
-                netpipe_agent::run_agent(global, settings, plugin, &interrupt, log, mode)?;
-                // It ends without a signal when the settings have changed.
+                netpipe_agent::run_agent(
+                    global,
+                    settings,
+                    plugin_socket,
+                    &interrupt,
+                    log_event,
+                    dns_mode,
+                )?;
+
+                // If the agent stopped without a signal, its settings have changed, so re-execute
+                // it.
                 match interrupt
                     .restore_default_handlers()
                     .inspect_err(|_| dns::stop_server_if_agent_in_container(&state_dir))
@@ -135,7 +146,8 @@ impl AgentCommand {
         }
     }
 
-    /// Starts what comes before Docker is served.
+    /// Starts the services that must run before the agent serves Docker's requests, and returns the
+    /// host's settings.
     #[cfg_attr(not(feature = "cluster"), allow(unused_variables))]
     fn start_background_services(
         &self,
@@ -151,6 +163,7 @@ impl AgentCommand {
                 out.is_json(),
             )?;
         }
+
         settings.start_cache()?;
         self.metrics.start_server_if_requested(&settings)?;
         if !self.no_dns && netpipe_context::agent::running_pid(&settings.state_dir).is_none() {
@@ -165,11 +178,12 @@ fn init_logging_and_tune_malloc(
     global: &GlobalOptions,
 ) -> ConsolePrinter {
     netpipe_sys::heap::tune_malloc_for_low_memory();
-    let is_read = format.map_or_else(
+    let logs_json = format.map_or_else(
         || !ConsolePrinter::is_terminal(),
-        |it| it == LogFormat::Json,
+        |format| format == LogFormat::Json,
     );
-    let out = ConsolePrinter::new(global.json || is_read);
+    let out = ConsolePrinter::new(global.json || logs_json);
+
     if out.is_json() {
         logging::init_json_log("warn", ConsolePrinter::print_json_log_line);
     } else {
@@ -193,7 +207,8 @@ impl DnsServerCommand {
     pub fn run(self, global: &GlobalOptions) -> Result<()> {
         init_logging_and_tune_malloc(self.log_format, global);
         netpipe_sys::process::mark_process_long_running();
-        let served = global.load_settings().and_then(|settings| {
+
+        let result = global.load_settings().and_then(|settings| {
             let identity = serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
             netpipe_dns::server::run_dns_server(
                 settings,
@@ -201,10 +216,12 @@ impl DnsServerCommand {
                 &Interrupt::install_handlers()?,
             )
         });
-        // systemd tries again at once, also after a mistake in the settings.
-        let pause = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
-        served
-            .inspect_err(pause)
+
+        // Sleep before exiting with an error: systemd restarts the server immediately, even if the
+        // settings are invalid.
+        let delay_restart = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
+        result
+            .inspect_err(delay_restart)
             .map_err(Error::into_generic_failure)
     }
 }
@@ -214,6 +231,7 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         &global.with_settings_file_defaults()?.state_dir_or_default(),
     )?;
     out.print_json(&status);
+
     out.print_field("pid", status.pid);
     out.print_field(
         "since",
@@ -223,6 +241,7 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     if !status.store.is_empty() {
         out.print_field("store", &status.store);
     }
+
     for engine in &status.engines {
         let state = if status.connected.contains(engine) {
             "connected"
@@ -234,13 +253,17 @@ fn print_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     for pause in &status.paused {
         out.print_field("paused", format_repair_pause(pause));
     }
-    for (word, all) in [("problem", &status.problems), ("warning", &status.warnings)] {
-        for one in all {
-            let since = format_time_ago(unix_now_secs().saturating_sub(one.since));
-            out.print_field(word, format!("{}: {} ({since})", one.name, one.detail));
-            one.hint
-                .iter()
-                .for_each(|hint| out.print_field("hint", hint));
+
+    for (label, findings) in [("problem", &status.problems), ("warning", &status.warnings)] {
+        for finding in findings {
+            let since = format_time_ago(unix_now_secs().saturating_sub(finding.since));
+            out.print_field(
+                label,
+                format!("{}: {} ({since})", finding.name, finding.detail),
+            );
+            if let Some(hint) = &finding.hint {
+                out.print_field("hint", hint);
+            }
         }
     }
     Ok(())
@@ -257,36 +280,41 @@ fn format_repair_pause(pause: &AgentPause) -> String {
     )
 }
 
-/// The name that the records have for a thing; a container may be given by its id.
-fn pause_arg_to_recorded_object_name(ctx: &Context, thing: &str) -> Result<String> {
+/// Resolves the argument of `agent pause` or `agent resume` to the object's name in the records. A
+/// container may be specified by its ID.
+fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<String> {
     let mut names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
         names.extend(
-            objects
-                .iter()
-                .flat_map(|one| netpipe_reconcile::list_names_referring_to_object(ctx, &**one)),
+            objects.iter().flat_map(|object| {
+                netpipe_reconcile::list_names_referring_to_object(ctx, &**object)
+            }),
         );
     }
-    let as_target = || {
+
+    let resolve_as_target = || {
         Some(
-            ctx.recorded_target_name(&thing.parse().ok()?)
+            ctx.recorded_target_name(&object_arg.parse().ok()?)
                 .ok()?
                 .to_string(),
         )
     };
-    let known = |name: &String| names.contains(name);
-    let found = Some(thing.to_owned()).filter(known);
-    found.or_else(|| as_target().filter(known)).ok_or_else(|| {
-        let error = Error::not_found(format!(
-            "the agent does not manage an object named `{}`",
-            escape_and_truncate(thing)
-        ));
-        match find_similar_name(thing, names.iter().map(String::as_str)) {
-            Some(near) => error.with_hint(format!("did you mean `{near}`?")),
-            None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
-        }
-    })
+    let is_known = |name: &String| names.contains(name);
+
+    let exact_match = Some(object_arg.to_owned()).filter(is_known);
+    exact_match
+        .or_else(|| resolve_as_target().filter(is_known))
+        .ok_or_else(|| {
+            let error = Error::not_found(format!(
+                "the agent does not manage an object named `{}`",
+                escape_and_truncate(object_arg)
+            ));
+            match find_similar_name(object_arg, names.iter().map(String::as_str)) {
+                Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
+                None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
+            }
+        })
 }
 
 fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
@@ -296,57 +324,74 @@ fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
 fn pause_repairs(
     global: &GlobalOptions,
     out: &ConsolePrinter,
-    thing: Option<&str>,
+    object_arg: Option<&str>,
     seconds: u64,
 ) -> Result<()> {
-    let name = thing
-        .map(|thing| pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing));
+    let name = match object_arg {
+        Some(object_arg) => Some(pause_arg_to_recorded_object_name(
+            &open_read_only_context(global)?,
+            object_arg,
+        )?),
+        None => None,
+    };
     let pause = AgentPause {
-        name: name.transpose()?,
+        name,
         until: unix_now_secs() + seconds,
     };
+
     pause::update_pause_file(
         &global.with_settings_file_defaults()?.state_dir_or_default(),
-        |all| {
-            all.retain(|other| other.name != pause.name);
-            all.push(pause.clone());
+        |pauses| {
+            pauses.retain(|other| other.name != pause.name);
+            pauses.push(pause.clone());
         },
     )?;
+
     out.print_json(&pause);
     out.print_line(&format!("paused: {}", format_repair_pause(&pause)));
     Ok(())
 }
 
-fn resume_repairs(global: &GlobalOptions, out: &ConsolePrinter, thing: Option<&str>) -> Result<()> {
+fn resume_repairs(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    object_arg: Option<&str>,
+) -> Result<()> {
     let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
-    let is_paused = |thing: &str| {
-        let all = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
-        all.iter().any(|one| one.name.as_deref() == Some(thing))
+    let is_paused = |object_arg: &str| {
+        let pauses = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
+        pauses
+            .iter()
+            .any(|pause| pause.name.as_deref() == Some(object_arg))
     };
-    // Its record may be gone by now.
-    let name = thing.map(|thing| {
-        if is_paused(thing) {
-            Ok(thing.to_owned())
-        } else {
-            pause_arg_to_recorded_object_name(&open_read_only_context(global)?, thing)
-        }
-    });
-    let name = name.transpose()?;
-    let (ended, left) = pause::update_pause_file(&state_dir, |all| {
-        let ended = all.extract_if(.., |one| name.is_none() || one.name == name);
-        (ended.collect::<Vec<_>>(), all.clone())
+
+    // Use the name of an active pause as it is, because the object's record may have been deleted
+    // since.
+    let name = match object_arg {
+        Some(object_arg) if is_paused(object_arg) => Some(object_arg.to_owned()),
+        Some(object_arg) => Some(pause_arg_to_recorded_object_name(
+            &open_read_only_context(global)?,
+            object_arg,
+        )?),
+        None => None,
+    };
+
+    let (resumed, still_paused) = pause::update_pause_file(&state_dir, |pauses| {
+        let resumed = pauses.extract_if(.., |pause| name.is_none() || pause.name == name);
+        (resumed.collect::<Vec<_>>(), pauses.clone())
     })?;
-    out.print_json(&serde_json::json!({ "resumed": ended, "paused": left }));
-    for AgentPause { name, .. } in &ended {
+
+    out.print_json(&serde_json::json!({ "resumed": resumed, "paused": still_paused }));
+    for AgentPause { name, .. } in &resumed {
         out.print_line(&format!(
             "resumed: {}",
             name.as_deref().unwrap_or("this host")
         ));
     }
-    if ended.is_empty() {
+    if resumed.is_empty() {
         out.print_line("no such pause");
     }
-    for pause in &left {
+    for pause in &still_paused {
         out.print_line(&format!("still paused: {}", format_repair_pause(pause)));
     }
     Ok(())
@@ -365,7 +410,7 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
-fn print_event(event: &AgentEvent, before: &str, out: &ConsolePrinter) {
+fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
     let parts = [
         &event.host,
         &event.engine,
@@ -374,10 +419,11 @@ fn print_event(event: &AgentEvent, before: &str, out: &ConsolePrinter) {
         &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
+
     // A drained host is expected to go away, and an agent with new settings to restart.
     let is_planned = matches!(event.state.as_deref(), Some("drained" | "restarting"));
     let level = if is_planned { "info" } else { &event.event };
-    let text = format!("{before}{}: {}", event.event, parts.join(" "));
+    let text = format!("{prefix}{}: {}", event.event, parts.join(" "));
     out.print_event(level, event, &text);
 }
 

@@ -1,4 +1,4 @@
-//! `netpipe apply`
+//! The `netpipe apply` command, which applies a topology file.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -72,6 +72,7 @@ impl RunCommand for ApplyTopologyCommand {
         if self.dry_run {
             return plan::print_plan(&apply::plan(ctx, &topology, &options)?, out).map(drop);
         }
+
         let bar = out.progress_bar(topology.attachment_count(), "attaching");
         let report = apply::apply(ctx, &topology, &options, &|done, total| {
             bar.set_length(total as u64);
@@ -79,47 +80,59 @@ impl RunCommand for ApplyTopologyCommand {
         });
         bar.finish_and_clear();
         let report = report?;
-        let networks = report.changes.iter().filter_map(|(change, fate)| {
-            let is_done =
-                change.sort == ResourceKind::Network && matches!(fate, ChangeResult::Done);
-            change.name.parse().ok().filter(|_| is_done)
+
+        let changed_networks = report.changes.iter().filter_map(|(change, result)| {
+            let is_applied_network =
+                change.sort == ResourceKind::Network && matches!(result, ChangeResult::Done);
+            if is_applied_network {
+                change.name.parse().ok()
+            } else {
+                None
+            }
         });
-        mirrored_network::sync_changed_networks(ctx, &networks.collect::<Vec<_>>());
+        mirrored_network::sync_changed_networks(ctx, &changed_networks.collect::<Vec<_>>());
+
         print_apply_report(&report, out);
-        let attached = report.changes.iter().filter_map(|(_, fate)| match fate {
-            ChangeResult::Attached(outcome) => Some(&outcome.record),
-            _ => None,
-        });
+        let attached = report
+            .changes
+            .iter()
+            .filter_map(|(_, result)| match result {
+                ChangeResult::Attached(outcome) => Some(&outcome.record),
+                _ => None,
+            });
         renewer_process::warn_if_leases_will_expire(ctx, attached);
         hooks::exempt_objects_from_hook_cleanup(
             ctx,
             &HostObjectRequest::list_objects_of_file(topology.topology()),
         )?;
+
         require_all_applied(&report)
     }
 }
 
 fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     let views: Vec<_> = report.changes.iter().map(change_to_json).collect();
-    let count = |action: ChangeAction| {
-        let done = |(change, fate): &&(ResourceChange, ChangeResult)| {
+    let count_applied = |action: ChangeAction| {
+        let is_applied = |(change, result): &&(ResourceChange, ChangeResult)| {
             change.action == action
-                && matches!(fate, ChangeResult::Done | ChangeResult::Attached(_))
+                && matches!(result, ChangeResult::Done | ChangeResult::Attached(_))
         };
-        report.changes.iter().filter(done).count()
+        report.changes.iter().filter(is_applied).count()
     };
     let [added, changed, removed] = [
         ChangeAction::Add,
         ChangeAction::Change,
         ChangeAction::Remove,
     ]
-    .map(count);
+    .map(count_applied);
+
     out.print_json(&json!({
         "added": added, "changed": changed, "removed": removed,
         "unchanged": report.unchanged, "changes": views,
     }));
-    for (change, fate) in &report.changes {
-        let word = match (fate, change.action) {
+
+    for (change, result) in &report.changes {
+        let label = match (result, change.action) {
             (ChangeResult::Attached(outcome), _) => {
                 attach::print_outcome(outcome, out);
                 continue;
@@ -128,14 +141,15 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
             (ChangeResult::Done, ChangeAction::Change) => "changed".into(),
             (ChangeResult::Done, ChangeAction::Remove) => "removed".into(),
             (ChangeResult::Failed(_), _) => out.colourize(StatusColour::Bad, "failed"),
-            (ChangeResult::TakenBack, _) => out.colourize(StatusColour::Warn, fate.status_text()),
+            (ChangeResult::TakenBack, _) => out.colourize(StatusColour::Warn, result.status_text()),
             (ChangeResult::NotBegun, _) => out.colourize(StatusColour::Warn, "not started"),
         };
-        out.print_line(&format!("{word}: {}", describe_changed_object(change)));
-        if let ChangeResult::Failed(error) = fate {
+        out.print_line(&format!("{label}: {}", describe_changed_object(change)));
+        if let ChangeResult::Failed(error) = result {
             out.print_error(error);
         }
     }
+
     out.print_line(&format!(
         "{added} added, {changed} changed, {removed} removed, {} unchanged",
         report.unchanged
@@ -143,15 +157,15 @@ fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
 }
 
 fn describe_changed_object(change: &ResourceChange) -> String {
-    let word = change.sort.section_name().trim_end_matches('s');
-    let text = format!("{word} {} {}", change.name, change.what);
+    let kind = change.sort.section_name().trim_end_matches('s');
+    let text = format!("{kind} {} {}", change.name, change.what);
     text.trim_end().to_owned()
 }
 
-fn change_to_json((change, fate): &(ResourceChange, ChangeResult)) -> Value {
+fn change_to_json((change, result): &(ResourceChange, ChangeResult)) -> Value {
     let mut view = json!(change);
-    view["result"] = fate.status_text().into();
-    match fate {
+    view["result"] = result.status_text().into();
+    match result {
         ChangeResult::Failed(error) => view["error"] = error.to_string().into(),
         ChangeResult::Attached(outcome) => {
             view["attachment"] = json!(attach::AttachOutcomeView::from(&**outcome));
@@ -163,15 +177,16 @@ fn change_to_json((change, fate): &(ResourceChange, ChangeResult)) -> Value {
 
 fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
-    let done = report
-        .count_matching(|fate| matches!(fate, ChangeResult::Done | ChangeResult::Attached(_)));
+    let applied = report
+        .count_matching(|result| matches!(result, ChangeResult::Done | ChangeResult::Attached(_)));
+
     if let Some(signal) = report.signal {
         return Err(Error::interrupted(signal).with_hint(format!(
-            "{done} of {total} changes were applied and remain in effect; run the same command \
+            "{applied} of {total} changes were applied and remain in effect; run the same command \
              again to continue"
         )));
     }
-    match total - done {
+    match total - applied {
         0 => Ok(()),
         failed => Err(
             Error::failed(format!("{failed} of {total} changes were not applied")).with_hint(

@@ -1,4 +1,4 @@
-//! `netpipe attach`
+//! The `netpipe attach` command, which connects a container to a network.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use netpipe_spec::{
 use netpipe_topology::apply::ExactObjectRequest;
 use netpipe_topology::hooks::AttachOrShapeOutcome;
 
-/// How long `--wait` waits without a number, in seconds.
+/// How many seconds `--wait` waits if it is given without a value.
 const DEFAULT_WAIT_SECS: &str = "60";
 
 /// Connect a container to a network, a bridge, a network interface or another container
@@ -144,6 +144,7 @@ impl RunCommand for AttachCommand {
         let is_exact = self.exact;
         self.validate_hold_option()?;
         let request = self.into_request(ctx)?;
+
         let ctx = &ctx.for_origin(RequestOrigin::Typed(
             attach_argv::find_positionals_in_process_argv,
         ));
@@ -188,17 +189,20 @@ impl AttachCommand {
             return Err(Error::usage("--hold needs an address with a lease")
                 .with_hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
+
         Ok(())
     }
 
-    /// The command as a Compose hook. `--wait` waits here, before the project is locked.
+    /// Converts this command into a Compose hook request. `--wait` is handled here, so that the
+    /// Compose project is not locked during the wait.
     pub fn build_hook_request(
         &self,
         ctx: &Context,
-        words: Vec<String>,
+        argv: Vec<String>,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
     ) -> Result<HookCommand> {
         self.validate_hold_option()?;
+
         if let Some(seconds) = self.wait {
             let target = self.target.clone().into_target_as_container();
             for container in ctx
@@ -211,7 +215,7 @@ impl AttachCommand {
 
         Ok(HookCommand::Attach(AttachHook {
             target: resolve_target(&self.target)?,
-            words,
+            words: argv,
             exact: self.exact,
             no_service: self.no_service,
         }))
@@ -233,29 +237,34 @@ impl AttachCommand {
         Ok(())
     }
 
-    /// The option that only an attachment by itself can have, if there is one.
+    /// Returns the first option that prevents running this attach as part of a batch, if any.
     pub fn find_unbatchable_option(&self) -> Option<&'static str> {
-        let given = [
+        let options = [
             ("--dry-run", self.dry_run),
             ("--exact", self.exact),
             ("--wait", self.wait.is_some()),
             ("--hold", self.hold.is_some()),
         ];
-        given.iter().find(|(_, is)| *is).map(|(option, _)| *option)
+        options
+            .iter()
+            .find(|(_, is_set)| *is_set)
+            .map(|(option, _)| *option)
     }
 
     pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
-        let is_word = self.target == TargetArg::HostWord;
-        // Only a container can be waited for.
+        let target_is_host_word = self.target == TargetArg::HostWord;
+        // Only a container can be waited for, so with `--wait` even `host` names a container.
         let target = match self.wait {
             Some(_) => self.target.into_target_as_container(),
             None => ctx.resolve_target_arg(&self.target)?,
         };
+
         let args = attach::resolve_link_arg_as_network(ctx, self.args)?;
         let mut request = attach::build_request(ctx, target, args)?;
         request.no_service = self.no_service;
-        let is_container = is_word && request.target != Target::Host;
-        if is_container && request.link.kind == Some(LinkKind::Routed) {
+
+        let is_container_named_host = target_is_host_word && request.target != Target::Host;
+        if is_container_named_host && request.link.kind == Some(LinkKind::Routed) {
             ctx.warn_container_named_host();
         }
         Ok(request)
@@ -269,14 +278,14 @@ fn start_dhcp_renewer_if_asked(
     out: &ConsolePrinter,
 ) -> Result<()> {
     match hold {
-        Some(manner) => {
-            ctx.take_warnings()
-                .iter()
-                .for_each(|warning| out.print_warning(warning));
+        Some(process_mode) => {
+            for warning in ctx.take_warnings() {
+                out.print_warning(&warning);
+            }
             if outcome.may_have_stale_renewer() {
                 renewer_process::wait_for_exit(ctx, &outcome.record.owner)?;
             }
-            dhcp::run_or_spawn_lease_renewer(ctx, out, &outcome.record.owner, manner)
+            dhcp::run_or_spawn_lease_renewer(ctx, out, &outcome.record.owner, process_mode)
         }
         None => {
             renewer_process::warn_if_leases_will_expire(ctx, [&outcome.record]);
@@ -296,12 +305,14 @@ fn apply_exact_attachment(
             .with_hint("try again")
     })?;
 
-    // `apply` says `replaced` here, as it always has.
+    // `attach --exact` reports an in-place change as `updated`. `netpipe apply` keeps `replaced`
+    // for compatibility.
     if outcome.change == AttachChangeKind::Replaced && outcome.changed_in_place.is_some() {
         outcome.change = AttachChangeKind::Updated;
     }
 
     let mut view = json!(AttachOutcomeView::from(&outcome));
+
     view["changes"] = json!(result.differences);
     out.print_json(&view);
     print_outcome(&outcome, out);
@@ -311,12 +322,15 @@ fn apply_exact_attachment(
 
 pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let record = &outcome.record;
-    let far = record.peer.as_ref().map(|peer| {
+    let peer_text = record.peer.as_ref().map(|peer| {
         let addresses = comma_list_or_dash(&peer.addresses);
         format!(", other end with {addresses}")
     });
-    let warnings = outcome.warnings.iter();
-    warnings.for_each(|warning| out.print_warning(warning));
+
+    for warning in &outcome.warnings {
+        out.print_warning(warning);
+    }
+
     let verb = match outcome.change {
         AttachChangeKind::Attached => "attached",
         AttachChangeKind::Extended => "extended",
@@ -326,54 +340,70 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         AttachChangeKind::Updated => "updated",
         AttachChangeKind::Unchanged => "unchanged",
     };
+
     let target = &record.owner.target;
     let ifname = &record.owner.ifname;
     let link = record.link_label();
-    let freed = if outcome.freed.is_empty() {
+    let freed_text = if outcome.freed.is_empty() {
         String::new()
     } else {
         format!(", freed {}", comma_list_or_dash(&outcome.freed))
     };
-    let lists = record.own_access_lists().to_shell_options().into_iter();
-    let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();
-    let services = record.services().map(|service| {
-        let addresses = comma_list_or_dash(&service.addresses);
-        format!(", backend of {} at {addresses}", service.name)
-    });
-    let services: String = Vec::from_iter(services).concat();
+    let lists: String = record
+        .own_access_lists()
+        .to_shell_options()
+        .into_iter()
+        .flat_map(|option| [" ".to_owned(), option])
+        .collect();
+    let services = record
+        .services()
+        .map(|service| {
+            let addresses = comma_list_or_dash(&service.addresses);
+            format!(", backend of {} at {addresses}", service.name)
+        })
+        .collect::<Vec<_>>()
+        .concat();
+
     out.print_line(&format!(
-        "{verb}: {target} {ifname} in {link} with {}{}{freed}{services}{lists}",
+        "{verb}: {target} {ifname} in {link} with {}{}{freed_text}{services}{lists}",
         comma_list_or_dash(record.static_and_leased_addresses()),
-        far.unwrap_or_default()
+        peer_text.unwrap_or_default()
     ));
 }
 
-/// A dry run has no commands for a repair, access lists or services, so its silence must not pass for "unchanged".
+/// Warns of repairs and of changes to access lists or services. A dry run prints no commands for
+/// these, so its empty output could be mistaken for "unchanged".
 fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
-    let all = check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
-        .unwrap_or_default();
-    for one in all {
-        let found =
-            attach::compare::find_matching_attachment(request, std::slice::from_ref(&one.record));
-        let Some((record, difference)) = found else {
+    let attachments =
+        check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())
+            .unwrap_or_default();
+    for attachment in attachments {
+        let matching = attach::compare::find_matching_attachment(
+            request,
+            std::slice::from_ref(&attachment.record),
+        );
+        let Some((record, difference)) = matching else {
             continue;
         };
         let ifname = &record.owner.ifname;
+
         if let Some(lists) = &difference.lists {
-            let why = record
+            let reason = record
                 .own_access_lists()
                 .describe_differences(lists)
                 .join("; ");
-            ctx.warn(format!("`{ifname}` would be updated: {why}"));
+            ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
+
         let services = difference.services.as_ref();
-        if let Some(why) = services
-            .and_then(|it| ServiceName::describe_list_difference(&record.service_names(), it))
-        {
-            ctx.warn(format!("`{ifname}` would be updated: {why}"));
+        if let Some(reason) = services.and_then(|requested| {
+            ServiceName::describe_list_difference(&record.service_names(), requested)
+        }) {
+            ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
-        if difference.leaves_link_unchanged() && !one.drift.is_empty() {
-            let drift = comma_list_or_dash(&one.drift);
+
+        if difference.leaves_link_unchanged() && !attachment.drift.is_empty() {
+            let drift = comma_list_or_dash(&attachment.drift);
             ctx.warn(format!("`{ifname}` would be repaired: {drift}"));
         }
     }

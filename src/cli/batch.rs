@@ -1,4 +1,4 @@
-//! `netpipe batch`
+//! The `netpipe batch` command, which runs a file of attach commands.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result, ResultExt as _, non_comment_lines};
 use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 
-/// The most bytes a file may have.
+/// The maximum size of a batch file.
 const MAX_BATCH_FILE_BYTES: u64 = 64 << 20;
 
 /// Attach many containers from a file of attach commands
@@ -30,28 +30,39 @@ impl RunCommand for BatchAttachCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let lines = parse_batch_file(&self.read_file()?)?;
         let mut requests = Vec::with_capacity(lines.len());
-        for (number, attach) in &lines {
+        for (line_number, attach) in &lines {
             let request = attach.clone().into_request(ctx);
-            requests.push(request.map_err(|error| error.with_prefix(&format!("line {number}")))?);
+            requests
+                .push(request.map_err(|error| error.with_prefix(&format!("line {line_number}")))?);
         }
+
         let bar = out.progress_bar(requests.len(), "attaching");
         let outcomes = batch::attach_all(ctx, &requests, |done| bar.set_position(done as u64));
         bar.finish_and_clear();
+
         let mut errors = Vec::new();
-        let mut done = Vec::new();
-        for ((number, _), outcome) in lines.iter().zip(outcomes) {
+        let mut attached = Vec::new();
+        for ((line_number, _), outcome) in lines.iter().zip(outcomes) {
             match outcome {
-                Ok(outcome) => done.push(outcome),
-                Err(error) => errors.push((*number, error)),
+                Ok(outcome) => attached.push(outcome),
+                Err(error) => errors.push((*line_number, error)),
             }
         }
-        out.print_json(&done.iter().map(AttachOutcomeView::from).collect::<Vec<_>>());
-        done.iter()
-            .for_each(|outcome| attach::print_outcome(outcome, out));
+
+        out.print_json(
+            &attached
+                .iter()
+                .map(AttachOutcomeView::from)
+                .collect::<Vec<_>>(),
+        );
+        for outcome in &attached {
+            attach::print_outcome(outcome, out);
+        }
         renewer_process::warn_if_leases_will_expire(
             ctx,
-            done.iter().map(|outcome| &outcome.record),
+            attached.iter().map(|outcome| &outcome.record),
         );
+
         batch::combine_line_errors(errors, lines.len())
     }
 }
@@ -61,36 +72,38 @@ impl BatchAttachCommand {
         let bytes = topology_file::read_file_or_stdin(&self.file, MAX_BATCH_FILE_BYTES)
             .or_file_error("read", &self.file)?;
         if bytes.len() as u64 > MAX_BATCH_FILE_BYTES {
-            let why = format!(
+            let message = format!(
                 "`{}` is longer than {MAX_BATCH_FILE_BYTES} bytes",
                 self.file.display()
             );
-            return Err(Error::usage(why));
+            return Err(Error::usage(message));
         }
+
         String::from_utf8(bytes).or_file_error("read", &self.file)
     }
 }
 
 fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
-    let commands = non_comment_lines(text)
-        .map(|(number, line)| Ok((number, parse_attach_line(number, line)?)));
-    commands.collect()
+    non_comment_lines(text)
+        .map(|(line_number, line)| Ok((line_number, parse_attach_line(line_number, line)?)))
+        .collect()
 }
 
-fn parse_attach_line(number: usize, line: &str) -> Result<AttachCommand> {
-    let refuse = |why: &str| {
-        Error::usage(format!("line {number}: {why}"))
+fn parse_attach_line(line_number: usize, line: &str) -> Result<AttachCommand> {
+    let usage_error = |reason: &str| {
+        Error::usage(format!("line {line_number}: {reason}"))
             .with_hint("each line is an attach command such as: attach web br0 10.0.0.5/24")
     };
-    let words = shlex::split(line).ok_or_else(|| refuse("a quote is not closed"))?;
-    let cli = Cli::try_parse_from(std::iter::once("netpipe".to_owned()).chain(words))
-        .map_err(|error| refuse(error.to_string().trim_start_matches("error: ").trim()))?;
+
+    let args = shlex::split(line).ok_or_else(|| usage_error("a quote is not closed"))?;
+    let cli = Cli::try_parse_from(std::iter::once("netpipe".to_owned()).chain(args))
+        .map_err(|error| usage_error(error.to_string().trim_start_matches("error: ").trim()))?;
     match cli.command {
         Command::Attach(attach) => match attach.find_unbatchable_option() {
             None => Ok(*attach),
-            Some(option) => Err(refuse(&format!("{option} cannot be used in a batch"))),
+            Some(option) => Err(usage_error(&format!("{option} cannot be used in a batch"))),
         },
-        _ => Err(refuse("the line is not an attach command")),
+        _ => Err(usage_error("the line is not an attach command")),
     }
 }
 
@@ -105,7 +118,7 @@ mod tests {
         let numbers: Vec<_> = parse_batch_file(text)
             .unwrap()
             .iter()
-            .map(|(number, _)| *number)
+            .map(|(line_number, _)| *line_number)
             .collect();
         assert_eq!(numbers, [2, 4]);
     }

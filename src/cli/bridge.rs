@@ -1,4 +1,4 @@
-//! `netpipe bridge`
+//! The `netpipe bridge` commands, which manage Linux and Open vSwitch bridges.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -92,32 +92,33 @@ define_json_view! {
 }
 
 impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
-    fn from(found: &'a ovs_bridge::OvsBridgeState) -> Self {
-        let link = found.link.as_ref();
+    fn from(state: &'a ovs_bridge::OvsBridgeState) -> Self {
+        let link = state.link.as_ref();
         Self {
-            name: &found.bridge.name,
+            name: &state.bridge.name,
             kind: LinkKind::Ovs,
             mac: link.and_then(|link| link.mac),
             mtu: link.map_or(0, |link| link.mtu),
             up: link.is_some_and(|link| link.up),
-            stp: found.bridge.stp,
-            owned: is_netpipe_bridge(&found.bridge),
-            // It always does.
+            stp: state.bridge.stp,
+            owned: is_netpipe_bridge(&state.bridge),
+            // Open vSwitch bridges always filter by VLAN.
             vlan_filtering: true,
             vlan_protocol: VlanProtocol::Dot1q,
             default_pvid: None,
-            addresses: found.addresses.iter().map(|address| address.ip).collect(),
-            ports: found
+            addresses: state.addresses.iter().map(|address| address.ip).collect(),
+            ports: state
                 .bridge
                 .ports_except_local()
                 .map(|port| port.name.as_str())
                 .collect(),
-            switch: Some(found.into()),
+            switch: Some(state.into()),
         }
     }
 }
 
-/// The bridges of Open vSwitch. One that does not answer hides none of the kernel's.
+/// Lists the Open vSwitch bridges. If Open vSwitch does not respond, warns and returns an empty
+/// list, so that the Linux bridges are still shown.
 fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
     if !ctx.has_ovs() {
         return Vec::new();
@@ -160,10 +161,10 @@ impl RunCommand for BridgeCommand {
                 out.print_named_change("removed", removed, "bridge", name.as_str());
             }
             Self::List => {
-                let all = bridge::list(ctx)?;
-                let switched = list_ovs_bridges(ctx);
-                let mut views: Vec<BridgeView<'_>> = all.iter().map(Into::into).collect();
-                views.extend(switched.iter().map(BridgeView::from));
+                let linux_bridges = bridge::list(ctx)?;
+                let ovs_bridges = list_ovs_bridges(ctx);
+                let mut views: Vec<BridgeView<'_>> = linux_bridges.iter().map(Into::into).collect();
+                views.extend(ovs_bridges.iter().map(BridgeView::from));
                 out.print_json_or_table(TABLE_HEADER, views.into_iter(), format_table_row);
             }
             Self::Show(BridgeNameArg { name }) => {
@@ -188,14 +189,15 @@ impl BridgeAddArgs {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let item = self.to_topology_item(ctx)?;
-        let wanted = DesiredBridgeConfig::from(&item);
+        let desired = DesiredBridgeConfig::from(&item);
 
         if self.exact {
-            let name = &wanted.name;
+            let name = &desired.name;
             let object = ExactObjectRequest::for_bridge(ctx, item)?;
             if self.dry_run {
                 return exact_output::print_dry_run(ctx, &object, out);
             }
+
             let view = json!({ "name": name });
             exact_output::print_bridge_or_tunnel_outcome(
                 &object.apply(ctx)?,
@@ -207,27 +209,32 @@ impl BridgeAddArgs {
         }
 
         if self.dry_run {
-            return out.print_dry_run_commands(bridge::dry_run_add(ctx, &wanted));
+            return out.print_dry_run_commands(bridge::dry_run_add(ctx, &desired));
         }
-        let BridgeAddOutcome { made, changes } = bridge::add(ctx, &wanted)?;
+
+        let BridgeAddOutcome {
+            made: created,
+            changes,
+        } = bridge::add(ctx, &desired)?;
         sync_nat_with_host_routing(ctx);
-        bridge::change::warn_of_kept_options(ctx, &wanted)?;
+        bridge::change::warn_of_kept_options(ctx, &desired)?;
         claim_for_topology_or_command(
             ctx,
-            &[NetworkBridgeOrTunnelName::Bridge(wanted.name.clone())],
+            &[NetworkBridgeOrTunnelName::Bridge(desired.name.clone())],
         )?;
-        let name = &wanted.name;
+
+        let name = &desired.name;
         if changes.is_empty() {
-            out.print_named_change("made", made, "bridge", name.as_str());
+            out.print_named_change("made", created, "bridge", name.as_str());
             return Ok(());
         }
         out.print_json_or_line(
-            &json!({ "name": name, "made": made, "changes": changes }),
+            &json!({ "name": name, "made": created, "changes": changes }),
             &format!("changed: bridge {name}"),
         );
-        changes
-            .iter()
-            .for_each(|one| out.print_line(&format!("  {one}")));
+        for change in &changes {
+            out.print_line(&format!("  {change}"));
+        }
         Ok(())
     }
 }
@@ -255,19 +262,21 @@ fn not_found_error(name: &IfName) -> Error {
 }
 
 fn print_linux_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
-    let found = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
-    let view = BridgeView::from(&found);
+    let linux_bridge = bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
+    let view = BridgeView::from(&linux_bridge);
     out.print_json(&view);
+
     out.print_line(view.name);
     let state = if view.up { "up" } else { "down" };
-    let tree = if view.stp { ", spanning tree" } else { "" };
-    out.print_field("state", format!("{state}{tree}"));
+    let stp_text = if view.stp { ", spanning tree" } else { "" };
+    out.print_field("state", format!("{state}{stp_text}"));
     out.print_field("mac", comma_list_or_dash(view.mac));
     out.print_field("mtu", view.mtu);
     out.print_field("owner", if view.owned { "netpipe" } else { "-" });
     out.print_field("vlans", format_vlan_protocol(&view));
     out.print_field("addresses", comma_list_or_dash(&view.addresses));
-    for port in &found.ports {
+
+    for port in &linux_bridge.ports {
         let alias = port.alias.as_deref().map(netpipe_spec::escape_and_truncate);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
         out.print_field("port", format!("{}{alias}", port.name));
@@ -291,16 +300,16 @@ struct OvsPortView<'a> {
     tag: Option<u16>,
     trunks: &'a [u16],
     owner: String,
-    /// The tool that made it, if that is known and not netpipe.
+    /// The name of the tool that created the port. `None` if the tool is netpipe or unknown.
     tool: Option<&'static str>,
-    /// Whether its link is no longer on the host: its container has ended.
+    /// Whether the port's link no longer exists on the host, because its container has stopped.
     gone: bool,
     error: Option<&'a str>,
 }
 
 fn build_ovs_port_view<'a>(
     port: &'a ovsdb::OvsPortRow,
-    (owner, gone): &(OvsPortOwner, bool),
+    (owner, link_missing): &(OvsPortOwner, bool),
 ) -> OvsPortView<'a> {
     let interface = port.first_interface();
     OvsPortView {
@@ -310,22 +319,24 @@ fn build_ovs_port_view<'a>(
         trunks: &port.trunks,
         owner: owner.to_string(),
         tool: owner.foreign_tool_name(),
-        gone: *gone,
+        gone: *link_missing,
         error: interface.and_then(|interface| interface.error.as_deref()),
     }
 }
 
 fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Result<()> {
-    let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
-    let view = BridgeView::from(&found);
+    let ovs_state = ovs_bridge::find(ctx, name)?.ok_or_else(|| not_found_error(name))?;
+    let view = BridgeView::from(&ovs_state);
     out.print_json(&view);
-    let details = OvsBridgeView::from(&found);
-    let link = found.link.as_ref();
+
+    let details = OvsBridgeView::from(&ovs_state);
+    let link = ovs_state.link.as_ref();
     let state = match link {
         None => "not on the host",
         Some(link) if link.up => "up",
         Some(_) => "down",
     };
+
     out.print_line(view.name);
     let kind = format!("Open vSwitch, datapath {}", details.datapath);
     out.print_field("kind", kind);
@@ -334,8 +345,9 @@ fn print_ovs_bridge(ctx: &Context, name: &IfName, out: &ConsolePrinter) -> Resul
     out.print_field("mtu", comma_list_or_dash(link.map(|link| link.mtu)));
     out.print_field("owner", if view.owned { "netpipe" } else { "-" });
     out.print_field("addresses", comma_list_or_dash(&view.addresses));
-    let ports = details.port_details.iter();
-    ports.for_each(|port| out.print_field("port", format_ovs_port(port)));
+    for port in &details.port_details {
+        out.print_field("port", format_ovs_port(port));
+    }
     Ok(())
 }
 
@@ -358,6 +370,7 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
         port.error
             .map(|error| format!("error: {}", escape_and_truncate(error))),
     );
+
     if parts.is_empty() {
         escape_and_truncate(port.name)
     } else {

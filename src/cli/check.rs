@@ -1,4 +1,5 @@
-//! `netpipe check`
+//! The `netpipe check` command, which compares the host with its records and can repair the
+//! differences.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -55,7 +56,8 @@ impl RunCommand for CheckDriftCommand {
         match (self.repair, self.host) {
             (false, _) => StoreAccessMode::Read,
             (true, false) => StoreAccessMode::RESTORE,
-            // A boot waits for the host's repair, when the network or the members may not be up yet.
+            // Use a timeout: the boot waits for `check --host --repair`, and the network or the
+            // store's members may not be up yet.
             (true, true) => StoreAccessMode::restore_with_timeout(
                 netpipe_context::records::STORE_TIMEOUT_AT_BOOT,
             ),
@@ -63,91 +65,105 @@ impl RunCommand for CheckDriftCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
-        let target = self.target.as_ref().map(here).transpose()?;
+        let target = match &self.target {
+            Some(arg) => Some(ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?)?),
+            None => None,
+        };
         let scope = match &target {
             Some(target) => ReconcileScope::Target(target),
             None if self.host => ReconcileScope::Host,
             None => ReconcileScope::All,
         };
+
         let bar = std::cell::OnceCell::new();
-        let progress = |nth, total| {
+        let progress = |position, total| {
             let bar = bar.get_or_init(|| out.progress_bar(total, "checking"));
-            bar.set_position(nth as u64);
+            bar.set_position(position as u64);
         };
-        let checking = ctx.for_origin(RequestOrigin::Check);
-        let look =
-            || netpipe_reconcile::check_or_repair_scope(&checking, scope, self.repair, progress);
-        // Containers get time to start or stop, unless another look would hide a repair.
-        let is_repaired = |one: &ObjectReconcileOutcome| matches!(one.repair, Some(Ok(())));
-        let waits = |all: &[_]| {
-            all.iter()
+        let check_ctx = ctx.for_origin(RequestOrigin::Check);
+        let run_check =
+            || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
+
+        // Check again while a container is starting or stopping, but not after a repair, which the
+        // second check would not report.
+        let is_repaired = |outcome: &ObjectReconcileOutcome| matches!(outcome.repair, Some(Ok(())));
+        let should_retry = |outcomes: &[_]| {
+            outcomes
+                .iter()
                 .any(ObjectReconcileOutcome::is_docker_starting_or_stopping)
-                && !all.iter().any(is_repaired)
+                && !outcomes.iter().any(is_repaired)
         };
-        let mut found = look();
+        let mut outcomes = run_check();
         let deadline =
             (ctx.interrupt).retry_timer(Duration::from_secs(3), Duration::from_millis(200));
-        while found.as_deref().is_ok_and(waits) && deadline.sleep_before_retry()? {
-            found = look();
+        while outcomes.as_deref().is_ok_and(should_retry) && deadline.sleep_before_retry()? {
+            outcomes = run_check();
         }
         bar.get().inspect(|bar| bar.finish_and_clear());
-        let mut found = found?;
-        // What was not asked about is shown only if it differs.
-        found.retain(|one| match (one.kind, scope) {
+        let mut outcomes = outcomes?;
+
+        // Show objects that the user did not ask about only if they differ from the records.
+        outcomes.retain(|outcome| match (outcome.kind, scope) {
             (ObjectKind::Devices, _)
             | (
                 ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router,
                 ReconcileScope::Target(_),
-            ) => one.diff.remedy.is_some(),
-            (ObjectKind::Records, _) => one.diff.remedy.is_some(),
+            ) => outcome.diff.remedy.is_some(),
+            (ObjectKind::Records, _) => outcome.diff.remedy.is_some(),
             _ => true,
         });
-        found.sort_by_key(|one| match one.kind {
+        outcomes.sort_by_key(|outcome| match outcome.kind {
             ObjectKind::Attachment => 0,
             ObjectKind::Port | ObjectKind::Route => 2,
             _ => 1,
         });
-        let rows: Vec<Value> = found
+
+        let rows: Vec<Value> = outcomes
             .iter()
-            .map(|one| self.object_drift_to_json(ctx, one))
+            .map(|outcome| self.object_drift_to_json(ctx, outcome))
             .collect();
         out.print_json(&rows);
-        found.iter().for_each(|one| print_object_drift(one, out));
-        self.warn_of_net_admin_targets(ctx, &found, out);
+        outcomes
+            .iter()
+            .for_each(|outcome| print_object_drift(outcome, out));
+
+        self.warn_of_net_admin_targets(ctx, &outcomes, out);
         if !self.host {
-            let unknown = access::unknown_client_warnings(ctx, target.as_ref());
-            unknown
-                .iter()
-                .flatten()
-                .for_each(|one| out.print_warning(&one.text));
+            let warnings = access::unknown_client_warnings(ctx, target.as_ref());
+            for warning in warnings.iter().flatten() {
+                out.print_warning(&warning.text);
+            }
         }
         if matches!(scope, ReconcileScope::All) {
             // This host's links can all be in order while a firewall is closed or another host is down.
-            HealthReport::collect_problem_messages(ctx)
-                .iter()
-                .for_each(|text| out.print_warning(text));
+            for message in HealthReport::collect_problem_messages(ctx) {
+                out.print_warning(&message);
+            }
         }
         if target.is_none() {
             let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
-            let faults = reports.iter().flat_map(|report| &report.faults);
-            faults.for_each(|fault| out.print_warning(&fault.format_warning()));
+            for fault in reports.iter().flat_map(|report| &report.faults) {
+                out.print_warning(&fault.format_warning());
+            }
         }
-        let hooks = if self.repair && matches!(scope, ReconcileScope::All) {
+
+        let hooks_result = if self.repair && matches!(scope, ReconcileScope::All) {
             rerun_recorded_compose_hooks(ctx, out)
         } else {
             Ok(())
         };
-        self.require_no_drift(&found).and(hooks)
+        self.require_no_drift(&outcomes).and(hooks_result)
     }
 }
 
-/// Does the agent's work for the containers that have started since their project's hooks ran.
+/// Applies the recorded Compose hooks to containers that started after their project's hooks ran,
+/// as the agent would.
 fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     let report = netpipe_topology::hooks::apply_hooks_of_all_compose_projects(ctx)?;
     for change in &report.changes {
         out.print_line(change);
     }
+
     if report.errors.is_empty() {
         Ok(())
     } else {
@@ -157,13 +173,13 @@ fn rerun_recorded_compose_hooks(ctx: &Context, out: &ConsolePrinter) -> Result<(
     }
 }
 
-fn is_record_unreadable(one: &ObjectReconcileOutcome) -> bool {
-    one.diff.remedy == Some(DriftRemedy::Unreadable)
+fn is_record_unreadable(outcome: &ObjectReconcileOutcome) -> bool {
+    outcome.diff.remedy == Some(DriftRemedy::Unreadable)
 }
 
-fn print_object_drift(one: &ObjectReconcileOutcome, out: &ConsolePrinter) {
-    let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
-        _ if is_record_unreadable(one) && one.kind == ObjectKind::Attachment => {
+fn print_object_drift(outcome: &ObjectReconcileOutcome, out: &ConsolePrinter) {
+    let (colour, status) = match (&outcome.repair, outcome.diff.lines.is_empty()) {
+        _ if is_record_unreadable(outcome) && outcome.kind == ObjectKind::Attachment => {
             (StatusColour::Bad, "unreadable")
         }
         (Some(Ok(())), _) => (StatusColour::Warn, "repaired"),
@@ -171,40 +187,47 @@ fn print_object_drift(one: &ObjectReconcileOutcome, out: &ConsolePrinter) {
         (None, true) => (StatusColour::Good, "ok"),
         (None, false) => (StatusColour::Bad, "drift"),
     };
-    let label = one.object.label();
-    out.print_line(&format!("{label}: {}", out.colourize(tone, word)));
-    for line in &one.diff.lines {
+
+    let label = outcome.object.label();
+    out.print_line(&format!("{label}: {}", out.colourize(colour, status)));
+    for line in &outcome.diff.lines {
         out.print_line(&format!("  {line}"));
     }
-    if let Some(Err(error)) = &one.repair
-        && !one.diff.lines.contains(&error.to_string())
+    if let Some(Err(error)) = &outcome.repair
+        && !outcome.diff.lines.contains(&error.to_string())
     {
         out.print_line(&format!("  {error}"));
     }
 }
 
-/// The kinds of things that were compared, in words.
-fn format_checked_object_kinds(found: &[ObjectReconcileOutcome]) -> String {
-    let has = |kinds: &[ObjectKind]| found.iter().any(|one| kinds.contains(&one.kind));
+/// Returns the kinds of checked objects as an English list, such as "attachments, bridges and
+/// tunnels".
+fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
+    let has_any =
+        |kinds: &[ObjectKind]| outcomes.iter().any(|outcome| kinds.contains(&outcome.kind));
     let kinds = [
         (true, "attachments"),
-        (has(&[ObjectKind::Bridge]), "bridges"),
+        (has_any(&[ObjectKind::Bridge]), "bridges"),
         (
-            has(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]),
+            has_any(&[ObjectKind::Tunnel, ObjectKind::SwitchTunnel]),
             "tunnels",
         ),
-        (has(&[ObjectKind::Port, ObjectKind::Route]), "ports"),
-        (has(&[ObjectKind::Port, ObjectKind::Route]), "routes"),
-        (has(&[ObjectKind::Nat, ObjectKind::Router]), "gateways"),
-        (has(&[ObjectKind::Devices]), "files"),
+        (has_any(&[ObjectKind::Port, ObjectKind::Route]), "ports"),
+        (has_any(&[ObjectKind::Port, ObjectKind::Route]), "routes"),
+        (has_any(&[ObjectKind::Nat, ObjectKind::Router]), "gateways"),
+        (has_any(&[ObjectKind::Devices]), "files"),
     ];
-    let kinds = kinds.into_iter().filter(|(is_there, _)| *is_there);
-    let mut words: Vec<&str> = kinds.map(|(_, word)| word).collect();
-    let last = words.pop().unwrap_or_default();
-    if words.is_empty() {
+
+    let mut labels: Vec<&str> = kinds
+        .into_iter()
+        .filter(|(is_present, _)| *is_present)
+        .map(|(_, label)| label)
+        .collect();
+    let last = labels.pop().unwrap_or_default();
+    if labels.is_empty() {
         last.to_owned()
     } else {
-        format!("{} and {last}", words.join(", "))
+        format!("{} and {last}", labels.join(", "))
     }
 }
 
@@ -212,17 +235,18 @@ impl CheckDriftCommand {
     fn warn_of_net_admin_targets(
         &self,
         ctx: &Context,
-        found: &[ObjectReconcileOutcome],
+        outcomes: &[ObjectReconcileOutcome],
         out: &ConsolePrinter,
     ) {
-        let is_due = |one: &&ObjectReconcileOutcome| {
-            one.diff.remedy == Some(DriftRemedy::Repair) && !one.diff.restarted
+        let needs_repair = |outcome: &&ObjectReconcileOutcome| {
+            outcome.diff.remedy == Some(DriftRemedy::Repair) && !outcome.diff.restarted
         };
-        let records = found
+        let records = outcomes
             .iter()
-            .filter(is_due)
-            .filter_map(|one| one.object.attachment_record());
-        let records = records.filter(|record| check::has_net_admin(ctx, record));
+            .filter(needs_repair)
+            .filter_map(|outcome| outcome.object.attachment_record())
+            .filter(|record| check::has_net_admin(ctx, record));
+
         for target in BTreeSet::from_iter(records.map(|record| record.owner.target.to_string())) {
             let advice = if self.repair {
                 "if the repair has undone its VPN or its routes, restart it"
@@ -235,37 +259,43 @@ impl CheckDriftCommand {
         }
     }
 
-    fn object_drift_to_json(&self, ctx: &Context, one: &ObjectReconcileOutcome) -> Value {
-        let fields = match one.object.attachment_record() {
+    fn object_drift_to_json(&self, ctx: &Context, outcome: &ObjectReconcileOutcome) -> Value {
+        let fields = match outcome.object.attachment_record() {
             Some(record) => json!(AttachmentView::from(record)),
-            None => one.object.json_id_fields(),
+            None => outcome.object.json_id_fields(),
         };
         let mut row = json!({ "host": ctx.host });
         for (name, value) in fields.as_object().into_iter().flatten() {
             row[name] = value.clone();
         }
-        let refused = (self.repair && is_record_unreadable(one)).then_some(false);
-        row["drift"] = json!(one.diff.lines);
-        row["repaired"] = json!(one.repair.as_ref().map(Result::is_ok).or(refused));
+
+        let unrepairable = (self.repair && is_record_unreadable(outcome)).then_some(false);
+        row["drift"] = json!(outcome.diff.lines);
+        row["repaired"] = json!(outcome.repair.as_ref().map(Result::is_ok).or(unrepairable));
         row
     }
 
-    fn require_no_drift(&self, found: &[ObjectReconcileOutcome]) -> Result<()> {
-        let is_wrong = |one: &&ObjectReconcileOutcome| {
-            !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())))
+    fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
+        let has_drift = |outcome: &&ObjectReconcileOutcome| {
+            !outcome.diff.lines.is_empty() && !matches!(outcome.repair, Some(Ok(())))
         };
-        let wrong = || found.iter().filter(is_wrong);
-        let count = wrong().count();
-        let total = found.len();
-        let what = format_checked_object_kinds(found);
+        let drifted = || outcomes.iter().filter(has_drift);
+        let count = drifted().count();
+        let total = outcomes.len();
+        let kinds = format_checked_object_kinds(outcomes);
         if count == 0 {
             return Ok(());
         }
-        let mut error = Error::failed(format!("{count} of {total} {what} differ from the records"));
-        let remedies: BTreeSet<_> = wrong().filter_map(|one| one.diff.remedy.as_ref()).collect();
+
+        let mut error = Error::failed(format!(
+            "{count} of {total} {kinds} differ from the records"
+        ));
+        let remedies: BTreeSet<_> = drifted()
+            .filter_map(|outcome| outcome.diff.remedy.as_ref())
+            .collect();
         if remedies.contains(&DriftRemedy::Repair) {
             error = error.with_hint(match self.repair {
-                true if wrong().any(|one| one.kind == ObjectKind::Attachment) => {
+                true if drifted().any(|outcome| outcome.kind == ObjectKind::Attachment) => {
                     "fix the problem reported for each item, or remove the attachment with \
                      `netpipe detach`"
                 }
@@ -273,16 +303,24 @@ impl CheckDriftCommand {
                 false => "`netpipe check --repair` restores them",
             });
         }
-        let stopped = remedies.iter().filter_map(|remedy| match remedy {
-            DriftRemedy::Start(name) => name.as_deref(),
-            _ => None,
-        });
-        let stopped = stopped.collect::<Vec<_>>().join(" ");
-        let start = (!stopped.is_empty()).then_some(DriftRemedy::Start(Some(stopped)));
-        let others = remedies
+
+        let stopped = remedies
+            .iter()
+            .filter_map(|remedy| match remedy {
+                DriftRemedy::Start(name) => name.as_deref(),
+                _ => None,
+            })
+            .collect::<Vec<_>>()
+            .join(" ");
+        let start_remedy = (!stopped.is_empty()).then_some(DriftRemedy::Start(Some(stopped)));
+
+        let other_remedies = remedies
             .into_iter()
-            .filter(|it| !matches!(it, DriftRemedy::Repair | DriftRemedy::Start(Some(_))));
-        let hints = start.iter().chain(others).filter_map(DriftRemedy::hint);
+            .filter(|remedy| !matches!(remedy, DriftRemedy::Repair | DriftRemedy::Start(Some(_))));
+        let hints = start_remedy
+            .iter()
+            .chain(other_remedies)
+            .filter_map(DriftRemedy::hint);
         Err(hints.fold(error, Error::with_hint))
     }
 }

@@ -1,4 +1,4 @@
-//! `netpipe completions`, and the answers to the shells that have its script.
+//! The `netpipe completions` command, and the completion candidates that its shell scripts request.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -17,8 +17,9 @@ use netpipe_dns::NameTablesByTenant;
 use netpipe_host::setup::man_pages::COMPLETION_ENV_VAR;
 use netpipe_sys::signal::Interrupt;
 
-/// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
-/// clap's function, and takes what stays from its answers.
+/// A Bash wrapper around clap's completion function. Bash splits words at `:`, `=` and `@`, and
+/// replaces only the last piece. The wrapper joins the pieces for clap, and strips the earlier
+/// pieces from the candidates.
 const BASH_WORD_JOIN_SCRIPT: &str = r#"_netpipe() {
     local rest=${COMP_LINE:0:COMP_POINT} joined=() piece
     for piece in "${COMP_WORDS[@]:0:COMP_CWORD+1}"; do
@@ -59,8 +60,10 @@ impl CompletionsCommand {
 
 pub(super) fn generate_script(name: &str) -> Result<String> {
     let shells = Shells::builtins();
-    let shell = shells.completer(name);
-    let shell = shell.ok_or_else(|| Error::usage("no such shell"))?;
+    let shell = shells
+        .completer(name)
+        .ok_or_else(|| Error::usage("no such shell"))?;
+
     let mut script = Vec::new();
     shell
         .write_registration(
@@ -71,57 +74,67 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
             &mut script,
         )
         .or_fail_with(|| "cannot write the script".into())?;
-    let own = String::from_utf8_lossy(&script);
+
+    let clap_script = String::from_utf8_lossy(&script);
     Ok(match name {
         "bash" => {
             BASH_WORD_JOIN_SCRIPT.to_owned()
-                + &own.replace("-F _clap_complete_netpipe", "-F _netpipe")
+                + &clap_script.replace("-F _clap_complete_netpipe", "-F _netpipe")
         }
-        _ => own.into(),
+        _ => clap_script.into(),
     })
 }
 
-/// Answers a shell, if one asks; whether it did.
-pub fn print_candidates_if_shell_asks(words: &[OsString]) -> bool {
-    let asked = std::env::var_os(COMPLETION_ENV_VAR).is_some();
-    let here = std::env::current_dir().ok();
-    let all = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
-    asked && all.try_complete(words, here.as_deref()).unwrap_or(true)
+/// Prints completion candidates if a shell's completion script started this process. Returns
+/// whether the call was such a request.
+pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
+    let is_completion_request = std::env::var_os(COMPLETION_ENV_VAR).is_some();
+    let current_dir = std::env::current_dir().ok();
+    let completer = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
+    is_completion_request
+        && completer
+            .try_complete(args, current_dir.as_deref())
+            .unwrap_or(true)
 }
 
-/// All commands, also those that clap does not parse.
+/// Builds the command tree for completion, including `help` and `version`, which clap does not
+/// parse.
 fn build_completion_command() -> clap::Command {
     let root = add_name_completers(super::build_clap_command(), "").disable_help_subcommand(true);
-    let commands = root.get_subcommands().map(clap::Command::get_name);
-    let all = commands.chain(help_overview::HELP_TOPICS.map(|(topic, _)| topic));
-    let all: Vec<_> = all.map(str::to_owned).collect();
+    let topic_names: Vec<_> = root
+        .get_subcommands()
+        .map(clap::Command::get_name)
+        .chain(help_overview::HELP_TOPICS.map(|(topic, _)| topic))
+        .map(str::to_owned)
+        .collect();
     let topics =
-        ArgValueCandidates::new(move || all.iter().map(CompletionCandidate::new).collect());
+        ArgValueCandidates::new(move || topic_names.iter().map(CompletionCandidate::new).collect());
+
     let help = clap::Command::new("help").arg(clap::Arg::new("topic").add(topics));
     root.subcommands([help, clap::Command::new("version")])
 }
 
-/// Reads names from this host.
+/// A function that lists the names of one kind of object on this host.
 type ListNamesFn = fn(&Context) -> Vec<String>;
 
-/// The command with the names that its arguments may have.
+/// Adds completion of object names to the arguments of `command` and of its subcommands.
 fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let command =
         command.mut_args(
             |arg| match name_lister_for_arg(parent, arg.get_id().as_str()) {
-                // A new interface has no name yet.
+                // `attach -i` names a new interface, so the existing names are no candidates.
                 Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
                 Some(_) if arg.get_id() == "link" => {
                     arg.add(ArgValueCompleter::new(complete_link_arg))
                 }
-                Some(names) => arg.add(ArgValueCandidates::new(move || {
-                    read_object_names_as_candidates(names)
+                Some(list_names) => arg.add(ArgValueCandidates::new(move || {
+                    read_object_names_as_candidates(list_names)
                 })),
                 None => arg,
             },
         );
-    command.mut_subcommands(|below| add_name_completers(below, &name))
+    command.mut_subcommands(|subcommand| add_name_completers(subcommand, &name))
 }
 
 fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
@@ -145,47 +158,49 @@ fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
 }
 
 fn list_dns_names(ctx: &Context) -> Vec<String> {
-    let found = NameTablesByTenant::read(ctx);
-    let all = found.iter().flat_map(NameTablesByTenant::all_name_tables);
-    let names = all
+    let tables = NameTablesByTenant::read(ctx);
+    let names = tables
+        .iter()
+        .flat_map(NameTablesByTenant::all_name_tables)
         .flat_map(netpipe_dns::NameTable::all_records)
-        .map(|one| one.name.clone());
+        .map(|record| record.name.clone());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-/// Completes LINK, also behind a kind such as `macvlan:`.
-fn complete_link_arg(typed: &OsStr) -> Vec<CompletionCandidate> {
-    let typed = typed.to_str().unwrap_or_default();
-    let (kind, start) = typed.split_at(typed.find(':').map_or(0, |colon| colon + 1));
-    let names: ListNamesFn = match kind {
+/// Completes a `LINK` argument, including the name after a prefix such as `macvlan:`.
+fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
+    let input = input.to_str().unwrap_or_default();
+    let (kind, name_prefix) = input.split_at(input.find(':').map_or(0, |colon| colon + 1));
+    let list_names: ListNamesFn = match kind {
         "" => completion::list_attachable_links,
         "net:" => completion::list_networks,
         "veth:" => completion::list_container_and_netns_names,
         "bridge:" | "ovs:" => completion::list_bridges,
         _ => completion::list_host_interfaces,
     };
-    let fitting = read_candidate_names(names)
+
+    read_candidate_names(list_names)
         .into_iter()
-        .filter(|name| name.starts_with(start));
-    fitting
+        .filter(|name| name.starts_with(name_prefix))
         .map(|name| CompletionCandidate::new(format!("{kind}{name}")))
         .collect()
 }
 
-fn read_object_names_as_candidates(names: ListNamesFn) -> Vec<CompletionCandidate> {
-    read_candidate_names(names)
+fn read_object_names_as_candidates(list_names: ListNamesFn) -> Vec<CompletionCandidate> {
+    read_candidate_names(list_names)
         .into_iter()
         .map(CompletionCandidate::new)
         .collect()
 }
 
-fn read_candidate_names(names: ListNamesFn) -> Vec<String> {
-    // With the variables that give options their defaults.
+fn read_candidate_names(list_names: ListNamesFn) -> Vec<String> {
+    // Parse a dummy command line, so that the global options get their defaults from the
+    // environment.
     let cli = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from));
     let ctx = cli.and_then(|cli| {
         cli.global
             .build_context(StoreAccessMode::Read, Interrupt::default())
             .ok()
     });
-    ctx.map(|ctx| names(&ctx)).unwrap_or_default()
+    ctx.map(|ctx| list_names(&ctx)).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `netpipe compose`
+//! The `netpipe compose` command, through which Docker Compose uses netpipe as a provider.
 
 use std::ffi::{OsStr, OsString};
 
@@ -104,33 +104,35 @@ define_json_view! {
     }
 }
 
-/// The words for clap, and whether Compose is the caller. If it is, options without a value are dropped:
-/// a variable in compose.yaml left them empty.
-pub fn strip_empty_provider_options(mut words: Vec<OsString>) -> (Vec<OsString>, bool) {
-    let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
-    let is_verb = |word: &OsString| ["up", "down", "stop"].iter().any(|verb| word == verb);
-    let listens = word(1) == Some("compose") && words.iter().any(is_verb);
-    if listens {
-        let empty = |word: &OsStr| {
-            let word = word.as_encoded_bytes();
-            word.starts_with(b"--") && word.ends_with(b"=") && !word.starts_with(b"--project")
+/// Returns the arguments for clap, and whether Compose is the caller. For a call from Compose,
+/// drops options with an empty value, which result from an empty variable in compose.yaml.
+pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, bool) {
+    let arg_at = |index: usize| args.get(index).and_then(|arg_at| arg_at.to_str());
+    let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
+    let called_by_compose = arg_at(1) == Some("compose") && args.iter().any(is_verb);
+
+    if called_by_compose {
+        let is_empty_option = |arg: &OsStr| {
+            let arg = arg.as_encoded_bytes();
+            arg.starts_with(b"--") && arg.ends_with(b"=") && !arg.starts_with(b"--project")
         };
-        words.retain(|word| !empty(word));
+        args.retain(|arg| !is_empty_option(arg));
     }
-    (words, listens)
+    (args, called_by_compose)
 }
 
-/// Reports a refused command line as a message, because Compose hides stderr.
+/// Reports a usage error as a provider message on stdout, because Compose hides stderr.
 pub fn print_usage_error_for_compose(out: &ConsolePrinter, error: &clap::Error) {
     let text = error.to_string();
-    let mut told = text
+    let mut lines = text
         .lines()
         .map(str::trim)
         .take_while(|line| !line.starts_with("Usage:"))
         .filter(|line| !line.is_empty() && !line.starts_with("For more information"))
         .map(|line| line.trim_start_matches("error: "));
-    let first = told.next().unwrap_or("the command line cannot be read");
-    let hints: Vec<_> = told.map(Into::into).collect();
+
+    let first = lines.next().unwrap_or("the command line cannot be read");
+    let hints: Vec<_> = lines.map(Into::into).collect();
     print_provider_message(out, &ProviderMessage::error(first, &hints));
 }
 
@@ -143,33 +145,36 @@ impl RunCommand for ComposeProviderCommand {
     fn store_access(&self) -> StoreAccessMode {
         StoreAccessMode::from_read_only_flag(match &self.command {
             ComposeSubcommand::Metadata | ComposeSubcommand::List => true,
-            ComposeSubcommand::Up(wanted) => wanted.service.dry_run,
+            ComposeSubcommand::Up(up_args) => up_args.service.dry_run,
             ComposeSubcommand::Down(service) | ComposeSubcommand::Stop(service) => service.dry_run,
         })
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let project = self.project_name;
-        let send = |all: Vec<ProviderMessage>| {
-            all.iter()
-                .for_each(|message| print_provider_message(out, message));
+        let print_messages = |messages: Vec<ProviderMessage>| {
+            for message in &messages {
+                print_provider_message(out, message);
+            }
         };
-        let work = || match self.command {
+
+        let run_subcommand = || match self.command {
             ComposeSubcommand::Metadata => {
                 out.write_raw(format!("{}\n", metadata::describe_all_options_as_json()).as_bytes());
                 Ok(())
             }
             ComposeSubcommand::List => print_provider_service_table(ctx, project.as_ref(), out),
-            ComposeSubcommand::Up(wanted) => {
+            ComposeSubcommand::Up(up_args) => {
                 let project = require_project_name(project)?;
-                let segment = wanted.options.to_validated_request()?;
-                if wanted.service.dry_run {
+                let request = up_args.options.to_validated_request()?;
+                if up_args.service.dry_run {
                     out.print_dry_run_commands(Ok(options::format_commands_equivalent_to_up(
-                        &wanted.options,
-                        &segment,
+                        &up_args.options,
+                        &request,
                     )))
                 } else {
-                    provider::handle_up(ctx, &project, &wanted.service.service, &segment).map(send)
+                    provider::handle_up(ctx, &project, &up_args.service.service, &request)
+                        .map(print_messages)
                 }
             }
             ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => {
@@ -180,14 +185,17 @@ impl RunCommand for ComposeProviderCommand {
                         &service,
                     ))
                 } else {
-                    provider::handle_down(ctx, &require_project_name(project)?, &service).map(send)
+                    provider::handle_down(ctx, &require_project_name(project)?, &service)
+                        .map(print_messages)
                 }
             }
             ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
-                provider::build_stop_reply(ctx, &require_project_name(project)?, &service).map(send)
+                provider::build_stop_reply(ctx, &require_project_name(project)?, &service)
+                    .map(print_messages)
             }
         };
-        let outcome = work();
+
+        let outcome = run_subcommand();
         for warning in ctx.take_warnings() {
             print_provider_message(out, &ProviderMessage::Info(format!("warning: {warning}")));
         }
@@ -224,9 +232,10 @@ fn print_provider_service_table(
     project: Option<&ComposeName>,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let mut all = compose_provider::list_services_of_all_projects(ctx)?;
-    all.retain(|record| project.is_none_or(|project| *project == record.project));
-    let row = |view: &ComposeServiceView<'_>| {
+    let mut records = compose_provider::list_services_of_all_projects(ctx)?;
+    records.retain(|record| project.is_none_or(|project| *project == record.project));
+
+    let format_row = |view: &ComposeServiceView<'_>| {
         vec![
             view.project.to_string(),
             view.service.to_string(),
@@ -237,7 +246,11 @@ fn print_provider_service_table(
             comma_list_or_dash(&view.made),
         ]
     };
-    let head = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";
-    out.print_json_or_table(head, all.iter().map(ComposeServiceView::from), row);
+    let header = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";
+    out.print_json_or_table(
+        header,
+        records.iter().map(ComposeServiceView::from),
+        format_row,
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `netpipe denied`
+//! The `netpipe denied` command, which shows the traffic that access lists have denied.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -56,30 +56,42 @@ impl RunCommand for DeniedTrafficCommand {
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let target = self.target.map(TargetArg::into_target_as_container);
-        let survey = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
+        let deny_logs = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
         let target = target.as_ref();
-        let rows = survey.build_denied_rows(target);
-        // Without the store, the containers of other hosts are not known.
-        if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
-            survey.require_known_target(target)?;
+        let rows = deny_logs.build_denied_rows(target);
+
+        // Report an unknown target only if the store is reachable: otherwise the containers of
+        // other hosts cannot be looked up.
+        if let Some(target) = target
+            && rows.is_empty()
+            && !ctx.records.is_offline()
+        {
+            deny_logs.require_known_target(target)?;
         }
         if rows.iter().any(|row| row.is_masqueraded) {
             ctx.warn(MASQUERADED_CLIENT_WARNING.to_owned());
         }
+
         if self.suggest {
-            let all = survey.suggest_access_lists(target);
-            let changed = Vec::from_iter(all.iter().filter(|it| !it.is_repeated));
-            out.print_json(&json!({ "suggestions": changed, "gaps": survey.gaps }));
-            let gaps = survey.gaps.iter();
-            gaps.for_each(|gap| out.print_line(&format!("# incomplete: {}", gap.why)));
-            suggestions_to_compose_yaml(&all)
-                .iter()
-                .for_each(|line| out.print_line(line));
+            let suggestions = deny_logs.suggest_access_lists(target);
+            let changed = Vec::from_iter(
+                suggestions
+                    .iter()
+                    .filter(|suggestion| !suggestion.is_repeated),
+            );
+            out.print_json(&json!({ "suggestions": changed, "gaps": deny_logs.gaps }));
+            for gap in &deny_logs.gaps {
+                out.print_line(&format!("# incomplete: {}", gap.why));
+            }
+            for line in suggestions_to_compose_yaml(&suggestions) {
+                out.print_line(&line);
+            }
             return Ok(());
         }
-        out.print_json(&json!({ "traffic": rows, "gaps": survey.gaps }));
+
+        out.print_json(&json!({ "traffic": rows, "gaps": deny_logs.gaps }));
         if rows.is_empty() {
-            out.print_line(&format_nothing_denied(&survey, target));
+            out.print_line(&format_nothing_denied(&deny_logs, target));
         } else {
             print_table(&rows, ctx.records.is_shared(), out);
         }
@@ -87,100 +99,127 @@ impl RunCommand for DeniedTrafficCommand {
     }
 }
 
-fn format_nothing_denied(survey: &CollectedDenyLogs, target: Option<&Target>) -> String {
-    let of = target.map(|target| format!(" from or to {target}"));
-    let of = of.unwrap_or_default();
+fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>) -> String {
+    let target_text = target
+        .map(|target| format!(" from or to {target}"))
+        .unwrap_or_default();
     let hours = DENY_LOG_TIMEOUT.as_secs() / 3600;
-    if !survey.gaps.is_empty() {
-        format!("nothing{of} was denied on the hosts that have answered")
-    } else if survey.has_access_lists(target) {
-        format!("nothing{of} was denied in the last {hours} hours that the lists do not allow now")
+
+    if !deny_logs.gaps.is_empty() {
+        format!("nothing{target_text} was denied on the hosts that have answered")
+    } else if deny_logs.has_access_lists(target) {
+        format!(
+            "nothing{target_text} was denied in the last {hours} hours that the lists do not allow now"
+        )
     } else {
         format!(
-            "nothing{of} was denied, because there is no access list; to record connections \
+            "nothing{target_text} was denied, because there is no access list; to record connections \
              without blocking them, run: netpipe network add NETWORK --in watch --out watch"
         )
     }
 }
 
-fn print_table(rows: &[DeniedTrafficRow], has_hosts: bool, out: &ConsolePrinter) {
-    let has_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
-    let mut head = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
-    head.extend(has_tenants.then_some("TENANT"));
-    head.extend(has_hosts.then_some("HOST"));
-    head.extend(["LIST", "ALLOW WITH"]);
-    let cells = |row: &DeniedTrafficRow| {
+fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter) {
+    let show_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
+    let mut header = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
+    header.extend(show_tenants.then_some("TENANT"));
+    header.extend(show_hosts.then_some("HOST"));
+    header.extend(["LIST", "ALLOW WITH"]);
+
+    let format_row = |row: &DeniedTrafficRow| {
         let is_denied = row.state == AccessVerdict::Denied;
-        let tone = if is_denied {
+        let colour = if is_denied {
             StatusColour::Bad
         } else {
             StatusColour::Warn
         };
         let trace = if row.only_trace { " (trace)" } else { "" };
+
         let mut cells = vec![
             row.from.clone(),
             row.to.clone(),
             row.traffic.to_string(),
             row.packets.to_string(),
-            out.colourize(tone, row.state.as_str()) + trace,
+            out.colourize(colour, row.state.as_str()) + trace,
         ];
-        cells.extend(has_tenants.then(|| row.tenant.to_string()));
-        cells.extend(has_hosts.then(|| join_with_commas(&row.hosts)));
+        cells.extend(show_tenants.then(|| row.tenant.to_string()));
+        cells.extend(show_hosts.then(|| join_with_commas(&row.hosts)));
         cells.push(format!("{} of {}", row.list.as_str(), row.of));
-        let hidden = row.is_masqueraded.then_some("(masqueraded)");
-        cells.push(hidden.unwrap_or(&row.entry).to_owned());
+        let masquerade_label = row.is_masqueraded.then_some("(masqueraded)");
+        cells.push(masquerade_label.unwrap_or(&row.entry).to_owned());
         cells
     };
-    out.print_table_to_fit(&head, &["HOST"], rows.iter().map(cells));
+
+    out.print_table_to_fit(&header, &["HOST"], rows.iter().map(format_row));
 }
 
-/// The lines of one document for each Compose project, and of one for each tenant's other containers.
-fn suggestions_to_compose_yaml(all: &[AccessListSuggestion]) -> Vec<String> {
-    if all.is_empty() {
+/// Formats the suggestions as lines of YAML: one document for each Compose project, and one for
+/// each tenant's containers outside Compose.
+fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<String> {
+    if suggestions.is_empty() {
         return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
     }
+
     let mut lines = Vec::new();
-    let title = |one: &AccessListSuggestion| match &one.project {
+    let title_of = |suggestion: &AccessListSuggestion| match &suggestion.project {
         Some(project) => format!("# project {project}"),
-        None => format!("# tenant {}", one.tenant),
+        None => format!("# tenant {}", suggestion.tenant),
     };
-    for own in all.chunk_by(|one, other| title(one) == title(other)) {
-        lines.extend((!lines.is_empty()).then(|| "---".to_owned()));
-        lines.push(title(&own[0]));
+
+    for document in suggestions.chunk_by(|a, b| title_of(a) == title_of(b)) {
+        if !lines.is_empty() {
+            lines.push("---".to_owned());
+        }
+        lines.push(title_of(&document[0]));
         lines.push("services:".into());
-        let name = |one: &AccessListSuggestion| {
-            one.compose_service.as_ref().unwrap_or(&one.service).clone()
+
+        let service_name_of = |suggestion: &AccessListSuggestion| {
+            suggestion
+                .compose_service
+                .as_ref()
+                .unwrap_or(&suggestion.service)
+                .clone()
         };
-        for one in own
-            .chunk_by(|one, other| name(one) == name(other))
-            .map(|same| &same[0])
+        for suggestion in document
+            .chunk_by(|a, b| service_name_of(a) == service_name_of(b))
+            .map(|replicas| &replicas[0])
         {
-            if let Some(command) = &one.command {
-                let all = [command].into_iter().chain(&one.notes);
-                lines.extend(all.map(|line| format!("  # {}: {line}", one.service)));
+            if let Some(command) = &suggestion.command {
+                let comments = [command].into_iter().chain(&suggestion.notes);
+                lines.extend(comments.map(|line| format!("  # {}: {line}", suggestion.service)));
                 continue;
             }
-            lines.push(format!("  {}:", quote_yaml_key(&name(one))));
+
+            lines.push(format!(
+                "  {}:",
+                quote_yaml_key(&service_name_of(suggestion))
+            ));
             lines.push("    labels:".into());
-            lines.extend(one.notes.iter().map(|note| format!("      # {note}")));
-            // No list has a character that needs an escape in double quotes.
-            let inbound = one.inbound.iter();
+            lines.extend(
+                suggestion
+                    .notes
+                    .iter()
+                    .map(|note| format!("      # {note}")),
+            );
+            // Access lists contain no character that needs escaping inside double quotes.
+            let inbound = suggestion.inbound.iter();
             lines.extend(inbound.map(|list| format!("      netpipe.in: \"{list}\"")));
-            let outbound = one.outbound.iter();
+            let outbound = suggestion.outbound.iter();
             lines.extend(outbound.map(|list| format!("      netpipe.out: \"{list}\"")));
         }
     }
     lines
 }
 
-/// A service's name, in quotes if YAML would read it as something else.
+/// Quotes a service name if YAML would not parse the bare name as a string.
 fn quote_yaml_key(name: &str) -> String {
-    let words = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+    let yaml_keywords = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        && !words.contains(&name.to_ascii_lowercase().as_str());
+        && !yaml_keywords.contains(&name.to_ascii_lowercase().as_str());
+
     if is_plain {
         name.to_owned()
     } else {
@@ -194,7 +233,7 @@ mod tests {
 
     #[test]
     fn each_tenant_is_a_document_whose_names_stay_text() {
-        let one = |tenant: &str, service: &str| AccessListSuggestion {
+        let suggestion = |tenant: &str, service: &str| AccessListSuggestion {
             project: None,
             compose_service: None,
             tenant: tenant.parse().unwrap(),
@@ -209,8 +248,10 @@ mod tests {
         let expected = format!(
             "# tenant a\nservices:\n  web:\n{labels}\n---\n# tenant b\nservices:\n  \"no\":\n{labels}"
         );
+
         assert_eq!(
-            suggestions_to_compose_yaml(&[one("a", "web"), one("b", "no")]).join("\n"),
+            suggestions_to_compose_yaml(&[suggestion("a", "web"), suggestion("b", "no")])
+                .join("\n"),
             expected
         );
     }

@@ -1,4 +1,4 @@
-//! `netpipe detach`
+//! The `netpipe detach` command, which disconnects a container from a network.
 
 use clap::Args;
 
@@ -43,7 +43,7 @@ pub struct DetachCommand {
     dry_run: bool,
 }
 
-/// What the arguments select.
+/// The attachments that the arguments of `detach` select, or the reason why they select none.
 enum DetachScope {
     Interfaces(Target, InterfaceSelector),
     NoInterface(Target),
@@ -63,23 +63,24 @@ impl DetachCommand {
                 return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(name.clone())));
             }
         };
+
         if let Some(name) = ctx.unknown_target_as_listed_name(&target)?
             && let Some(scope) = self.select_by_name(ctx, &name)?
         {
             return Ok(scope);
         }
 
-        let which = match &self.ifname {
+        let selector = match &self.ifname {
             Some(name) => select::resolve_search_term_to_ifname(ctx, &target, name)?
                 .map(InterfaceSelector::Named),
             None if self.all => Some(InterfaceSelector::All),
             None => Some(InterfaceSelector::Only),
         };
-        let Some(which) = which else {
+        let Some(selector) = selector else {
             spelling::reject_misspelled_target(ctx, &target)?;
             return Ok(DetachScope::NoInterface(target));
         };
-        Ok(DetachScope::Interfaces(target, which))
+        Ok(DetachScope::Interfaces(target, selector))
     }
 
     fn select_by_name(
@@ -89,12 +90,12 @@ impl DetachCommand {
     ) -> Result<Option<DetachScope>> {
         let owner = select::select_by_address_or_host_ifname(ctx, name, self.ifname.as_ref())?;
         Ok(owner.map(|owner| {
-            let which = if self.all {
+            let selector = if self.all {
                 InterfaceSelector::All
             } else {
                 InterfaceSelector::Named(owner.ifname)
             };
-            DetachScope::Interfaces(owner.target, which)
+            DetachScope::Interfaces(owner.target, selector)
         }))
     }
 }
@@ -134,14 +135,15 @@ impl DetachCommand {
         out: &ConsolePrinter,
     ) -> Result<()> {
         let (target, outcome) = match self.select_attachments(ctx, target)? {
-            DetachScope::Interfaces(target, which) if self.dry_run => {
-                return out
-                    .print_dry_run_commands(dry_run::plan_detach_commands(ctx, &target, &which));
+            DetachScope::Interfaces(target, selector) if self.dry_run => {
+                return out.print_dry_run_commands(dry_run::plan_detach_commands(
+                    ctx, &target, &selector,
+                ));
             }
             _ if self.dry_run => return out.print_dry_run_commands(Ok(Vec::new())),
-            DetachScope::Interfaces(target, which) => (
+            DetachScope::Interfaces(target, selector) => (
                 target.to_string(),
-                detach::detach_interfaces(ctx, &target, &which)?,
+                detach::detach_interfaces(ctx, &target, &selector)?,
             ),
             DetachScope::NoInterface(target) => {
                 let outcome = DetachOutcome {
@@ -163,13 +165,14 @@ impl DetachCommand {
             let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
             out.print_line(&line);
         }
+
         if outcome.removed.is_empty() {
-            let others = if outcome.others.is_empty() {
+            let remaining_text = if outcome.others.is_empty() {
                 String::new()
             } else {
                 format!(", which has {}", comma_list_or_dash(&outcome.others))
             };
-            out.print_line(&format!("nothing to detach: {target}{others}"));
+            out.print_line(&format!("nothing to detach: {target}{remaining_text}"));
         }
         Ok(())
     }

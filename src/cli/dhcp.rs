@@ -1,4 +1,4 @@
-//! `netpipe dhcp`
+//! The `netpipe dhcp` commands, which list, renew and release leases.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
@@ -76,7 +76,9 @@ struct LeaseView<'a> {
     ifname: &'a str,
     #[serde(flatten)]
     lease: &'a AddressLease,
+    /// The lease's remaining seconds, or `None` for an infinite lease.
     left: Option<u32>,
+    /// The PID of the process that renews the lease, if any.
     holder: Option<u32>,
 }
 
@@ -84,7 +86,8 @@ impl RunCommand for DhcpCommand {
     fn store_access(&self) -> StoreAccessMode {
         match self {
             Self::List { .. } => StoreAccessMode::Read,
-            // A link that was repaired during an outage needs a process that renews its leases.
+            // `dhcp hold` must also work while the store is unreachable: a link that was repaired
+            // during the outage needs its leases renewed.
             Self::Hold { .. } => StoreAccessMode::RESTORE,
             _ => StoreAccessMode::Claim,
         }
@@ -93,21 +96,29 @@ impl RunCommand for DhcpCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List { target } => print_leases(ctx, out, target.as_ref()),
-            Self::Hold { which, background } => {
-                let manner = if background {
+            Self::Hold {
+                which: attachment,
+                background,
+            } => {
+                let process_mode = if background {
                     RenewerProcessMode::Background
                 } else {
                     RenewerProcessMode::Foreground
                 };
-                run_or_spawn_lease_renewer(ctx, out, &which.resolve_attachment_id(ctx)?, manner)
+                run_or_spawn_lease_renewer(
+                    ctx,
+                    out,
+                    &attachment.resolve_attachment_id(ctx)?,
+                    process_mode,
+                )
             }
-            Self::Renew(which) => print_renew_or_release_result(
-                dhcp::renew_leases(ctx, &which.resolve_attachment_id(ctx)?),
+            Self::Renew(attachment) => print_renew_or_release_result(
+                dhcp::renew_leases(ctx, &attachment.resolve_attachment_id(ctx)?),
                 "renewed",
                 out,
             ),
-            Self::Release(which) => print_renew_or_release_result(
-                dhcp::release_leases(ctx, &which.resolve_attachment_id(ctx)?),
+            Self::Release(attachment) => print_renew_or_release_result(
+                dhcp::release_leases(ctx, &attachment.resolve_attachment_id(ctx)?),
                 "released",
                 out,
             ),
@@ -134,6 +145,7 @@ fn print_renew_or_release_result(
     let target = &record.owner.target;
     let ifname = &record.owner.ifname;
     let addresses = comma_list_or_dash(record.leasing.addresses());
+
     let line = format!("{verb}: {target} {ifname} with {addresses}");
     out.print_json_or_line(&AttachmentView::from(&record), &line);
     Ok(())
@@ -143,25 +155,27 @@ pub fn run_or_spawn_lease_renewer(
     ctx: &Context,
     out: &ConsolePrinter,
     owner: &AttachmentId,
-    manner: RenewerProcessMode,
+    process_mode: RenewerProcessMode,
 ) -> Result<()> {
     let target = &owner.target;
     let ifname = &owner.ifname;
-    if manner == RenewerProcessMode::Background {
+
+    if process_mode == RenewerProcessMode::Background {
         let pid = renewer_process::start_in_background(ctx, owner)?;
-        let shown = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
+        let view = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
         let line = format!("holding: {target} {ifname} by process {pid}");
-        out.print_json_or_line(&shown, &line);
+        out.print_json_or_line(&view, &line);
         return Ok(());
     }
-    let end = renewer_process::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
-    let shown = json!({ "target": target.to_string(), "ifname": ifname, "end": end });
-    let why = match end {
+
+    let exit_reason = renewer_process::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
+    let view = json!({ "target": target.to_string(), "ifname": ifname, "end": exit_reason });
+    let reason = match exit_reason {
         RenewerExitReason::Gone => "its target no longer exists",
         RenewerExitReason::Detached => "it was detached",
         RenewerExitReason::Stopped => "stopped",
     };
-    out.print_json_or_line(&shown, &format!("ended: {target} {ifname}: {why}"));
+    out.print_json_or_line(&view, &format!("ended: {target} {ifname}: {reason}"));
     Ok(())
 }
 
@@ -177,41 +191,45 @@ fn format_time_left(seconds: u32, out: &ConsolePrinter) -> String {
 
 fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
     let records = dhcp::list_leased_attachments(ctx, target)?;
-    let at = unix_now_secs();
-    let mut rows = Vec::new();
-    let mut lines = Vec::new();
+    let now = unix_now_secs();
+
+    let mut views = Vec::new();
+    let mut table_rows = Vec::new();
     for record in &records {
-        let holder = renewer_process::find_renewer_or_agent_pid(ctx, record);
+        let renewer_pid = renewer_process::find_renewer_or_agent_pid(ctx, record);
         let target = record.owner.target.to_string();
         let ifname = &record.owner.ifname;
-        let line = |kind: LeaseKind, lease: Option<&AddressLease>| {
-            let left = lease.map(|lease| format_time_left(lease.remaining_secs(at), out));
+
+        let format_row = |kind: LeaseKind, lease: Option<&AddressLease>| {
+            let time_left = lease.map(|lease| format_time_left(lease.remaining_secs(now), out));
             vec![
                 target.clone(),
                 ifname.to_string(),
                 kind.to_string(),
                 comma_list_or_dash(lease.map(|lease| lease.address)),
                 comma_list_or_dash(lease.and_then(|lease| lease.server)),
-                comma_list_or_dash(left),
-                comma_list_or_dash(holder),
+                comma_list_or_dash(time_left),
+                comma_list_or_dash(renewer_pid),
             ]
         };
+
         for kind in &record.leasing.asks {
             let mut leases = record.leasing.leases_of_kind(*kind).peekable();
             if leases.peek().is_none() {
-                lines.push(line(*kind, None));
+                table_rows.push(format_row(*kind, None));
             }
-            lines.extend(leases.map(|lease| line(*kind, Some(lease))));
+            table_rows.extend(leases.map(|lease| format_row(*kind, Some(lease))));
         }
-        rows.extend(record.leasing.leases.iter().map(|lease| LeaseView {
+        views.extend(record.leasing.leases.iter().map(|lease| LeaseView {
             target: target.clone(),
             ifname: ifname.as_str(),
-            left: Some(lease.remaining_secs(at)).filter(|left| *left != INFINITE_LEASE_SECS),
-            holder,
+            left: Some(lease.remaining_secs(now)).filter(|seconds| *seconds != INFINITE_LEASE_SECS),
+            holder: renewer_pid,
             lease,
         }));
     }
-    out.print_json(&rows);
-    out.print_table(&split_column_names(TABLE_HEADER), lines);
+
+    out.print_json(&views);
+    out.print_table(&split_column_names(TABLE_HEADER), table_rows);
     Ok(())
 }

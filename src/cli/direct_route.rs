@@ -1,4 +1,5 @@
-//! `netpipe direct-route`
+//! The `netpipe direct-route` commands, which route to the container subnets of other hosts without
+//! a tunnel.
 
 use std::net::IpAddr;
 
@@ -74,41 +75,44 @@ pub struct DirectRouteAddArgs {
     dry_run: bool,
 }
 
-/// A subnet that another host can have, with the grammar of routes.
+/// Parses the container subnet of another host, in the syntax of a route's destination.
 fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> {
-    let refuse = |why: &str| {
+    let reject = |reason: &str| {
         let text = escape_and_truncate(text);
         Err(format!(
-            "`{text}` is not a container subnet: {why}\nhint: write one such as 10.2.0.0/24"
+            "`{text}` is not a container subnet: {reason}\nhint: write one such as 10.2.0.0/24"
         ))
     };
+
     if text.contains(',') {
-        return refuse("it is not an address with a prefix length");
+        return reject("it is not an address with a prefix length");
     }
+
     let destination = parse_for_clap::<RouteSpec>(text)?.destination;
     match destination.ip() {
-        _ if destination.prefix() == 0 => refuse("it includes all addresses"),
-        ip if ip.is_loopback() => refuse("it is a loopback address"),
-        ip if ip.is_multicast() => refuse("it is a multicast group"),
-        IpAddr::V6(v6) if v6.is_unicast_link_local() => refuse("it is link-local"),
-        IpAddr::V4(v4) if v4.is_unspecified() => refuse("it is the unspecified address"),
+        _ if destination.prefix() == 0 => reject("it includes all addresses"),
+        ip if ip.is_loopback() => reject("it is a loopback address"),
+        ip if ip.is_multicast() => reject("it is a multicast group"),
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => reject("it is link-local"),
+        IpAddr::V4(v4) if v4.is_unspecified() => reject("it is the unspecified address"),
         _ => Ok(destination),
     }
 }
 
 fn parse_next_hop(text: &str) -> std::result::Result<IpAddr, String> {
-    let shown = escape_and_truncate(text);
-    let refuse = |why: &str| {
+    let escaped = escape_and_truncate(text);
+    let reject = |reason: &str| {
         Err(format!(
-            "`{shown}` is not a host's address: {why}\nhint: write one such as 192.168.7.2"
+            "`{escaped}` is not a host's address: {reason}\nhint: write one such as 192.168.7.2"
         ))
     };
+
     match text.parse::<IpAddr>() {
-        Err(_) => refuse("it is not an IP address"),
-        Ok(ip) if ip.is_unspecified() => refuse("it is the unspecified address"),
-        Ok(ip) if ip.is_multicast() => refuse("it is a multicast group"),
-        Ok(ip) if ip.is_loopback() => refuse("it is a loopback address"),
-        Ok(IpAddr::V4(v4)) if v4.is_broadcast() => refuse("it is the broadcast address"),
+        Err(_) => reject("it is not an IP address"),
+        Ok(ip) if ip.is_unspecified() => reject("it is the unspecified address"),
+        Ok(ip) if ip.is_multicast() => reject("it is a multicast group"),
+        Ok(ip) if ip.is_loopback() => reject("it is a loopback address"),
+        Ok(IpAddr::V4(v4)) if v4.is_broadcast() => reject("it is the broadcast address"),
         Ok(ip) => Ok(ip),
     }
 }
@@ -149,14 +153,19 @@ impl RunCommand for DirectRouteCommand {
                 }
                 let removed = direct_route::delete_route_to_host_subnet(ctx, subnet)?;
                 sync_nat_with_host_routing(ctx);
-                let what = format!("direct route {subnet}");
-                out.print_change("removed", removed, json!({ "subnet": subnet }), &what);
+                let description = format!("direct route {subnet}");
+                out.print_change(
+                    "removed",
+                    removed,
+                    json!({ "subnet": subnet }),
+                    &description,
+                );
             }
             Self::List => {
-                let all = direct_route::list_records(ctx)?;
+                let records = direct_route::list_records(ctx)?;
                 out.print_json_or_table(
                     TABLE_HEADER,
-                    all.iter().map(DirectRouteView::from),
+                    records.iter().map(DirectRouteView::from),
                     format_table_row,
                 );
             }
@@ -188,17 +197,25 @@ impl DirectRouteAddArgs {
             return Err(Error::usage("0 is not a valid metric for an IPv6 route")
                 .with_hint("the kernel treats 0 as 1024; omit --metric"));
         }
+
         let request = self.to_request();
         if self.dry_run {
             return out.print_dry_run_commands(direct_route::dry_run_add(ctx, &request));
         }
-        let (made, record) = direct_route::add_route_to_host_subnet(ctx, &request)?;
+
+        let (created, record) = direct_route::add_route_to_host_subnet(ctx, &request)?;
         sync_nat_with_host_routing(ctx);
+
         let subnet = record.subnet;
         let via = record.via;
         let dev = &record.dev;
-        let what = format!("direct route {subnet} via {via} dev {dev}");
-        out.print_change("made", made, json!(DirectRouteView::from(&record)), &what);
+        let description = format!("direct route {subnet} via {via} dev {dev}");
+        out.print_change(
+            "made",
+            created,
+            json!(DirectRouteView::from(&record)),
+            &description,
+        );
         Ok(())
     }
 }

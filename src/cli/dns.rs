@@ -1,4 +1,4 @@
-//! `netpipe dns`
+//! The `netpipe dns` command, which shows the DNS records of containers and services.
 
 use clap::Args;
 
@@ -43,56 +43,68 @@ impl RunCommand for ListDnsRecordsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let all = NameTablesByTenant::read(ctx)?;
-        let is_asked =
-            |names: &&NameTable| self.tenant.is_none() || names.tenant() == self.tenant.as_ref();
-        let asked: Vec<_> = all.all_name_tables().filter(is_asked).collect();
-        if let (Some(tenant), true) = (&self.tenant, asked.is_empty()) {
-            let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
-            return Err(missing.with_hint("list the tenants with: netpipe tenant list"));
+        let tables = NameTablesByTenant::read(ctx)?;
+        let is_selected =
+            |table: &&NameTable| self.tenant.is_none() || table.tenant() == self.tenant.as_ref();
+        let selected_tables: Vec<_> = tables.all_name_tables().filter(is_selected).collect();
+        if let Some(tenant) = &self.tenant
+            && selected_tables.is_empty()
+        {
+            let error = Error::not_found(format!("there is no tenant `{tenant}`"));
+            return Err(error.with_hint("list the tenants with: netpipe tenant list"));
         }
-        let found: Vec<_> = asked
+
+        let records: Vec<_> = selected_tables
             .iter()
-            .flat_map(|names| self.find_matching_records(&all, names))
+            .flat_map(|table| self.find_matching_records(&tables, table))
             .collect();
-        if let (Some(name), true) = (&self.name, found.is_empty()) {
+        if let Some(name) = &self.name
+            && records.is_empty()
+        {
             let name = netpipe_spec::escape_and_truncate(name);
-            let missing = Error::not_found(format!("there is no DNS record for `{name}`"));
-            return Err(missing.with_hint("list the DNS records with: netpipe dns"));
+            let error = Error::not_found(format!("there is no DNS record for `{name}`"));
+            return Err(error.with_hint("list the DNS records with: netpipe dns"));
         }
-        let has_tenants = found.iter().any(|one| one.tenant.is_some());
+
+        let has_tenants = records.iter().any(|record| record.tenant.is_some());
         let columns = if has_tenants {
             "NAME NETWORK ADDRESS HOST TENANT"
         } else {
             "NAME NETWORK ADDRESS HOST"
         };
-        out.print_json_or_table(columns, found.into_iter(), |one| {
-            let network = one.network.clone().unwrap_or_default();
+        out.print_json_or_table(columns, records.into_iter(), |record| {
+            let network = record.network.clone().unwrap_or_default();
             let mut row = vec![
-                one.name.clone(),
+                record.name.clone(),
                 network,
-                one.address.to_string(),
-                if one.is_service {
+                record.address.to_string(),
+                if record.is_service {
                     "(service)".into()
                 } else {
-                    one.host.clone()
+                    record.host.clone()
                 },
             ];
-            let tenant = one.tenant.as_ref().map(ToString::to_string);
+            let tenant = record.tenant.as_ref().map(ToString::to_string);
             row.extend(has_tenants.then(|| tenant.unwrap_or_default()));
             row
         });
+
         if self.name.is_none() && !out.is_json() {
-            let tenants: Vec<_> = asked.iter().filter_map(|names| names.tenant()).collect();
-            let is_answered = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
-            for tenant in tenants.into_iter().filter(|_| is_answered) {
-                out.print_line(&format!(
-                    "DNS is served for {tenant} at {}",
-                    join_with_commas(all.tenant_gateways(tenant))
-                ));
+            let tenants: Vec<_> = selected_tables
+                .iter()
+                .filter_map(|table| table.tenant())
+                .collect();
+            let serves_tenants = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
+            if serves_tenants {
+                for tenant in tenants {
+                    out.print_line(&format!(
+                        "DNS is served for {tenant} at {}",
+                        join_with_commas(tables.tenant_gateways(tenant))
+                    ));
+                }
             }
-            if self.tenant.is_none() || !is_answered {
-                probe_and_print_listen_addresses(ctx, out, is_answered)?;
+            if self.tenant.is_none() || !serves_tenants {
+                probe_and_print_listen_addresses(ctx, out, serves_tenants)?;
             }
         }
         Ok(())
@@ -102,16 +114,19 @@ impl RunCommand for ListDnsRecordsCommand {
 impl ListDnsRecordsCommand {
     fn find_matching_records<'n>(
         &self,
-        all: &NameTablesByTenant,
-        names: &'n NameTable,
+        tables: &NameTablesByTenant,
+        table: &'n NameTable,
     ) -> Vec<&'n NameRecord> {
         match &self.name {
-            None => names.all_records().collect(),
+            None => table.all_records().collect(),
             Some(name) => match name.parse() {
-                Ok(ip) => names.reverse_lookup(ip, None).into_iter().collect(),
+                Ok(ip) => table.reverse_lookup(ip, None).into_iter().collect(),
                 Err(_) => {
-                    let tasks = || all.withheld.resolve_tasks_name(names, name);
-                    names.find(name, None).or_else(tasks).unwrap_or_default()
+                    let resolve_tasks = || tables.withheld.resolve_tasks_name(table, name);
+                    table
+                        .find(name, None)
+                        .or_else(resolve_tasks)
+                        .unwrap_or_default()
                 }
             },
         }
@@ -121,19 +136,23 @@ impl ListDnsRecordsCommand {
 fn probe_and_print_listen_addresses(
     ctx: &Context,
     out: &ConsolePrinter,
-    answers_tenants: bool,
+    serves_tenants: bool,
 ) -> Result<()> {
-    let all: Vec<_> = list_listen_addresses(ctx)?
+    let listen_addresses: Vec<_> = list_listen_addresses(ctx)?
         .into_iter()
         .map(|(_, ip)| ip)
         .collect();
-    let mut served = all
+    let mut responding = listen_addresses
         .iter()
         .filter(|server| is_netpipe_dns_at(server.ip()))
         .peekable();
-    if served.peek().is_none() && !answers_tenants {
+
+    if responding.peek().is_none() && !serves_tenants {
         out.print_line(
-            match (agent::query_status(&ctx.state_dir), all.is_empty()) {
+            match (
+                agent::query_status(&ctx.state_dir),
+                listen_addresses.is_empty(),
+            ) {
                 (Err(_), _) => {
                     "DNS is not served: the agent is not running; start it with: netpipe agent"
                 }
@@ -145,7 +164,7 @@ fn probe_and_print_listen_addresses(
             },
         );
     }
-    for server in served {
+    for server in responding {
         out.print_line(&format!("DNS is served at {}", server.ip()));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `netpipe doctor`
+//! The `netpipe doctor` command, which checks that this host can run netpipe.
 
 use std::path::PathBuf;
 
@@ -35,36 +35,45 @@ pub struct DoctorCommand {
 
 impl DoctorCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let all = doctor::run_all_checks(global, &self.root, Interrupt::install_handlers()?)?;
-        out.print_json(&all);
-        let shown = all.iter().filter(|check| self.all || check.matters);
-        let rows: Vec<_> = shown.map(|check| format_finding_row(check, out)).collect();
-        let hidden = all.len() - rows.len();
+        let findings = doctor::run_all_checks(global, &self.root, Interrupt::install_handlers()?)?;
+        out.print_json(&findings);
+
+        let rows: Vec<_> = findings
+            .iter()
+            .filter(|check| self.all || check.matters)
+            .map(|check| format_finding_row(check, out))
+            .collect();
+        let hidden_count = findings.len() - rows.len();
         out.print_table(&split_column_names("CHECK STATUS DETAIL"), rows);
         out.print_line("");
-        if hidden > 0 {
+        if hidden_count > 0 {
             out.print_line(&format!(
-                "`netpipe doctor --all` shows {hidden} more checks"
+                "`netpipe doctor --all` shows {hidden_count} more checks"
             ));
         }
-        let [bad, warnings] = [FindingStatus::Bad, FindingStatus::Warn].map(|status| {
-            let found = all.iter().filter(|it| it.status == status && it.matters);
-            Vec::from_iter(found.map(|check| check.check.as_str()))
+
+        let [failed, warnings] = [FindingStatus::Bad, FindingStatus::Warn].map(|status| {
+            findings
+                .iter()
+                .filter(|check| check.status == status && check.matters)
+                .map(|check| check.check.as_str())
+                .collect::<Vec<_>>()
         });
-        let (tone, verdict) = format_overall_verdict(bad.len(), warnings.len());
-        out.print_line(&format!("verdict: {}", out.colourize(tone, &verdict)));
-        if bad.is_empty() {
+        let (colour, verdict) = format_overall_verdict(failed.len(), warnings.len());
+        out.print_line(&format!("verdict: {}", out.colourize(colour, &verdict)));
+
+        if failed.is_empty() {
             return Ok(());
         }
         Err(Error::failed(format!(
             "netpipe cannot work here: {}",
-            bad.join(", ")
+            failed.join(", ")
         )))
     }
 }
 
-fn format_overall_verdict(bad: usize, warnings: usize) -> (StatusColour, String) {
-    match (bad, warnings) {
+fn format_overall_verdict(failures: usize, warnings: usize) -> (StatusColour, String) {
+    match (failures, warnings) {
         (0, 0) => (StatusColour::Good, "no problems found".into()),
         (0, 1) => (StatusColour::Warn, "1 warning needs attention".into()),
         (0, _) => (
@@ -72,7 +81,7 @@ fn format_overall_verdict(bad: usize, warnings: usize) -> (StatusColour, String)
             format!("{warnings} warnings need attention"),
         ),
         (1, _) => (StatusColour::Bad, "1 check has failed".into()),
-        _ => (StatusColour::Bad, format!("{bad} checks have failed")),
+        _ => (StatusColour::Bad, format!("{failures} checks have failed")),
     }
 }
 
@@ -83,6 +92,7 @@ fn format_finding_row(check: &Finding, out: &ConsolePrinter) -> Vec<String> {
         FindingStatus::Bad => out.colourize(StatusColour::Bad, "bad"),
         FindingStatus::Info => "info".into(),
     };
+
     let mut detail = check.detail.clone();
     if let Some(fix) = &check.fix {
         detail.push_str("\nfix: ");

@@ -1,4 +1,4 @@
-//! `netpipe host drain`
+//! The `netpipe host drain` command, which stops new service connections to a host's backends.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,18 +47,21 @@ impl DrainArgs {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
         let name = escape_and_truncate(host);
-        let undo = format!("netpipe host drain {} --undo", escape_and_truncate(host));
+        let undo_command = format!("netpipe host drain {} --undo", escape_and_truncate(host));
         let timeout = self
             .timeout
             .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
-        let wait = DrainWaitOptions {
-            // A proxy that has not noticed the drain would only connect again.
+        let wait_options = DrainWaitOptions {
+            // With `--close`, wait at least the grace period: a proxy that has not yet noticed the
+            // drain would reconnect.
             timeout: timeout.max(PROXY_GRACE_PERIOD * u32::from(self.close)),
             progress: &ConsolePrinter::print_notice,
         };
+
         if self.shutdown {
-            return drain_for_shutdown(ctx, out, wait);
+            return drain_for_shutdown(ctx, out, wait_options);
         }
+
         require_known_host(ctx, host)?;
         if self.undo {
             let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
@@ -73,9 +76,12 @@ impl DrainArgs {
             );
             return Ok(());
         }
+
         let impact = HostDrainImpactOnServices::read(ctx, host)?;
         let changed = drain::begin_host_drain(ctx, host, None)?;
-        impact.warnings().for_each(|text| out.print_warning(&text));
+        for warning in impact.warnings() {
+            out.print_warning(&warning);
+        }
         if self.no_wait {
             out.print_json(&drain_result_to_json(
                 host,
@@ -86,40 +92,46 @@ impl DrainArgs {
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
-        let stays = format!(
-            "the host stays drained; repeat the command to wait again, or end the drain: {undo}"
+
+        let still_drained_hint = format!(
+            "the host stays drained; repeat the command to wait again, or end the drain: {undo_command}"
         );
-        let left = wait.wait_until_drained(ctx, host, &impact.awaited);
-        let mut left = left.map_err(|error| error.with_hint(&stays))?;
+        let mut remaining = wait_options
+            .wait_until_drained(ctx, host, &impact.awaited)
+            .map_err(|error| error.with_hint(&still_drained_hint))?;
         let mut closed = 0;
         require_still_drained(ctx, host)?;
-        if self.close && left.count() != Some(0) {
-            let done = close_connections_on_drained_host(ctx, host, &impact.awaited);
-            (closed, left) = done.map_err(|error| error.with_hint(&stays))?;
+
+        if self.close && remaining.count() != Some(0) {
+            let result = close_connections_on_drained_host(ctx, host, &impact.awaited);
+            (closed, remaining) = result.map_err(|error| error.with_hint(&still_drained_hint))?;
             let plural = if closed == 1 { "" } else { "s" };
             ConsolePrinter::print_notice(&format!("closed: {closed} connection{plural}"));
         }
-        let mut view = drain_result_to_json(host, changed, &impact, &left);
+
+        let mut view = drain_result_to_json(host, changed, &impact, &remaining);
         view["closed"] = closed.into();
         out.print_json(&view);
-        if left.count() != Some(0) {
-            let seconds = wait.timeout.as_secs();
-            let open = left.describe();
-            let text =
-                format!("cannot finish the drain of host `{name}` within {seconds} s: {open}");
+        if remaining.count() != Some(0) {
+            let seconds = wait_options.timeout.as_secs();
+            let open_connections = remaining.describe();
+            let message = format!(
+                "cannot finish the drain of host `{name}` within {seconds} s: {open_connections}"
+            );
             let remedy = if self.close {
                 "what is left is UDP, or has connected again to a container's own address"
             } else {
                 "to close such connections at the timeout, pass --close"
             };
-            let remedy = left.count().map(|_| remedy.to_owned());
-            let hints = left.describe_clients(ctx).into_iter().chain(remedy);
+            let remedy = remaining.count().map(|_| remedy.to_owned());
+            let hints = remaining.describe_clients(ctx).into_iter().chain(remedy);
             return Err(hints
-                .chain([stays])
-                .fold(Error::failed(text), Error::with_hint));
+                .chain([still_drained_hint])
+                .fold(Error::failed(message), Error::with_hint));
         }
+
         out.print_line(&format!("drained: host {name}"));
-        out.print_line(&format!("next: after the maintenance, run: {undo}"));
+        out.print_line(&format!("next: after the maintenance, run: {undo_command}"));
         Ok(())
     }
 }
@@ -128,16 +140,18 @@ fn drain_result_to_json(
     host: &str,
     changed: bool,
     impact: &HostDrainImpactOnServices,
-    left: &ConnectionsLeftOnDrainedHost,
+    remaining: &ConnectionsLeftOnDrainedHost,
 ) -> serde_json::Value {
-    let unserved = impact.unserved.iter();
-    let unserved = unserved.map(|(tenant, name)| json!({ "tenant": tenant, "service": name }));
+    let unserved = impact
+        .unserved
+        .iter()
+        .map(|(tenant, name)| json!({ "tenant": tenant, "service": name }));
     json!({
         "host": host,
         "drained": true,
         "changed": changed,
         "backends": impact.backends.len(),
-        "connections": left.count(),
+        "connections": remaining.count(),
         "closed": 0,
         "unserved": Vec::from_iter(unserved),
     })
@@ -147,13 +161,15 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
     if host == ctx.host {
         return Ok(());
     }
-    let mut all = BTreeSet::from_iter(host_list::list_with_agents(ctx)?.into_keys());
-    all.extend(mesh::read_fabric_hosts(ctx)?.0.into_keys());
-    if all.contains(host) {
+
+    let mut known_hosts = BTreeSet::from_iter(host_list::list_with_agents(ctx)?.into_keys());
+    known_hosts.extend(mesh::read_fabric_hosts(ctx)?.0.into_keys());
+    if known_hosts.contains(host) {
         return Ok(());
     }
-    let hint = match find_similar_name(host, all.iter().map(String::as_str)) {
-        Some(near) => format!("did you mean `{}`?", escape_and_truncate(near)),
+
+    let hint = match find_similar_name(host, known_hosts.iter().map(String::as_str)) {
+        Some(similar) => format!("did you mean `{}`?", escape_and_truncate(similar)),
         None => "see `netpipe host list`".into(),
     };
     Err(
@@ -162,10 +178,11 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
     )
 }
 
-/// A moment without connections proves nothing if the backends get new ones again.
+/// Fails if the drain was undone during the wait. The backends then receive new connections, so a
+/// count of zero proves nothing.
 fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     match drain::list_drained_hosts(ctx) {
-        Ok(all) if !all.contains_key(host) => Err(Error::conflict(format!(
+        Ok(drained_hosts) if !drained_hosts.contains_key(host) => Err(Error::conflict(format!(
             "the drain of host `{}` was undone while this command waited",
             escape_and_truncate(host)
         ))),
@@ -174,53 +191,60 @@ fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     }
 }
 
-/// Holds up a shutdown only for backends whose work another host can take over.
+/// Drains this host during a shutdown. Waits only for backends that another host can replace.
 fn drain_for_shutdown(
     ctx: &Context,
     out: &ConsolePrinter,
-    wait: DrainWaitOptions<'_>,
+    wait_options: DrainWaitOptions<'_>,
 ) -> Result<()> {
-    let unchanged = |why: &str| {
+    let print_unchanged = |reason: &str| {
         let view = json!({ "host": ctx.host, "changed": false });
-        out.print_json_or_line(&view, &format!("unchanged: {why}"));
+        out.print_json_or_line(&view, &format!("unchanged: {reason}"));
         Ok(())
     };
+
     if matches!(
         boot::query_systemd_phase(),
         Some(BootPhase::Starting | BootPhase::Running)
     ) {
-        return unchanged("this host is not shutting down");
+        return print_unchanged("this host is not shutting down");
     }
-    let impact = (ctx.membership.is_some() && host_may_have_backends(ctx))
-        .then(|| HostDrainImpactOnServices::read(ctx, &ctx.host));
-    let impact = impact.transpose()?.unwrap_or_default();
+
+    let impact = if ctx.membership.is_some() && host_may_have_backends(ctx) {
+        HostDrainImpactOnServices::read(ctx, &ctx.host)?
+    } else {
+        HostDrainImpactOnServices::default()
+    };
     let replaced = &impact.replaced;
     if replaced.is_empty() {
-        return unchanged("this host has no backend that another host can replace");
+        return print_unchanged("this host has no backend that another host can replace");
     }
+
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
-    let left = wait.wait_until_drained(ctx, &ctx.host, replaced)?;
-    if left.count() != Some(0) {
+    let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaced)?;
+    if remaining.count() != Some(0) {
         out.print_warning(&format!(
             "the shutdown continues, although {}",
-            left.describe()
+            remaining.describe()
         ));
     }
+
     let line = format!("drained: host {}", escape_and_truncate(&ctx.host));
     out.print_json_or_line(
-        &drain_result_to_json(&ctx.host, changed, &impact, &left),
+        &drain_result_to_json(&ctx.host, changed, &impact, &remaining),
         &line,
     );
     Ok(())
 }
 
-/// Asks the local copy, so that a host without backends does not wait for a store that has already shut down.
+/// Returns false if this host certainly has no backends. Reads only the local copy of the records,
+/// so that such a host does not wait for a store that has already shut down.
 fn host_may_have_backends(ctx: &Context) -> bool {
-    let copy = ctx.records.open_local_copy();
-    let own = copy.and_then(|kv| {
+    let local_copy = ctx.records.open_local_copy();
+    let backends = local_copy.and_then(|kv| {
         Registry::new(&kv, &ctx.host)
             .health_tracked_attachments()
             .ok()
     });
-    own.is_none_or(|all| !all.is_empty())
+    backends.is_none_or(|backends| !backends.is_empty())
 }

@@ -7,20 +7,21 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactObjectRequest};
 
-/// Prints the differences as comments, so that the output is still a shell script.
+/// Prints a dry run of `--exact`. The differences are printed as comments, so that the output
+/// remains a shell script.
 pub fn print_dry_run(
     ctx: &Context,
     object: &ExactObjectRequest,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let preview = object.dry_run(ctx)?;
-    if !preview.differences.is_empty() {
+    let dry_run = object.dry_run(ctx)?;
+    if !dry_run.differences.is_empty() {
         out.print_line("# would correct these differences:");
     }
-    for difference in &preview.differences {
+    for difference in &dry_run.differences {
         out.print_line(&format!("#   {difference}"));
     }
-    out.print_dry_run_commands(Ok(preview.commands))
+    out.print_dry_run_commands(Ok(dry_run.commands))
 }
 
 /// Prints the result for a bridge or a tunnel. `view` has the object's JSON fields.
@@ -30,7 +31,7 @@ pub fn print_bridge_or_tunnel_outcome(
     object: &str,
     out: &ConsolePrinter,
 ) {
-    let word = match result.action {
+    let verb = match result.action {
         Some(ChangeAction::Add) => "created",
         Some(_) => "changed",
         None => "there already",
@@ -38,7 +39,7 @@ pub fn print_bridge_or_tunnel_outcome(
     view["made"] = json!(result.action == Some(ChangeAction::Add));
     view["changes"] = json!(result.differences);
 
-    out.print_json_or_line(&view, &format!("{word}: {object}"));
+    out.print_json_or_line(&view, &format!("{verb}: {object}"));
     print_corrected_differences(&result.differences, out);
 }
 

@@ -1,4 +1,4 @@
-//! `netpipe exec`
+//! The `netpipe exec` command, which runs a program in a target's network namespace.
 
 use std::ffi::OsString;
 
@@ -36,7 +36,8 @@ impl RunCommand for ExecCommand {
     }
 }
 
-/// Becomes a program in the target's network namespace; returns only if that fails.
+/// Replaces this process with `command`, run in the target's network namespace. Returns only on
+/// failure.
 pub fn exec_in_target_netns(
     ctx: &Context,
     out: &ConsolePrinter,
@@ -44,8 +45,8 @@ pub fn exec_in_target_netns(
     command: &[OsString],
 ) -> Result<()> {
     let warnings = netns_exec::enter_target_netns(ctx, &ctx.resolve_compose_service(target)?)?;
-    warnings
-        .iter()
-        .for_each(|warning| out.print_warning(warning));
+    for warning in &warnings {
+        out.print_warning(warning);
+    }
     Err(netns_exec::exec_program(command))
 }

@@ -1,4 +1,4 @@
-//! `netpipe export`
+//! The `netpipe export` command, which writes the host's objects as a topology file.
 
 use clap::Args;
 

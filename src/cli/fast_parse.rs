@@ -1,5 +1,5 @@
-//! Parsing a command without describing all others to clap, which takes longer than all of the
-//! parsing.
+//! A fast path for parsing the command line. It builds only the invoked subcommand's clap
+//! definition, because building all definitions takes longer than parsing.
 
 use std::ffi::OsString;
 
@@ -8,89 +8,90 @@ use clap::{Args, FromArgMatches, Subcommand};
 use super::{Cli, Command, pipework};
 use netpipe_console::GlobalOptions;
 
-/// Parses a command line. None where clap must see the whole: help, and whatever is wrong.
-pub(crate) fn try_parse_args(words: &[OsString]) -> Option<Cli> {
-    let words = words.get(1..)?;
-    match words.first()?.to_str()? {
-        "attach" => parse_command_without_subcommands(words, Command::Attach),
-        "batch" => parse_command_without_subcommands(words, Command::Batch),
-        "apply" => parse_command_without_subcommands(words, Command::Apply),
-        "plan" => parse_command_without_subcommands(words, Command::Plan),
-        "export" => parse_command_without_subcommands(words, Command::Export),
-        "detach" => parse_command_without_subcommands(words, Command::Detach),
-        "dhcp" => parse_command_with_subcommands(words, Command::Dhcp),
-        "list" => parse_command_without_subcommands(words, Command::List),
-        "show" => parse_command_without_subcommands(words, Command::Show),
-        "check" => parse_command_without_subcommands(words, Command::Check),
-        "gc" => parse_command_without_subcommands(words, Command::Gc),
-        "stats" => parse_command_without_subcommands(words, Command::Stats),
-        "top" => parse_command_without_subcommands(words, Command::Top),
-        "metrics" => parse_command_without_subcommands(words, Command::Metrics),
-        "trace" => parse_command_without_subcommands(words, Command::Trace),
-        "denied" => parse_command_without_subcommands(words, Command::Denied),
-        "dns" => parse_command_without_subcommands(words, Command::Dns),
-        "graph" => parse_command_without_subcommands(words, Command::Graph),
-        "exec" => parse_command_without_subcommands(words, Command::Exec),
-        "route" => parse_command_without_subcommands(words, Command::Route),
-        "rule" => parse_command_without_subcommands(words, Command::Rule),
-        "tc" => parse_command_without_subcommands(words, Command::Tc),
-        "shape" => parse_command_without_subcommands(words, Command::Shape),
-        "bridge" => parse_command_with_subcommands(words, Command::Bridge),
-        "direct-route" => parse_command_with_subcommands(words, Command::DirectRoute),
-        "tunnel" => parse_command_with_subcommands(words, Command::Tunnel),
-        "vlan" => parse_command_with_subcommands(words, Command::Vlan),
-        "network" => parse_command_with_subcommands(words, Command::Network),
-        "tenant" => parse_command_with_subcommands(words, Command::Tenant),
-        "host" => parse_command_with_subcommands(words, Command::Host),
-        "netns" => parse_command_with_subcommands(words, Command::Netns),
-        "compose" => parse_command_without_subcommands(words, Command::Compose),
+/// Parses a command line by the fast path. Returns `None` for help requests and invalid usage,
+/// which need clap's full definition.
+pub(crate) fn try_parse_args(args: &[OsString]) -> Option<Cli> {
+    let args = args.get(1..)?;
+    match args.first()?.to_str()? {
+        "attach" => parse_command_without_subcommands(args, Command::Attach),
+        "batch" => parse_command_without_subcommands(args, Command::Batch),
+        "apply" => parse_command_without_subcommands(args, Command::Apply),
+        "plan" => parse_command_without_subcommands(args, Command::Plan),
+        "export" => parse_command_without_subcommands(args, Command::Export),
+        "detach" => parse_command_without_subcommands(args, Command::Detach),
+        "dhcp" => parse_command_with_subcommands(args, Command::Dhcp),
+        "list" => parse_command_without_subcommands(args, Command::List),
+        "show" => parse_command_without_subcommands(args, Command::Show),
+        "check" => parse_command_without_subcommands(args, Command::Check),
+        "gc" => parse_command_without_subcommands(args, Command::Gc),
+        "stats" => parse_command_without_subcommands(args, Command::Stats),
+        "top" => parse_command_without_subcommands(args, Command::Top),
+        "metrics" => parse_command_without_subcommands(args, Command::Metrics),
+        "trace" => parse_command_without_subcommands(args, Command::Trace),
+        "denied" => parse_command_without_subcommands(args, Command::Denied),
+        "dns" => parse_command_without_subcommands(args, Command::Dns),
+        "graph" => parse_command_without_subcommands(args, Command::Graph),
+        "exec" => parse_command_without_subcommands(args, Command::Exec),
+        "route" => parse_command_without_subcommands(args, Command::Route),
+        "rule" => parse_command_without_subcommands(args, Command::Rule),
+        "tc" => parse_command_without_subcommands(args, Command::Tc),
+        "shape" => parse_command_without_subcommands(args, Command::Shape),
+        "bridge" => parse_command_with_subcommands(args, Command::Bridge),
+        "direct-route" => parse_command_with_subcommands(args, Command::DirectRoute),
+        "tunnel" => parse_command_with_subcommands(args, Command::Tunnel),
+        "vlan" => parse_command_with_subcommands(args, Command::Vlan),
+        "network" => parse_command_with_subcommands(args, Command::Network),
+        "tenant" => parse_command_with_subcommands(args, Command::Tenant),
+        "host" => parse_command_with_subcommands(args, Command::Host),
+        "netns" => parse_command_with_subcommands(args, Command::Netns),
+        "compose" => parse_command_without_subcommands(args, Command::Compose),
         #[cfg(feature = "cluster")]
-        "fabric" => parse_command_with_subcommands(words, Command::Fabric),
-        "status" => parse_command_without_subcommands(words, Command::Status),
-        "doctor" => parse_command_without_subcommands(words, Command::Doctor),
-        "ip" => parse_command_with_subcommands(words, Command::Ip),
-        "wait" => parse_command_without_subcommands(words, Command::Wait),
-        "agent" => parse_command_without_subcommands(words, Command::Agent),
-        "dns-server" => parse_command_without_subcommands(words, Command::DnsServer),
-        "events" => parse_command_without_subcommands(words, Command::Events),
-        "setup" => parse_command_without_subcommands(words, Command::Setup),
-        "hook" => parse_command_without_subcommands(words, Command::Hook),
-        pipework::PROGRAM_NAME => parse_command_without_subcommands(words, Command::Pipework),
+        "fabric" => parse_command_with_subcommands(args, Command::Fabric),
+        "status" => parse_command_without_subcommands(args, Command::Status),
+        "doctor" => parse_command_without_subcommands(args, Command::Doctor),
+        "ip" => parse_command_with_subcommands(args, Command::Ip),
+        "wait" => parse_command_without_subcommands(args, Command::Wait),
+        "agent" => parse_command_without_subcommands(args, Command::Agent),
+        "dns-server" => parse_command_without_subcommands(args, Command::DnsServer),
+        "events" => parse_command_without_subcommands(args, Command::Events),
+        "setup" => parse_command_without_subcommands(args, Command::Setup),
+        "hook" => parse_command_without_subcommands(args, Command::Hook),
+        pipework::PROGRAM_NAME => parse_command_without_subcommands(args, Command::Pipework),
         #[cfg(feature = "etcd")]
-        "kv" => parse_command_without_subcommands(words, Command::Kv),
+        "kv" => parse_command_without_subcommands(args, Command::Kv),
         #[cfg(feature = "etcd")]
-        "service" => parse_command_without_subcommands(words, Command::Service),
-        "completions" => parse_command_without_subcommands(words, Command::Completions),
-        "man" => parse_command_without_subcommands(words, Command::Man),
+        "service" => parse_command_without_subcommands(args, Command::Service),
+        "completions" => parse_command_without_subcommands(args, Command::Completions),
+        "man" => parse_command_without_subcommands(args, Command::Man),
         _ => None,
     }
 }
 
 fn parse_command_without_subcommands<A: Args>(
-    words: &[OsString],
+    args: &[OsString],
     command: fn(A) -> Command,
 ) -> Option<Cli> {
-    parse_with_single_subcommand(words, A::augment_args, command)
+    parse_with_single_subcommand(args, A::augment_args, command)
 }
 
-/// The same for a subcommand that has others below it.
+/// Parses a command that has nested subcommands, such as `bridge add`.
 fn parse_command_with_subcommands<S: Subcommand>(
-    words: &[OsString],
+    args: &[OsString],
     command: fn(S) -> Command,
 ) -> Option<Cli> {
-    parse_with_single_subcommand(words, S::augment_subcommands, command)
+    parse_with_single_subcommand(args, S::augment_subcommands, command)
 }
 
 fn parse_with_single_subcommand<T: FromArgMatches>(
-    words: &[OsString],
-    describe: fn(clap::Command) -> clap::Command,
+    args: &[OsString],
+    augment: fn(clap::Command) -> clap::Command,
     command: fn(T) -> Command,
 ) -> Option<Cli> {
-    let all = describe(GlobalOptions::augment_args(clap::Command::new("netpipe")));
-    let mut found = all.try_get_matches_from(words).ok()?;
+    let definition = augment(GlobalOptions::augment_args(clap::Command::new("netpipe")));
+    let mut matches = definition.try_get_matches_from(args).ok()?;
     Some(Cli {
-        global: GlobalOptions::from_arg_matches_mut(&mut found).ok()?,
-        command: command(T::from_arg_matches_mut(&mut found).ok()?),
+        global: GlobalOptions::from_arg_matches_mut(&mut matches).ok()?,
+        command: command(T::from_arg_matches_mut(&mut matches).ok()?),
     })
 }
 
@@ -168,22 +169,30 @@ mod tests {
 
     #[test]
     fn quick_parsing_reads_what_whole_parsing_reads() {
-        let mut lines = Vec::new();
+        let mut covered_commands = Vec::new();
         for line in SAMPLE_COMMAND_LINES
             .iter()
             .chain(ETCD_COMMAND_LINES)
             .chain(FABRIC_COMMAND_LINES)
         {
-            let words: Vec<_> = line.split(' ').map(Into::into).collect();
-            let whole = Cli::try_parse_from(&words).unwrap();
-            let quick = try_parse_args(&words).unwrap_or_else(|| panic!("{line}"));
-            assert_eq!(format!("{quick:?}"), format!("{whole:?}"), "{line}");
-            lines.push(words[1].clone());
+            let args: Vec<_> = line.split(' ').map(Into::into).collect();
+            let full_parse = Cli::try_parse_from(&args).unwrap();
+            let fast_parse = try_parse_args(&args).unwrap_or_else(|| panic!("{line}"));
+            assert_eq!(
+                format!("{fast_parse:?}"),
+                format!("{full_parse:?}"),
+                "{line}"
+            );
+            covered_commands.push(args[1].clone());
         }
+
         for command in Cli::command().get_subcommands() {
-            let known = lines.iter().any(|word| word == command.get_name());
-            assert!(known, "no line for {}", command.get_name());
+            let is_covered = covered_commands
+                .iter()
+                .any(|name| name == command.get_name());
+            assert!(is_covered, "no line for {}", command.get_name());
         }
+
         for line in [
             "netpipe",
             "netpipe --json attach web br0 none",
@@ -192,8 +201,8 @@ mod tests {
             "netpipe detach --version",
             "netpipe lists",
         ] {
-            let words: Vec<_> = line.split(' ').map(Into::into).collect();
-            assert!(try_parse_args(&words).is_none(), "{line}");
+            let args: Vec<_> = line.split(' ').map(Into::into).collect();
+            assert!(try_parse_args(&args).is_none(), "{line}");
         }
     }
 }

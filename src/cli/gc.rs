@@ -1,4 +1,4 @@
-//! `netpipe gc`
+//! The `netpipe gc` command, which cleans up after crashed commands and removed containers.
 
 use clap::Args;
 use serde_json::json;
@@ -36,37 +36,42 @@ impl RunCommand for GcCommand {
         if self.dry_run {
             dry_run::enable();
         }
+
         let bar = out.progress_bar(usize::MAX, "collecting");
         let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
             ctx,
             self.force,
             address_owner::gc_removed_container_addresses,
-            |nth, total| {
+            |position, total| {
                 bar.set_length(total as u64);
-                bar.set_position(nth as u64);
+                bar.set_position(position as u64);
             },
         )?;
         bar.finish_and_clear();
+
         if !self.dry_run {
             let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;
             outcome.done.extend(report.changes);
             outcome.errors.extend(report.errors);
             netpipe_tenants::sync_nat_with_host_routing(ctx);
         }
+
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
-        let done = &outcome.done;
+        let changes = &outcome.done;
         out.print_json(&if self.dry_run {
-            json!({ "done": [], "errors": errors, "would": done })
+            json!({ "done": [], "errors": errors, "would": changes })
         } else {
-            json!({ "done": done, "errors": errors })
+            json!({ "done": changes, "errors": errors })
         });
+
         let prefix = if self.dry_run { "would be done: " } else { "" };
-        for one in done {
-            out.print_line(&format!("{prefix}{one}"));
+        for change in changes {
+            out.print_line(&format!("{prefix}{change}"));
         }
-        if done.is_empty() && outcome.errors.is_empty() {
+        if changes.is_empty() && outcome.errors.is_empty() {
             out.print_line("nothing to collect");
         }
+
         if outcome.errors.is_empty() {
             Ok(())
         } else {

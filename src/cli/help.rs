@@ -1,19 +1,20 @@
-//! The command line as help texts, usage lines and manual pages show it.
+//! Lays out the command line for help texts, usage lines and manual pages.
 //!
-//! clap parses the plain definition. The one here is made only to be shown, because it describes
-//! every subcommand.
+//! Parsing uses the unmodified clap definition. The layout is applied only for display, because it
+//! must build every subcommand.
 
 use std::ffi::OsString;
 
 use clap::Command;
 use clap::error::ErrorKind;
 
-/// As clap's own, but with `before_help`, the examples, between the usage and the options.
+/// clap's default help template, with `before_help` (the examples) moved between the usage and the
+/// options.
 const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
                         {before-help}{all-args}{after-help}";
 
-/// The headings of long lists of options: subcommand, heading, options. The other options stand
-/// under "Options".
+/// The headings that group long lists of options, one `subcommand: heading: options` a line.
+/// Unlisted options appear under "Options".
 const OPTION_GROUP_HEADINGS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
 attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
@@ -41,13 +42,13 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
     OPTION_GROUP_HEADINGS.lines().find_map(|line| {
         let (name, group) = line.split_once(": ")?;
         let (heading, options) = group.split_once(": ")?;
-        let has = name == subcommand && options.split(' ').any(|one| one == option);
-        has.then_some(heading)
+        let is_listed = name == subcommand && options.split(' ').any(|listed| listed == option);
+        is_listed.then_some(heading)
     })
 }
 
-/// Arranges a definition for people: examples first, long lists of options in groups, and the
-/// options of a shared store only on netpipe's own page.
+/// Applies the help layout: examples come first, long lists of options are grouped, and the shared
+/// store's options appear only on the top-level page.
 pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
     move_examples_before_options(root).mut_subcommands(with_grouped_options_examples_first)
@@ -56,6 +57,7 @@ pub fn with_help_layout(mut root: Command) -> Command {
 fn with_grouped_options_examples_first(command: Command) -> Command {
     let name = command.get_display_name().unwrap_or_default();
     let name = name.trim_start_matches("netpipe-").to_owned();
+
     let command = command.mut_args(|arg| {
         if let Some(heading) = find_option_heading(&name, arg.get_long().unwrap_or_default()) {
             return arg.help_heading(heading);
@@ -70,18 +72,22 @@ fn with_grouped_options_examples_first(command: Command) -> Command {
             _ => arg,
         }
     });
+
     move_examples_before_options(command).mut_subcommands(with_grouped_options_examples_first)
 }
 
 /// Moves the examples of `after_long_help` to `before_long_help`.
 fn move_examples_before_options(command: Command) -> Command {
-    let text = command.get_after_long_help().map(ToString::to_string);
-    let text = text.unwrap_or_default();
+    let text = command
+        .get_after_long_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let is_example = |block: &&str| block.starts_with("Example");
     let (examples, rest): (Vec<&str>, Vec<&str>) = text.split("\n\n").partition(is_example);
     if examples.is_empty() {
         return command;
     }
+
     let command = command
         .help_template(HELP_TEMPLATE)
         .before_long_help(examples.join("\n\n"));
@@ -92,22 +98,23 @@ fn move_examples_before_options(command: Command) -> Command {
     }
 }
 
-/// The help that was asked for, or the refusal of a command line, as people should see it.
-pub fn rerender_help_or_usage_error(words: &[OsString], error: clap::Error) -> clap::Error {
+/// Renders a help request or usage error again, with netpipe's help layout.
+pub fn rerender_help_or_usage_error(args: &[OsString], error: clap::Error) -> clap::Error {
     let command = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             with_help_layout(super::build_clap_command())
                 .override_help(super::help_overview::TOP_LEVEL_HELP)
         }
-        // clap takes a global option that a variable sets for one that was given, and puts it
-        // into the usage line, unless it is hidden.
+        // Hide the global options: clap treats an option that an environment variable sets as
+        // typed, and would list it in the usage line.
         ErrorKind::MissingRequiredArgument | ErrorKind::ArgumentConflict => {
             super::build_clap_command().mut_args(|arg| arg.hide(true))
         }
         _ => return error,
     };
-    match command.try_get_matches_from(words) {
-        Err(again) if again.kind() == error.kind() => again,
+
+    match command.try_get_matches_from(args) {
+        Err(rerendered) if rerendered.kind() == error.kind() => rerendered,
         _ => error,
     }
 }
@@ -122,8 +129,10 @@ mod tests {
         for line in OPTION_GROUP_HEADINGS.lines() {
             let (name, group) = line.split_once(": ").unwrap();
             let (_, options) = group.split_once(": ").unwrap();
-            let mut words = name.split('-');
-            let command = words.try_fold(&root, |at, word| at.find_subcommand(word));
+            let mut path = name.split('-');
+            let command = path.try_fold(&root, |parent, subcommand| {
+                parent.find_subcommand(subcommand)
+            });
             for option in options.split(' ') {
                 let mut longs = command
                     .unwrap()
@@ -139,11 +148,15 @@ mod tests {
         let mut root = with_help_layout(crate::cli::build_clap_command());
         let attach = root.find_subcommand_mut("attach").unwrap();
         let help = attach.render_long_help().to_string();
-        let at = |text: &str| {
+        let position_of = |text: &str| {
             help.find(text)
                 .unwrap_or_else(|| panic!("no {text}: {help}"))
         };
-        assert!(at("Usage:") < at("Examples:") && at("Examples:") < at("--dry-run\n"));
+
+        assert!(
+            position_of("Usage:") < position_of("Examples:")
+                && position_of("Examples:") < position_of("--dry-run\n")
+        );
         assert!(!help.contains("--kv-cacert") && help.contains("--kv <URL>"));
         assert!(root.render_long_help().to_string().contains("--kv-cacert"));
     }

@@ -1,4 +1,4 @@
-//! `netpipe --help`, which is a map of the commands, and the topics of `netpipe help`.
+//! The overview of commands that `netpipe --help` prints, and the topics of `netpipe help`.
 
 use std::ffi::OsString;
 
@@ -42,7 +42,7 @@ Help:
 Every command accepts --json, and -v to print each step.
 ";
 
-/// Each topic, and its heading in the full help.
+/// Each topic of `netpipe help`, with the heading of its section in the full help.
 pub(super) const HELP_TOPICS: [(&str, &str); 6] = [
     ("commands", "Commands"),
     ("options", "Global options"),
@@ -52,15 +52,16 @@ pub(super) const HELP_TOPICS: [(&str, &str); 6] = [
     ("exit-status", "Exit status"),
 ];
 
-/// The text for `netpipe help TOPIC`, or for `netpipe version`.
-pub(super) fn format_version_or_help_topic(words: &[OsString]) -> Option<String> {
-    match words {
-        [_, word] if word == "version" || word == "--version" || word == "-V" => {
+/// Returns the text for `netpipe help TOPIC` or `netpipe version`, or `None` for any other command
+/// line.
+pub(super) fn format_version_or_help_topic(args: &[OsString]) -> Option<String> {
+    match args {
+        [_, arg] if arg == "version" || arg == "--version" || arg == "-V" => {
             Some(concat!("netpipe ", env!("CARGO_PKG_VERSION"), "\n").into())
         }
-        [_, word, json] if word == "version" && json == "--json" => {
-            let all = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
-            Some(format!("{all:#}\n"))
+        [_, arg, json] if arg == "version" && json == "--json" => {
+            let version = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
+            Some(format!("{version:#}\n"))
         }
         [_, help, name] if help == "help" => {
             let (_, heading) = HELP_TOPICS.into_iter().find(|(topic, _)| name == topic)?;
@@ -70,14 +71,16 @@ pub(super) fn format_version_or_help_topic(words: &[OsString]) -> Option<String>
     }
 }
 
-/// A heading of the full help, with what is indented below it.
+/// Returns one section of the full help: the heading and the indented lines below it.
 fn extract_help_section(mut root: Command, heading: &str) -> Option<String> {
-    let all = root.render_long_help().to_string();
-    let mut lines = all.lines();
-    let first = lines.find(|line| line.strip_suffix(':') == Some(heading))?;
-    let below = lines.take_while(|line| line.is_empty() || line.starts_with(' '));
-    let below: Vec<_> = below.map(str::trim_end).collect();
-    Some(format!("{first}\n{}\n", below.join("\n").trim_end()))
+    let help = root.render_long_help().to_string();
+    let mut lines = help.lines();
+    let heading_line = lines.find(|line| line.strip_suffix(':') == Some(heading))?;
+    let body: Vec<_> = lines
+        .take_while(|line| line.is_empty() || line.starts_with(' '))
+        .map(str::trim_end)
+        .collect();
+    Some(format!("{heading_line}\n{}\n", body.join("\n").trim_end()))
 }
 
 #[cfg(test)]
@@ -89,20 +92,22 @@ mod tests {
     fn the_map_fits_a_screen_and_the_list_has_every_command() {
         assert!(TOP_LEVEL_HELP.lines().count() <= 36);
         assert!(TOP_LEVEL_HELP.lines().all(|line| line.len() <= 80));
-        let all = extract_help_section(build_clap_command(), "Commands").unwrap();
+
+        let section = extract_help_section(build_clap_command(), "Commands").unwrap();
         let names = Vec::from_iter(
-            all.lines()
+            section
+                .lines()
                 .filter_map(|line| line.split_whitespace().next()),
         );
-        for one in build_clap_command().get_subcommands() {
-            assert!(names.contains(&one.get_name()), "{one}");
+        for command in build_clap_command().get_subcommands() {
+            assert!(names.contains(&command.get_name()), "{command}");
         }
     }
 
     #[test]
     #[cfg(feature = "etcd")]
     fn every_topic_is_named_and_has_only_its_own_text() {
-        let words = [
+        let markers = [
             "direct-route",
             "--state-dir <",
             "--kv-cacert <",
@@ -110,12 +115,13 @@ mod tests {
             "NO_COLOR",
             "130",
         ];
-        for ((topic, heading), own) in HELP_TOPICS.into_iter().zip(words) {
+
+        for ((topic, heading), expected_marker) in HELP_TOPICS.into_iter().zip(markers) {
             let text = extract_help_section(build_clap_command(), heading).unwrap();
             assert!(TOP_LEVEL_HELP.contains(topic));
             assert_eq!(
-                Vec::from_iter(words.into_iter().filter(|it| text.contains(it))),
-                [own]
+                Vec::from_iter(markers.into_iter().filter(|marker| text.contains(marker))),
+                [expected_marker]
             );
         }
     }

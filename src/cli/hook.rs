@@ -1,4 +1,4 @@
-//! `netpipe hook`
+//! The `netpipe hook` command, the OCI hook that connects a container while it starts.
 
 use std::ffi::OsString;
 use std::fmt::Display;
@@ -49,13 +49,14 @@ pub struct OciHookCommand {
     listing: Option<String>,
 }
 
-/// The exit status for a failure of the program: none for a hook that nobody has asked for.
+/// Returns the exit code for a failed command. A failed `netpipe hook` is logged and exits with 0
+/// if its environment says to ignore errors.
 pub fn log_if_ignorable_and_get_exit_code(
-    words: &[OsString],
+    args: &[OsString],
     error: &dyn Display,
     status: u8,
 ) -> ExitCode {
-    let is_hook = words.get(1).is_some_and(|word| word == "hook");
+    let is_hook = args.get(1).is_some_and(|arg| arg == "hook");
     if is_hook && oci_hook::log_if_ignore_errors_env_is_set(&error.to_string()) {
         ExitCode::SUCCESS
     } else {
@@ -68,13 +69,14 @@ impl OciHookCommand {
         if let Some(json) = &self.listing {
             return oci_hook::run_deferred_resolv_conf_edit(json);
         }
+
         let outcomes =
             oci_hook::connect_starting_container(global, self.network.as_ref(), &|text| {
                 out.print_warning(text);
             })?;
-        outcomes
-            .iter()
-            .for_each(|outcome| attach::print_outcome(outcome, out));
+        for outcome in &outcomes {
+            attach::print_outcome(outcome, out);
+        }
         Ok(())
     }
 }

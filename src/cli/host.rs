@@ -1,4 +1,4 @@
-//! `netpipe host`
+//! The `netpipe host` commands, which list, drain and remove hosts.
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -116,78 +116,87 @@ fn remove_host_and_its_records(
     force: bool,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let mut node = None;
-    let mut removed = RemovedHosts::default();
+    let mut fabric_host = None;
+    let mut removed_hosts = RemovedHosts::default();
     if ctx.membership.is_some() {
-        node = FabricHosts::read(ctx.records.kv()?)?.0.remove(host);
-        removed = RemovedHosts::read(ctx.records.kv()?)?;
+        fabric_host = FabricHosts::read(ctx.records.kv()?)?.0.remove(host);
+        removed_hosts = RemovedHosts::read(ctx.records.kv()?)?;
     }
-    // An interrupted removal has already revoked the host, so an agent that has returned since is no reason to refuse.
-    let is_begun = (node.as_ref()).is_some_and(|(node, _)| removed.0.contains_key(&node.key));
-    let may_run = is_begun || force && ctx.membership.is_some();
-    let estate = if may_run {
+
+    // An interrupted removal has already revoked the host, so finish the removal even if the host's
+    // agent is running again.
+    let is_already_revoked = (fabric_host.as_ref())
+        .is_some_and(|(fabric_host, _)| removed_hosts.0.contains_key(&fabric_host.key));
+    let allow_running = is_already_revoked || force && ctx.membership.is_some();
+    let host_records = if allow_running {
         registry.records_of_other_host(host)?
     } else {
         registry.records_of_stopped_host(host)?
     };
-    let is_there = !estate.is_empty() || node.is_some();
-    // A repeated command finishes a removal. Any other unknown name is a mistake, and must not look like success.
-    if may_run && !is_there && removed.0.values().all(|record| record.name != host) {
+
+    let host_exists = !host_records.is_empty() || fabric_host.is_some();
+    // Repeating the command for a removed host finishes its removal. Any other unknown name is a
+    // mistake, and must not look like success.
+    if allow_running && !host_exists && removed_hosts.0.values().all(|record| record.name != host) {
         return Err(Error::not_found(format!(
             "the fabric has no host `{}`",
             escape_and_truncate(host)
         ))
         .with_hint("see `netpipe fabric status`"));
     }
-    let in_fabric = node.as_ref().map(|(_, vtep)| vtep.address);
-    let peers = tunnel::format_peer_removals_for_other_hosts(ctx, host, in_fabric)?;
-    let tell = || {
-        let mut report = print_removal_report(out, host, &estate, is_there, dry_run);
-        if !peers.is_empty() {
-            report["peers"] = print_tunnel_peer_del_commands(out, &peers);
+
+    let fabric_address = fabric_host.as_ref().map(|(_, vtep)| vtep.address);
+    let peer_removals = tunnel::format_peer_removals_for_other_hosts(ctx, host, fabric_address)?;
+    let print_report = || {
+        let mut report = print_removal_report(out, host, &host_records, host_exists, dry_run);
+        if !peer_removals.is_empty() {
+            report["peers"] = print_tunnel_peer_del_commands(out, &peer_removals);
         }
         report
     };
+
     match &ctx.membership {
         #[cfg(feature = "cluster")]
-        Some(own) if !dry_run && (is_there || force) => {
+        Some(membership) if !dry_run && (host_exists || force) => {
             let admin = netpipe_fabric::FabricAdminClient::open_for_command(ctx, "remove a host")?;
-            let silent = if may_run {
+            let unresponsive_hosts = if allow_running {
                 admin.force_remove_host(ctx, host)?
             } else {
-                admin.remove_stopped_host(ctx, host, &estate)?
+                admin.remove_stopped_host(ctx, host, &host_records)?
             };
-            if is_there && !silent.is_empty() {
-                let silent = netpipe_spec::join_with_commas(&silent);
+            if host_exists && !unresponsive_hosts.is_empty() {
+                let unresponsive_hosts = netpipe_spec::join_with_commas(&unresponsive_hosts);
                 out.print_warning(&format!(
                     "these hosts accept the removed host's packets until their agents run: \
-                     {silent}"
+                     {unresponsive_hosts}"
                 ));
             }
-            let mut report = tell();
-            if let Some(etcd) = ctx
-                .records
-                .shared_store_config()
-                .filter(|_| own.etcd.is_some() && is_there)
+
+            let mut report = print_report();
+            if let Some(etcd) = ctx.records.shared_store_config()
+                && membership.etcd.is_some()
+                && host_exists
             {
                 out.print_warning(&netpipe_fabric::change_etcd_credentials_hint(etcd));
             }
-            let ca = rotate_exposed_ca_if_forced(ctx, out, &admin, host, force);
-            report["ca"] = ca.as_ref().ok().cloned().into();
+
+            let ca_result = rotate_exposed_ca_if_forced(ctx, out, &admin, host, force);
+            report["ca"] = ca_result.as_ref().ok().cloned().into();
             out.print_json(&report);
-            ca.map(drop)
+            ca_result.map(drop)
         }
         _ => {
-            if is_there && !dry_run {
-                registry.delete_host_records(host, &estate)?;
+            if host_exists && !dry_run {
+                registry.delete_host_records(host, &host_records)?;
             }
-            out.print_json(&tell());
+            out.print_json(&print_report());
             Ok(())
         }
     }
 }
 
-/// Deals with the CA's key on a removed host. Returns the new CA as JSON, or null.
+/// With `force`, rotates the fabric's CA if the removed host has the CA's key; without `force`,
+/// only warns. Returns the new CA as JSON, or null.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,
@@ -205,13 +214,14 @@ fn rotate_exposed_ca_if_forced(
         }
         return Ok(Value::Null);
     }
-    let still = format!(
+
+    let error_prefix = format!(
         "`{}` is removed, but it still has the key of the CA",
         escape_and_truncate(host)
     );
     let rotated = admin
         .rotate_ca_if_exposed_to(ctx, host)
-        .map_err(|error| error.with_prefix(&still))?;
+        .map_err(|error| error.with_prefix(&error_prefix))?;
     Ok(rotated
         .map(|rotated| crate::cli::fabric::credentials::print_ca_rotation(out, &rotated))
         .into())
@@ -221,36 +231,42 @@ fn rotate_exposed_ca_if_forced(
 fn print_removal_report(
     out: &ConsolePrinter,
     host: &str,
-    estate: &HostRecordsToRemove,
-    is_there: bool,
+    host_records: &HostRecordsToRemove,
+    host_exists: bool,
     dry_run: bool,
 ) -> Value {
-    let (removed, freed) = if dry_run {
+    let (removed_label, freed_label) = if dry_run {
         ("would be removed", "would be freed")
     } else {
         ("removed", "freed")
     };
+
     let mut records = Vec::new();
     let mut addresses = Vec::new();
-    for (kind, name) in &estate.records {
+    for (kind, name) in &host_records.records {
         out.print_line(&format!(
-            "{removed} from {kind}: {}",
+            "{removed_label} from {kind}: {}",
             escape_and_truncate(name)
         ));
         records.push(json!({ "kind": kind, "name": name }));
     }
-    for (network, ip) in &estate.addresses {
-        out.print_line(&format!("{freed}: {ip} of {network}"));
+    for (network, ip) in &host_records.addresses {
+        out.print_line(&format!("{freed_label}: {ip} of {network}"));
         addresses.push(json!({ "network": network, "address": ip }));
     }
+
     let report = json!({
         "host": host,
-        "removed": is_there && !dry_run,
+        "removed": host_exists && !dry_run,
         "records": records,
         "addresses": addresses,
     });
-    let word = if is_there { removed } else { "not there" };
-    out.print_line(&format!("{word}: host {}", escape_and_truncate(host)));
+    let verb = if host_exists {
+        removed_label
+    } else {
+        "not there"
+    };
+    out.print_line(&format!("{verb}: host {}", escape_and_truncate(host)));
     report
 }
 
@@ -262,18 +278,19 @@ fn print_tunnel_peer_del_commands(
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
-    let report_one = |PeerRemovalCommandLine { host, command }: &PeerRemovalCommandLine| {
+    let print_and_convert = |PeerRemovalCommandLine { host, command }: &PeerRemovalCommandLine| {
         out.print_line(&format!("  {command}  # on {}", escape_and_truncate(host)));
         json!({ "host": host, "command": command })
     };
-    removals.iter().map(report_one).collect()
+    removals.iter().map(print_and_convert).collect()
 }
 
 fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-    let all = host_list::list_with_agents(ctx)?;
+    let hosts = host_list::list_with_agents(ctx)?;
     let drained = drain::list_drained_hosts(ctx)?;
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-    let view = all.iter().map(|(host, agent)| {
+
+    let views = hosts.iter().map(|(host, agent)| {
         let agent = agent.as_ref();
         json!({
             "host": host,
@@ -284,18 +301,20 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
             "unreachable": unreachable.contains(host),
         })
     });
-    out.print_json(&view.collect::<Vec<_>>());
+    out.print_json(&views.collect::<Vec<_>>());
+
     let has_states = !drained.is_empty() || !unreachable.is_empty();
-    let state_of = |host: &String| {
-        let drain = drained.get(host).map(|it| match it.boot {
+    let format_state = |host: &String| {
+        let drain_label = drained.get(host).map(|record| match record.boot {
             Some(_) => out.colourize(StatusColour::Warn, "drained for a reboot"),
             None => out.colourize(StatusColour::Warn, "drained"),
         });
-        let lost =
+        let unreachable_label =
             (unreachable.contains(host)).then(|| out.colourize(StatusColour::Bad, "unreachable"));
-        Vec::from_iter(drain.into_iter().chain(lost)).join(", ")
+        Vec::from_iter(drain_label.into_iter().chain(unreachable_label)).join(", ")
     };
-    let rows = all.iter().map(|(host, agent)| {
+
+    let rows = hosts.iter().map(|(host, agent)| {
         let [state, since, release] = match agent {
             Some(agent) => [
                 out.colourize(StatusColour::Good, "running"),
@@ -312,14 +331,16 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
             ],
         };
         let mut row = vec![host.clone(), state, since, release];
-        row.extend(has_states.then(|| state_of(host)));
+        row.extend(has_states.then(|| format_state(host)));
         row
     });
-    let mut head = split_column_names("HOST AGENT SINCE VERSION");
-    head.extend(has_states.then_some("STATE"));
-    out.print_table(&head, rows);
-    let mut others = all.iter().filter(|(host, _)| **host != ctx.host);
-    if others.any(|(_, agent)| agent.is_none()) && !out.is_json() {
+
+    let mut header = split_column_names("HOST AGENT SINCE VERSION");
+    header.extend(has_states.then_some("STATE"));
+    out.print_table(&header, rows);
+
+    let mut other_hosts = hosts.iter().filter(|(host, _)| **host != ctx.host);
+    if other_hosts.any(|(_, agent)| agent.is_none()) && !out.is_json() {
         ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
              del HOST",

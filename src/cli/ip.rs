@@ -1,4 +1,4 @@
-//! `netpipe ip`
+//! The `netpipe ip` commands, which reserve, release and list addresses.
 
 use std::net::IpAddr;
 
@@ -88,8 +88,8 @@ impl RunCommand for IpReservationCommand {
                 note,
             } => {
                 network::reserve_address(ctx, &network, ip, note.as_deref())?;
-                let shown = json!({ "network": network, "address": ip });
-                out.print_json_or_line(&shown, &format!("reserved: {ip} of {network}"));
+                let view = json!({ "network": network, "address": ip });
+                out.print_json_or_line(&view, &format!("reserved: {ip} of {network}"));
             }
             Self::Release(NetworkAndIpArgs { network, ip }) => {
                 stray_links::reject_ip_in_use_by_engine(ctx, &network, ip)?;
@@ -99,31 +99,38 @@ impl RunCommand for IpReservationCommand {
                     ))
                     .with_hint(format!("see `netpipe ip list {network}`")));
                 }
-                let shown = json!({ "network": network, "address": ip });
-                out.print_json_or_line(&shown, &format!("released: {ip} of {network}"));
+                let view = json!({ "network": network, "address": ip });
+                out.print_json_or_line(&view, &format!("released: {ip} of {network}"));
             }
             Self::List { network } => {
-                let taken = read_allocated_ips_with_owners(ctx, network.as_ref())?;
-                let all: Vec<_> = taken.iter().map(RegisteredAddressView::from).collect();
-                out.print_json(&all);
-                print_address_table(&all, out);
+                let allocations = read_allocated_ips_with_owners(ctx, network.as_ref())?;
+                let views: Vec<_> = allocations
+                    .iter()
+                    .map(RegisteredAddressView::from)
+                    .collect();
+                out.print_json(&views);
+                print_address_table(&views, out);
             }
         }
         Ok(())
     }
 }
 
-/// The registered addresses. The store has those of a veth pair under one end; here each end has its own.
+/// Returns the allocated addresses with their owners. The store records all addresses of a veth
+/// pair under one end; this function attributes each address to the end that has it.
 pub(super) fn read_allocated_ips_with_owners(
     ctx: &Context,
     network: Option<&NetworkName>,
 ) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
-    let mut taken = network::list_allocated_addresses(ctx, network)?;
+    let mut allocations = network::list_allocated_addresses(ctx, network)?;
     let registry = ctx.registry()?;
-    let near_ends = registry.list_veth_owners()?;
+    let veth_owners = registry.list_veth_owners()?;
 
-    for (_, ip, held) in &mut taken {
-        if let Some(owner) = held.owner.as_mut().filter(|it| near_ends.contains(it))
+    for (_, ip, address_record) in &mut allocations {
+        if let Some(owner) = address_record
+            .owner
+            .as_mut()
+            .filter(|owner| veth_owners.contains(owner))
             && let Ok(Some(record)) = registry.attachment(owner)
             && let Some(peer) = record.peer
             && peer.addresses.iter().any(|address| address.ip() == *ip)
@@ -131,43 +138,51 @@ pub(super) fn read_allocated_ips_with_owners(
             *owner = peer.attachment_id(&record.owner.host);
         }
     }
-    Ok(taken)
+    Ok(allocations)
 }
 
-/// The network of an address that is registered or is a gateway, and its owner in words.
+/// Returns the network of an allocated or gateway address, and a description of the address's
+/// owner.
 pub(super) fn find_address_owner(
     ctx: &Context,
     ip: IpAddr,
 ) -> Result<Option<(NetworkName, String)>> {
-    if let Some(found) = network::list_allocated_addresses(ctx, None)?
-        .iter()
-        .find(|it| it.1 == ip)
-    {
-        return Ok(Some((
-            found.0.clone(),
-            format_address_owner(&RegisteredAddressView::from(found)),
-        )));
+    let allocations = network::list_allocated_addresses(ctx, None)?;
+    if let Some(allocation) = allocations.iter().find(|(_, address, _)| *address == ip) {
+        let owner = format_address_owner(&RegisteredAddressView::from(allocation));
+        return Ok(Some((allocation.0.clone(), owner)));
     }
-    let mut networks = ctx.registry()?.readable_networks()?.into_iter();
-    let found = networks.find(|(_, spec)| spec.gateways.contains(&ip));
-    Ok(found.map(|(name, _)| (name, "the network's gateway".to_owned())))
+
+    let gateway_network = ctx
+        .registry()?
+        .readable_networks()?
+        .into_iter()
+        .find(|(_, spec)| spec.gateways.contains(&ip));
+    Ok(gateway_network.map(|(name, _)| (name, "the network's gateway".to_owned())))
 }
 
-pub(super) fn print_address_table(all: &[RegisteredAddressView<'_>], out: &ConsolePrinter) {
-    // OWNER names Docker's containers and services too.
-    let is_spare = |note: &str| {
+pub(super) fn print_address_table(views: &[RegisteredAddressView<'_>], out: &ConsolePrinter) {
+    // The NOTE column may be hidden if it only names Docker containers and services, which OWNER
+    // shows too.
+    let repeats_owner = |note: &str| {
         matches!(
             ReservationNote::from(note),
             ReservationNote::Docker(..) | ReservationNote::Service(_)
         )
     };
-    let spare = all.iter().filter_map(|view| view.note).all(is_spare);
-    let head = split_column_names("NETWORK ADDRESS OWNER NOTE");
-    let spare = spare.then_some("NOTE");
-    out.print_table_to_fit(&head, spare.as_slice(), all.iter().map(format_table_row));
+    let notes_are_redundant = views.iter().filter_map(|view| view.note).all(repeats_owner);
+
+    let header = split_column_names("NETWORK ADDRESS OWNER NOTE");
+    let hideable = notes_are_redundant.then_some("NOTE");
+    out.print_table_to_fit(
+        &header,
+        hideable.as_slice(),
+        views.iter().map(format_table_row),
+    );
 }
 
-/// An engine's address is a reservation in the registry, but for its user it is simply a container's.
+/// Describes an address's owner. An address that a container engine allocated is stored as a
+/// reservation, but is shown as the container's address.
 fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
     let note = view.note.map(ReservationNote::from);
     match (view.holder, view.owner, note) {
@@ -181,9 +196,9 @@ fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
             format!("{owner} (reserved)")
         }
         (None, Some(owner), _) => owner.to_string(),
-        (None, None, Some(ReservationNote::Docker(host, holder))) => {
-            let name = Some(holder.name.as_str()).filter(|name| !name.is_empty());
-            let state = if holder.uses { "" } else { " (stopped)" };
+        (None, None, Some(ReservationNote::Docker(host, container))) => {
+            let name = Some(container.name.as_str()).filter(|name| !name.is_empty());
+            let state = if container.uses { "" } else { " (stopped)" };
             format!(
                 "{}/{}{state}",
                 escape_and_truncate(host),
@@ -202,10 +217,12 @@ fn format_table_row(view: &RegisteredAddressView<'_>) -> Vec<String> {
     let network = view.network.to_string();
     let ip = view.address.to_string();
     let note = match view.note.map(ReservationNote::from) {
-        Some(ReservationNote::Docker(_, holder)) if holder.name.is_empty() => {
+        Some(ReservationNote::Docker(_, container)) if container.name.is_empty() => {
             "a container of Docker".to_owned()
         }
-        Some(ReservationNote::Docker(_, holder)) => format!("container {} of Docker", holder.name),
+        Some(ReservationNote::Docker(_, container)) => {
+            format!("container {} of Docker", container.name)
+        }
         Some(ReservationNote::Service(_)) => comma_list_or_dash(None::<&str>),
         _ => comma_list_or_dash(view.note),
     };

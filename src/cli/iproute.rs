@@ -1,4 +1,5 @@
-//! `netpipe route`, `netpipe rule` and `netpipe tc`: commands of iproute2 in a target.
+//! The `netpipe route`, `netpipe rule` and `netpipe tc` commands, which run iproute2 in a target's
+//! network namespace.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! `netpipe list`
+//! The `netpipe list` command, which prints a table of attachments.
 
 use std::collections::BTreeSet;
 
@@ -44,10 +44,13 @@ pub struct ListAttachmentsCommand {
     all_hosts: bool,
 }
 
-fn attachment_to_json(one: &ListedAttachment, around: &NetworkAclAndServiceStatusLookup) -> Value {
-    let mut view = around.attachment_to_json(&one.record);
-    view["kernel"] = one.kernel.as_str().into();
-    if let Some((_, kernel)) = &one.far {
+fn attachment_to_json(
+    attachment: &ListedAttachment,
+    lookup: &NetworkAclAndServiceStatusLookup,
+) -> Value {
+    let mut view = lookup.attachment_to_json(&attachment.record);
+    view["kernel"] = attachment.kernel.as_str().into();
+    if let Some((_, kernel)) = &attachment.far {
         view["peer_kernel"] = kernel.as_str().into();
     }
     view
@@ -57,19 +60,19 @@ const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
 
 type ColumnSpec = (&'static str, fn(&AttachmentRecord) -> String);
 
-/// The columns that are left out while they are empty.
+/// The columns that appear only if some attachment has a value for them.
 const OPTIONAL_COLUMNS: [ColumnSpec; 4] = [
     ("TENANT", |record| comma_list_or_dash(&record.tenant)),
     ("PORTS", |record| comma_list_or_dash(&record.publish)),
     ("SERVICES", |record| {
-        comma_list_or_dash(record.services().map(|it| &it.name))
+        comma_list_or_dash(record.services().map(|service| &service.name))
     }),
     ("ALIASES", |record| {
         comma_list_or_dash(record.aliases.iter().chain(&record.service))
     }),
 ];
 
-/// A line of the table: one end of an attachment.
+/// A row of the table: an attachment, or one end of a veth pair, with its link's state.
 type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 
 impl ListAttachmentsCommand {
@@ -77,46 +80,60 @@ impl ListAttachmentsCommand {
         if let Some(name) = &self.tenant {
             tenant::require_local_overview(ctx, name)?;
         }
-        let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
-        let target = self
-            .target
-            .as_ref()
-            .map(|it| ctx.resolve_target_arg(it))
-            .transpose()?;
+
+        let matches_tenant =
+            |record: &AttachmentRecord| self.tenant.is_none() || record.tenant == self.tenant;
+        let target = match &self.target {
+            Some(arg) => Some(ctx.resolve_target_arg(arg)?),
+            None => None,
+        };
         let target = target.as_ref();
-        let name = self.target.clone().filter(|it| *it != TargetArg::HostWord);
-        let mut called = name.map_or(Ok(Vec::new()), |it| {
-            ctx.find_by_alias_if_no_target(&it.into_target_as_container())
-        })?;
-        if !called.is_empty() {
-            called.retain(is_chosen);
-            let (here, far): (_, Vec<_>) =
-                called.into_iter().partition(|it| it.owner.host == ctx.host);
-            let mut all = list::read_attachment_link_states(ctx, here)?;
+
+        let mut alias_matches = match &self.target {
+            None | Some(TargetArg::HostWord) => Vec::new(),
+            Some(arg) => ctx.find_by_alias_if_no_target(&arg.clone().into_target_as_container())?,
+        };
+        if !alias_matches.is_empty() {
+            alias_matches.retain(matches_tenant);
+            let (local, remote): (_, Vec<_>) = alias_matches
+                .into_iter()
+                .partition(|record| record.owner.host == ctx.host);
+            let mut attachments = list::read_attachment_link_states(ctx, local)?;
             if self.all_hosts {
-                all.extend(list::remote_attachments(ctx, None, |it| far.contains(it))?);
-            } else if !far.is_empty() {
-                let hosts =
-                    BTreeSet::from_iter(far.iter().map(|it| escape_and_truncate(&it.owner.host)));
+                attachments.extend(list::remote_attachments(ctx, None, |record| {
+                    remote.contains(record)
+                })?);
+            } else if !remote.is_empty() {
+                let hosts = BTreeSet::from_iter(
+                    remote
+                        .iter()
+                        .map(|record| escape_and_truncate(&record.owner.host)),
+                );
                 ctx.warn(format!(
                     "to list those on {}, add --all-hosts",
                     join_with_commas(hosts)
                 ));
             }
-            return Ok(all);
+            return Ok(attachments);
         }
-        let mut all = if self.all_hosts {
-            list::remote_attachments(ctx, target, is_chosen)?
+
+        let mut attachments = if self.all_hosts {
+            list::remote_attachments(ctx, target, matches_tenant)?
         } else {
             Vec::new()
         };
         match list::local_attachments(ctx, target) {
-            // A name that another host has is not misspelt.
-            Err(error) if error.kind() == ErrorKind::NotFound && !all.is_empty() => {}
-            own => all.extend(own?.into_iter().filter(|one| is_chosen(&one.record))),
+            // A target that exists only on another host is not an error.
+            Err(error) if error.kind() == ErrorKind::NotFound && !attachments.is_empty() => {}
+            local_result => attachments.extend(
+                local_result?
+                    .into_iter()
+                    .filter(|attachment| matches_tenant(&attachment.record)),
+            ),
         }
-        all.sort_by(|one, other| one.record.owner.host.cmp(&other.record.owner.host));
-        Ok(all)
+
+        attachments.sort_by(|a, b| a.record.owner.host.cmp(&b.record.owner.host));
+        Ok(attachments)
     }
 }
 
@@ -124,45 +141,63 @@ impl RunCommand for ListAttachmentsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let all = self.find_attachments(ctx)?;
-        let around =
-            NetworkAclAndServiceStatusLookup::read(ctx, all.iter().map(|one| &one.record))?;
+        let attachments = self.find_attachments(ctx)?;
+        let lookup = NetworkAclAndServiceStatusLookup::read(
+            ctx,
+            attachments.iter().map(|attachment| &attachment.record),
+        )?;
         out.print_json(&Vec::from_iter(
-            all.iter().map(|one| attachment_to_json(one, &around)),
+            attachments
+                .iter()
+                .map(|attachment| attachment_to_json(attachment, &lookup)),
         ));
-        let is_used = |(_, cell): &ColumnSpec| all.iter().any(|one| cell(&one.record) != "-");
-        let more: Vec<ColumnSpec> = OPTIONAL_COLUMNS.into_iter().filter(is_used).collect();
-        let lines = all.iter().flat_map(|one| {
-            let far = one.far.as_ref().map(|(record, kernel)| (record, *kernel));
-            std::iter::once((&one.record, one.kernel)).chain(far)
-        });
-        let lines: Vec<AttachmentRow<'_>> = lines.collect();
-        let row = |&(record, kernel): &AttachmentRow<'_>| {
-            let is_here = record.owner.host == ctx.host;
-            let mut row = format_attachment_row(record, is_here.then_some(kernel), out);
-            row.extend(more.iter().map(|(_, cell)| cell(record)));
+
+        let is_used = |(_, cell): &ColumnSpec| {
+            attachments
+                .iter()
+                .any(|attachment| cell(&attachment.record) != "-")
+        };
+        let extra_columns: Vec<ColumnSpec> = OPTIONAL_COLUMNS.into_iter().filter(is_used).collect();
+        let rows: Vec<AttachmentRow<'_>> = attachments
+            .iter()
+            .flat_map(|attachment| {
+                let peer = attachment
+                    .far
+                    .as_ref()
+                    .map(|(record, kernel)| (record, *kernel));
+                std::iter::once((&attachment.record, attachment.kernel)).chain(peer)
+            })
+            .collect();
+
+        let format_row = |&(record, kernel): &AttachmentRow<'_>| {
+            let is_local = record.owner.host == ctx.host;
+            let mut row = format_attachment_row(record, is_local.then_some(kernel), out);
+            row.extend(extra_columns.iter().map(|(_, cell)| cell(record)));
             if self.all_hosts {
                 row.insert(1, record.owner.host.clone());
             }
             row
         };
-        let mut head = split_column_names(TABLE_HEADER);
-        head.extend(more.iter().map(|(name, _)| *name));
+
+        let mut header = split_column_names(TABLE_HEADER);
+        header.extend(extra_columns.iter().map(|(name, _)| *name));
         if self.all_hosts {
-            head.insert(1, "HOST");
+            header.insert(1, "HOST");
         }
         out.print_table_to_fit(
-            &head,
-            &hideable_columns(&lines, &ctx.host),
-            lines.iter().map(row),
+            &header,
+            &hideable_columns(&rows, &ctx.host),
+            rows.iter().map(format_row),
         );
         Ok(())
     }
 }
 
-/// The columns that a narrow terminal does without, the least useful first. A column that shows a fault stays.
-fn hideable_columns(lines: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
-    let all = |holds: fn(&AttachmentRecord) -> bool| lines.iter().all(|(record, _)| holds(record));
+/// Returns the columns that a narrow terminal may hide, least useful first. A column that shows a
+/// fault is never hidden.
+fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
+    let all_records =
+        |predicate: fn(&AttachmentRecord) -> bool| rows.iter().all(|(record, _)| predicate(record));
     let is_up = |(record, kernel): &AttachmentRow<'_>| {
         *kernel == KernelLinkState::Up || record.owner.host != host
     };
@@ -170,20 +205,26 @@ fn hideable_columns(lines: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str
         record.kind == LinkKind::Routed
             || record.link_label() == comma_list_or_dash(&record.network)
     };
+
     let columns = [
-        ("LINK", all(repeats_network)),
-        ("STATE", all(|record| !record.is_unfinished())),
-        ("KERNEL", lines.iter().all(is_up)),
+        ("LINK", all_records(repeats_network)),
+        ("STATE", all_records(|record| !record.is_unfinished())),
+        ("KERNEL", rows.iter().all(is_up)),
         (
             "TENANT",
-            all(|it| comma_list_or_dash(&it.tenant) == comma_list_or_dash(&it.network)),
+            all_records(|record| {
+                comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
+            }),
         ),
         ("ALIASES", true),
         ("IFNAME", true),
         ("TENANT", true),
     ];
-    let spare = columns.into_iter().filter(|(_, is_spare)| *is_spare);
-    spare.map(|(name, _)| name).collect()
+    columns
+        .into_iter()
+        .filter(|(_, is_hideable)| *is_hideable)
+        .map(|(name, _)| name)
+        .collect()
 }
 
 fn format_attachment_row(
@@ -191,24 +232,25 @@ fn format_attachment_row(
     kernel: Option<KernelLinkState>,
     out: &ConsolePrinter,
 ) -> Vec<String> {
-    let tone = if record.is_unfinished() {
+    let colour = if record.is_unfinished() {
         StatusColour::Warn
     } else {
         StatusColour::Good
     };
-    let state = out.colourize(tone, record.state_label());
+    let state = out.colourize(colour, record.state_label());
     let kernel = kernel.map(|kernel| match kernel {
         KernelLinkState::Up => out.colourize(StatusColour::Good, kernel.as_str()),
         _ => out.colourize(StatusColour::Bad, kernel.as_str()),
     });
-    let addresses = record.static_and_leased_addresses().into_iter();
-    let addresses = addresses.map(|ip| {
+
+    let addresses = record.static_and_leased_addresses().into_iter().map(|ip| {
         if record.leasing.is_address_expired(&ip, unix_now_secs()) {
             out.colourize(StatusColour::Bad, &format!("{ip}(expired)"))
         } else {
             ip.to_string()
         }
     });
+
     vec![
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),

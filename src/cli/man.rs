@@ -1,4 +1,4 @@
-//! `netpipe man`
+//! The `netpipe man` command, which renders manual pages from the clap definition.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_host::setup::man_pages::MAN_PAGE_TITLE;
 use netpipe_spec::escape_and_truncate;
 
-/// The reference on a page without a parent.
+/// The pages that the top-level manual page lists under SEE ALSO.
 const SEE_ALSO_PAGES: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
 
 /// Show a manual page, or write all manual pages to a directory
@@ -41,14 +41,14 @@ impl ManCommand {
         if let Some(dir) = &self.dir {
             fs::create_dir_all(dir)
                 .or_fail_with(|| format!("cannot create `{}`", dir.display()))?;
-            return render_all_pages()?
-                .into_iter()
-                .try_for_each(|(name, text)| {
-                    let path = dir.join(name);
-                    fs::write(&path, text)
-                        .or_fail_with(|| format!("cannot write `{}`", path.display()))
-                });
+            for (name, text) in render_all_pages()? {
+                let path = dir.join(name);
+                fs::write(&path, text)
+                    .or_fail_with(|| format!("cannot write `{}`", path.display()))?;
+            }
+            return Ok(());
         }
+
         let root = build_root_command();
         let mut parents = Vec::new();
         let mut command = &root;
@@ -62,6 +62,7 @@ impl ManCommand {
                 .with_hint("`netpipe --help` lists the commands")
             })?;
         }
+
         let page = render_page(command, &parents)?;
         if !ConsolePrinter::is_terminal() {
             out.write_raw(page.as_bytes());
@@ -73,14 +74,15 @@ impl ManCommand {
     }
 }
 
-/// Shows a page with man(1), if that is there.
+/// Shows a page with man(1). Returns false if man is missing or fails.
 fn try_display_with_man(page: &str) -> bool {
     let mut man = process::Command::new("man");
     let Ok(mut man) = man.args(["-l", "-"]).stdin(process::Stdio::piped()).spawn() else {
         return false;
     };
+
     if let Some(mut input) = man.stdin.take() {
-        // A pager that is closed early reads no further.
+        // Ignore write errors: the user may quit the pager before it has read the whole page.
         let _ = input.write_all(page.as_bytes());
     }
     man.wait().is_ok_and(|status| status.success())
@@ -94,32 +96,46 @@ fn build_root_command() -> Command {
     help::with_help_layout(super::build_clap_command().disable_help_subcommand(true))
 }
 
-/// The file name and the text of each page: netpipe's own, one for each command with all its subcommands, and aliases.
+/// Returns the file name and text of each manual page: the top-level page, one page for each
+/// command, and a redirect for each nested subcommand.
 pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
     let root = build_root_command();
-    let commands = root.get_subcommands().map(|it| (it, &["netpipe"][..]));
-    let page = |(it, parents)| Ok((format!("{}.1", page_name(it)), render_page(it, parents)?));
-    let aliases = root
+    let commands = root
         .get_subcommands()
-        .flat_map(|it| render_subcommand_redirect_pages(it, it));
+        .map(|command| (command, &["netpipe"][..]));
+    let render = |(command, parents)| {
+        Ok((
+            format!("{}.1", page_name(command)),
+            render_page(command, parents)?,
+        ))
+    };
+    let redirects = root
+        .get_subcommands()
+        .flat_map(|command| render_subcommand_redirect_pages(command, command));
+
     std::iter::once((&root, &[][..]))
         .chain(commands)
-        .map(page)
-        .chain(aliases.map(Ok))
+        .map(render)
+        .chain(redirects.map(Ok))
         .collect()
 }
 
-/// For each subcommand at any depth, a file that leads man(1) to the page of `top`. `setup` knows its files by the title.
+/// Returns a redirect to the page of `top` for each subcommand at any depth. Each redirect contains
+/// `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
 fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
     let text = format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top));
-    let alias = |it| (format!("{}.1", page_name(it)), text.clone());
-    let below = command
+    let redirect = |subcommand| (format!("{}.1", page_name(subcommand)), text.clone());
+    let nested = command
         .get_subcommands()
-        .flat_map(|it| render_subcommand_redirect_pages(it, top));
-    command.get_subcommands().map(alias).chain(below).collect()
+        .flat_map(|subcommand| render_subcommand_redirect_pages(subcommand, top));
+    command
+        .get_subcommands()
+        .map(redirect)
+        .chain(nested)
+        .collect()
 }
 
-/// One page. It carries no date, so that the same source gives the same page.
+/// Renders one manual page. The page has no date, so that the output is reproducible.
 fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
     let mut page = format!(
         ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n\
@@ -127,6 +143,7 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
         page_name(command).to_uppercase(),
         env!("CARGO_PKG_VERSION")
     );
+
     page.push_str(&render_clap_section(command, Page::render_name_section)?);
     page.push_str(&render_page_body(command)?);
     if !parents.is_empty() {
@@ -135,6 +152,7 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
         let subcommands = render_clap_section(command, Page::render_subcommands_section)?;
         page.push_str(&backquotes_to_bold(&subcommands));
     }
+
     append_section_heading(&mut page, "SEE ALSO");
     let pages = match parents {
         [] => SEE_ALSO_PAGES.map(String::from).into(),
@@ -144,27 +162,35 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
     Ok(page)
 }
 
-/// Adds a section for each subcommand, without the options that it has from its parents.
+/// Appends a section for each subcommand, omitting the options inherited from parent commands.
 fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()> {
-    for below in command.get_subcommands().filter(|it| !it.is_hide_set()) {
-        let own = below.clone().mut_args(|arg| {
+    for subcommand in command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+    {
+        let without_inherited = subcommand.clone().mut_args(|arg| {
             let is_inherited = arg.is_global_set() || arg.get_id() == "help";
             if is_inherited { arg.hide(true) } else { arg }
         });
-        append_section_heading(page, below.get_bin_name().unwrap_or_default());
-        let about = below
-            .get_about()
-            .filter(|_| below.get_long_about().is_some());
-        page.extend(about.map(|it| backquotes_to_bold(&escape_roff(&it.to_string()))));
-        page.push_str(&format!("\n{}", render_page_body(&own)?).replace("\n.SH ", "\n.SS ")[1..]);
-        append_subcommand_sections(below, page)?;
+
+        append_section_heading(page, subcommand.get_bin_name().unwrap_or_default());
+        if subcommand.get_long_about().is_some()
+            && let Some(about) = subcommand.get_about()
+        {
+            page.push_str(&backquotes_to_bold(&escape_roff(&about.to_string())));
+        }
+        page.push_str(
+            &format!("\n{}", render_page_body(&without_inherited)?).replace("\n.SH ", "\n.SS ")
+                [1..],
+        );
+        append_subcommand_sections(subcommand, page)?;
     }
     Ok(())
 }
 
 type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>;
 
-fn render_clap_section(command: &Command, part: RenderSectionFn) -> Result<String> {
+fn render_clap_section(command: &Command, render_section: RenderSectionFn) -> Result<String> {
     let with_headings = command.clone().mut_args(|arg| {
         if arg.is_positional() {
             arg.help_heading("Arguments")
@@ -172,31 +198,35 @@ fn render_clap_section(command: &Command, part: RenderSectionFn) -> Result<Strin
             arg
         }
     });
+
     let mut text = Vec::new();
-    part(&Page::new(with_headings), &mut text).or_fail_with(|| "cannot render the page".into())?;
+    render_section(&Page::new(with_headings), &mut text)
+        .or_fail_with(|| "cannot render the page".into())?;
     Ok(strip_roff_preamble(&String::from_utf8_lossy(&text)))
 }
 
-/// The usage, description, options and examples of a command.
+/// Renders the usage, description, options and examples of a command.
 fn render_page_body(command: &Command) -> Result<String> {
     let usage = command.clone().render_usage().to_string();
     let mut page = String::new();
     append_section_heading(&mut page, "SYNOPSIS");
     let usage = usage.trim_start_matches("Usage: ");
     let _ = writeln!(page, ".B {}", escape_roff(usage));
+
     append_section_heading(&mut page, "DESCRIPTION");
     page.push_str(&backquotes_to_bold(&render_description(command)));
     let options = render_clap_section(command, Page::render_options_section)?;
     page.push_str(&backquotes_to_bold(&options));
+
     let long = command.get_after_long_help();
-    let further = long.or_else(|| command.get_after_help());
-    for text in further.into_iter().chain(command.get_before_long_help()) {
+    let footer = long.or_else(|| command.get_after_help());
+    for text in footer.into_iter().chain(command.get_before_long_help()) {
         page.push_str(&help_footer_to_roff(&text.to_string()));
     }
     Ok(page)
 }
 
-/// A generated part without the preamble that each one repeats.
+/// Removes the preamble that clap_mangen puts before each section.
 fn strip_roff_preamble(text: &str) -> String {
     let body = text.find(".SH").and_then(|start| text.get(start..));
     body.unwrap_or_default().to_owned()
@@ -206,18 +236,18 @@ fn append_section_heading(page: &mut String, title: &str) {
     let _ = writeln!(page, ".SH \"{}\"", title.to_uppercase());
 }
 
-/// The description of a command: the paragraphs below the summary, or the summary itself.
+/// Renders a command's description: the paragraphs below its summary, or else the summary.
 fn render_description(command: &Command) -> String {
     let long = command.get_long_about().map(ToString::to_string);
     let short = command.get_about().map(ToString::to_string);
     let text = long.or(short).unwrap_or_default();
-    let below = text.split_once("\n\n").map_or(&*text, |(_, rest)| rest);
-    let paragraphs: Vec<_> = below.split("\n\n").map(escape_roff).collect();
+    let body = text.split_once("\n\n").map_or(&*text, |(_, rest)| rest);
+    let paragraphs: Vec<_> = body.split("\n\n").map(escape_roff).collect();
     paragraphs.join("\n.PP\n") + "\n"
 }
 
-/// The sections of a help's tail: a line that ends with a colon is a heading, what is
-/// indented below it stays as it is.
+/// Converts a help footer to roff sections. A line that ends with a colon becomes a heading, and
+/// the lines below the heading keep their layout.
 fn help_footer_to_roff(text: &str) -> String {
     let mut page = String::new();
     for block in text.split("\n\n") {
@@ -236,10 +266,11 @@ fn help_footer_to_roff(text: &str) -> String {
     page
 }
 
-/// Text as roff takes it: no escapes, no requests, hyphens that can be copied.
+/// Escapes text for roff: backslashes, leading control characters, and hyphens, which must stay
+/// ASCII so that options can be copied.
 fn escape_roff(text: &str) -> String {
-    let plain = text.replace('\\', "\\e").replace('-', "\\-");
-    let lines = plain.lines().map(|line| {
+    let escaped = text.replace('\\', "\\e").replace('-', "\\-");
+    let lines = escaped.lines().map(|line| {
         if line.starts_with(['.', '\'']) {
             format!("\\&{line}")
         } else {
@@ -249,7 +280,7 @@ fn escape_roff(text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Sets what is between backquotes in bold, line by line.
+/// Sets text between backquotes in bold, line by line.
 fn backquotes_to_bold(text: &str) -> String {
     let lines: Vec<_> = text.lines().map(line_backquotes_to_bold).collect();
     lines.join("\n") + "\n"
@@ -260,9 +291,10 @@ fn line_backquotes_to_bold(line: &str) -> String {
     if parts.len() % 2 == 0 {
         return line.to_owned();
     }
+
     let mut out = String::new();
-    for (nth, part) in parts.into_iter().enumerate() {
-        match nth % 2 {
+    for (index, part) in parts.into_iter().enumerate() {
+        match index % 2 {
             0 => out.push_str(part),
             _ => {
                 let _ = write!(out, "\\fB{part}\\fR");

@@ -1,4 +1,4 @@
-//! `netpipe metrics`, and the agent's options for serving them.
+//! The `netpipe metrics` command, and the agent's options for serving metrics.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,6 +42,7 @@ impl RunCommand for MetricsCommand {
         let health =
             HealthReport::collect(ctx, &SetupPaths::for_this_host(), HealthCheckScope::OwnView);
         text += &metrics::render_finding_metrics(&health.root_causes());
+
         let Some(path) = self.output else {
             out.write_raw(text.as_bytes());
             return Ok(());
@@ -55,12 +56,12 @@ impl RunCommand for MetricsCommand {
     }
 }
 
-/// An address with its port; a port alone is one of this host for itself.
+/// Parses `ADDRESS:PORT`. A port without an address means 127.0.0.1.
 fn parse_listen_address(text: &str) -> std::result::Result<SocketAddr, String> {
     let port = text.strip_prefix(':').unwrap_or(text).parse::<u16>();
-    let alone = port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-    let known = text.parse().or(alone);
-    known.map_err(|_| "specify an address and a port, such as 127.0.0.1:9273".into())
+    let on_loopback = port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let address = text.parse().or(on_loopback);
+    address.map_err(|_| "specify an address and a port, such as 127.0.0.1:9273".into())
 }
 
 /// The options by which the agent serves metrics.
@@ -79,14 +80,14 @@ pub struct MetricsServerArgs {
 }
 
 impl MetricsServerArgs {
-    /// Begins to serve, if that was asked for.
+    /// Starts the metrics server if `--metrics` was given.
     pub fn start_server_if_requested(&self, settings: &ResolvedHostOptions) -> Result<()> {
         let Some(address) = self.metrics else {
             return Ok(());
         };
         if !address.ip().is_loopback() && !self.insecure {
-            let open = format!("anyone who can reach {address} could read the metrics");
-            return Err(Error::usage(open).with_hint(
+            let message = format!("anyone who can reach {address} could read the metrics");
+            return Err(Error::usage(message).with_hint(
                 "listen on 127.0.0.1, or add --insecure if a firewall guards the port",
             ));
         }

@@ -1,4 +1,5 @@
-//! The command line: one file a subcommand, with its arguments, its help and its run.
+//! The command line. Each subcommand has one file with its arguments, its help text and its
+//! implementation.
 
 mod agent;
 mod apply;
@@ -132,12 +133,13 @@ pub struct Cli {
 trait RunCommand: Sized {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Claim;
 
-    /// What it opens the records for.
+    /// Returns the mode in which the store is opened for this command.
     fn store_access(&self) -> StoreAccessMode {
         Self::STORE_ACCESS
     }
 
-    /// The objects that it adds to the host, which a Compose hook removes again. None if `run` refuses the arguments.
+    /// Returns the objects that this command adds to the host, so that a Compose hook can remove
+    /// them later. Returns `None` if the command adds nothing or its arguments are invalid.
     fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         None
     }
@@ -145,7 +147,8 @@ trait RunCommand: Sized {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()>;
 }
 
-/// Makes the subcommands: first those that are [`RunCommand`], then the others.
+/// Defines the `Command` enum. The subcommands before the `;` implement [`RunCommand`]; the
+/// subcommands after it are run directly by `Command::dispatch`.
 macro_rules! define_subcommands {
     ($($(#[$attribute:meta])* $name:ident($($arguments:tt)*),)* ; $($others:tt)*) => {
         #[derive(Debug, Subcommand)]
@@ -256,7 +259,8 @@ impl Command {
             }
             Self::Completions(command) => return command.run(out),
             Self::Man(command) => return command.run(out),
-            // Inside a container there is no state to have a context of.
+            // `wait` runs inside a container, where there is no netpipe state to build a context
+            // from.
             Self::Wait(command) => return command.run(out),
             #[cfg(feature = "cluster")]
             Self::Fabric(command) => return command.run(global, out),
@@ -267,19 +271,20 @@ impl Command {
             Self::Agent(command) => return command.run(global, out),
             Self::DnsServer(command) => return command.run(global),
             Self::Pipework(command) => return command.run(global, out),
-            // It changes nothing but keys, and knows itself what signals mean to it.
+            // `kv` and `service` change only keys in the store, and handle signals themselves.
             #[cfg(feature = "etcd")]
             Self::Kv(command) => return command.run(global, out, &service::TenantServicePrinter),
             #[cfg(feature = "etcd")]
             Self::Service(command) => {
                 return command.run(global, out, &service::TenantServicePrinter);
             }
-            // Nothing to undo: signals do what they do to any program.
+            // These commands have nothing to roll back, so they keep the default signal handling.
             Self::Events(_) | Self::Exec(_) | Self::Route(_) | Self::Rule(_) | Self::Tc(_) => {
                 Interrupt::default()
             }
             _ => Interrupt::install_handlers()?,
         };
+
         if sidecar::is_compose_hook() {
             return sidecar::run_compose_hook(self, global, interrupt, out);
         }
@@ -288,9 +293,12 @@ impl Command {
         run_and_print_warnings(ctx, out, |ctx| {
             let request = self.requested_objects(ctx);
             self.run(ctx, out)?;
-            request.map_or(Ok(()), |request| {
-                hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())
-            })
+            match request {
+                Some(request) => {
+                    hooks::exempt_objects_from_hook_cleanup(ctx, &request.list_objects())
+                }
+                None => Ok(()),
+            }
         })
     }
 }
@@ -299,65 +307,78 @@ pub fn build_clap_command() -> clap::Command {
     Cli::command()
 }
 
-/// The same refusal with hostile text in it quoted: no control characters, nothing long.
+/// Escapes control characters in the user input that a clap error quotes, and truncates long input.
 fn escape_user_input_in_clap_error(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue, ErrorKind};
-    let mut hostile = vec![ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
+
+    let mut user_input_kinds = vec![ContextKind::InvalidValue, ContextKind::InvalidSubcommand];
     if error.kind() == ErrorKind::UnknownArgument {
-        hostile.push(ContextKind::InvalidArg);
+        user_input_kinds.push(ContextKind::InvalidArg);
     }
-    for kind in hostile {
+
+    for kind in user_input_kinds {
         let Some(ContextValue::String(text)) = error.get(kind) else {
             continue;
         };
-        let quoted = escape_and_truncate(text);
-        if quoted != *text {
-            error.insert(kind, ContextValue::String(quoted));
-            // The suggestions repeat it.
+        let escaped = escape_and_truncate(text);
+        if escaped != *text {
+            error.insert(kind, ContextValue::String(escaped));
+            // Drop clap's suggestions, which would repeat the unescaped input.
             error.remove(ContextKind::Suggested);
         }
     }
+
     error
 }
 
-/// The command line: called by the name of a subcommand, the program is that one.
+/// Returns the process's arguments. If the program was invoked as `pipework`, the `pipework`
+/// subcommand is inserted after the program name.
 fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
-    let mut words = std::env::args_os();
-    let name = words.next().unwrap_or_default();
-    let by_name = Path::new(&name).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
-    let subcommand = by_name.then(|| pipework::PROGRAM_NAME.into());
-    std::iter::once(name).chain(subcommand).chain(words)
+    let mut args = std::env::args_os();
+    let program = args.next().unwrap_or_default();
+    let invoked_as_pipework =
+        Path::new(&program).file_name() == Some(pipework::PROGRAM_NAME.as_ref());
+    let subcommand = invoked_as_pipework.then(|| pipework::PROGRAM_NAME.into());
+    std::iter::once(program).chain(subcommand).chain(args)
 }
 
-/// Under this name the program is an OCI runtime for engines that know no CDI devices. It adds
-/// netpipe's hook to a container that is created, and becomes runc.
+/// The program name under which netpipe acts as an OCI runtime, for engines without CDI support.
+/// The wrapper adds netpipe's hook to each new container, and then executes runc.
 const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
 pub fn main() -> ExitCode {
     nss::restrict_to_builtin_sources();
-    let words: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
-    if completions::print_candidates_if_shell_asks(&words) {
+    let args: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
+    if completions::print_candidates_if_shell_asks(&args) {
         return ExitCode::SUCCESS;
     }
-    if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNC_WRAPPER_NAME.as_ref()) {
-        // It returns only if it fails.
-        let error = runc_wrapper::add_hook_and_exec_runc(&words[1..]);
+
+    if args
+        .first()
+        .and_then(|program| Path::new(program).file_name())
+        == Some(RUNC_WRAPPER_NAME.as_ref())
+    {
+        // This call returns only if runc could not be executed.
+        let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
         ConsolePrinter::new(false).print_error(&error);
         return ExitCode::FAILURE;
     }
-    run_if_cni_or_netavark_call(&words).unwrap_or_else(|| {
-        parse_args_and_run(words, |mut cli, out| {
+
+    run_if_cni_or_netavark_call(&args).unwrap_or_else(|| {
+        parse_args_and_run(args, |mut cli, out| {
             sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
             cli.command.dispatch(&cli.global, out)
         })
     })
 }
 
-/// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
-fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
-    let reply = netpipe_plugins::handle_plugin_call(words, &|text| {
+/// Handles a call as a CNI or netavark plugin and prints the reply. Returns `None` if the program
+/// was not called as a plugin.
+fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
+    let reply = netpipe_plugins::handle_plugin_call(args, &|text| {
         ConsolePrinter::new(false).print_warning(text);
     })?;
+
     let out = ConsolePrinter::new(false);
     if let Some(text) = reply.text {
         out.write_raw(format!("{text}\n").as_bytes());
@@ -369,7 +390,8 @@ fn run_if_cni_or_netavark_call(words: &[OsString]) -> Option<ExitCode> {
     })
 }
 
-/// The same for the program that members run in, which is built without the networking code.
+/// Runs `netpipe-member`, the key-value server's program, which is built without the networking
+/// code.
 #[cfg(feature = "cluster")]
 pub fn kv_server_main() -> ExitCode {
     nss::restrict_to_builtin_sources();
@@ -387,47 +409,49 @@ pub fn kv_server_main() -> ExitCode {
 }
 
 fn parse_args_and_run(
-    words: Vec<OsString>,
+    args: Vec<OsString>,
     command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
 ) -> ExitCode {
     #[cfg(feature = "cluster")]
-    let words = netpipe_kv_cli::member::normalize_etcd_args(words);
-    let (words, for_compose) = compose::strip_empty_provider_options(words);
-    if let Some(text) = help_overview::format_version_or_help_topic(&words) {
+    let args = netpipe_kv_cli::member::normalize_etcd_args(args);
+    let (args, called_by_compose) = compose::strip_empty_provider_options(args);
+    if let Some(text) = help_overview::format_version_or_help_topic(&args) {
         ConsolePrinter::new(false).write_raw(text.as_bytes());
         return ExitCode::SUCCESS;
     }
-    let cli = match fast_parse::try_parse_args(&words)
-        .map_or_else(|| Cli::try_parse_from(&words), Ok)
+
+    let cli = match fast_parse::try_parse_args(&args).map_or_else(|| Cli::try_parse_from(&args), Ok)
     {
         Ok(cli) => cli,
         Err(error) => {
             let error = suggest::add_corrected_command_hint(
-                &words,
-                escape_user_input_in_clap_error(help::rerender_help_or_usage_error(&words, error)),
+                &args,
+                escape_user_input_in_clap_error(help::rerender_help_or_usage_error(&args, error)),
             );
-            if for_compose && error.use_stderr() {
+            if called_by_compose && error.use_stderr() {
                 compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
             }
             // Help and version go to stdout with status 0, errors to stderr with 2.
             let _ = error.print();
             return hook::log_if_ignorable_and_get_exit_code(
-                &words,
+                &args,
                 &error,
                 u8::try_from(error.exit_code()).unwrap_or(2),
             );
         }
     };
+
     logging::init_cli_log(cli.global.verbose);
     wait_notice::set_print_callback(ConsolePrinter::print_notice);
     let out = ConsolePrinter::new(cli.global.json);
+
     let outcome = command(cli, &out);
     match outcome.and_then(|()| out.take_write_error()) {
         Ok(()) => ExitCode::from(out.exit_status()),
         Err(error) => {
             out.print_error(&error);
             hook::log_if_ignorable_and_get_exit_code(
-                &words,
+                &args,
                 &error,
                 u8::try_from(error.exit_code()).unwrap_or(1),
             )

@@ -1,4 +1,4 @@
-//! `netpipe netns`
+//! The `netpipe netns` commands, which manage named network namespaces.
 
 use clap::{Args, Subcommand};
 
@@ -43,7 +43,7 @@ define_json_view! {
     }
 }
 
-/// A name by the grammar of TARGET.
+/// Validates a namespace name by the rules for the target `netns:NAME`.
 fn parse_netns_name(text: &str) -> std::result::Result<String, String> {
     match parse_for_clap::<Target>(&format!("netns:{text}"))? {
         Target::Netns(name) => Ok(name),
@@ -67,10 +67,10 @@ impl RunCommand for NetnsCommand {
                 out.print_named_change("removed", true, "netns", &name);
             }
             Self::List => {
-                let all = netns::list(ctx)?;
+                let namespaces = netns::list(ctx)?;
                 out.print_json_or_table(
                     "NETNS ATTACHED",
-                    all.iter().map(NetnsView::from),
+                    namespaces.iter().map(NetnsView::from),
                     format_table_row,
                 );
             }

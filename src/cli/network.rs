@@ -1,4 +1,4 @@
-//! `netpipe network`
+//! The `netpipe network` commands, which create, list, show and remove networks.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -131,21 +131,21 @@ impl RunCommand for NetworkCommand {
             Self::Add(add) => add.run(ctx, out)?,
             Self::Del(NetworkNameArg { name }) => {
                 stray_links::refuse_network_removal_if_strays(ctx, |other, _| *other == name)?;
-                let was_served = network::find(ctx, &name)
-                    .is_ok_and(|found| found.is_some_and(|it| it.is_managed()));
+                let was_managed = network::find(ctx, &name)
+                    .is_ok_and(|spec| spec.is_some_and(|spec| spec.is_managed()));
                 let removed = network::delete(ctx, &name)?;
-                if was_served {
+                if was_managed {
                     mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&name));
                 }
                 out.print_named_change("removed", removed, "network", name.as_str());
             }
             Self::List => {
-                let all = network::list(ctx)?;
-                let is_wide = all.iter().any(|(_, spec)| spec.is_managed());
+                let networks = network::list(ctx)?;
+                let show_tenant_columns = networks.iter().any(|(_, spec)| spec.is_managed());
                 out.print_json_or_table(
-                    &format_table_header(is_wide),
-                    all.iter().map(NetworkView::from),
-                    |view| format_table_row(view, is_wide),
+                    &format_table_header(show_tenant_columns),
+                    networks.iter().map(NetworkView::from),
+                    |view| format_table_row(view, show_tenant_columns),
                 );
             }
             Self::Show(NetworkNameArg { name }) => {
@@ -153,18 +153,24 @@ impl RunCommand for NetworkCommand {
                     Error::not_found(format!("there is no network `{name}`"))
                         .with_hint("see `netpipe network list`")
                 })?;
-                let taken = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
-                let addresses: Vec<_> = taken.iter().map(ip::RegisteredAddressView::from).collect();
+                let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
+                let addresses: Vec<_> = allocations
+                    .iter()
+                    .map(ip::RegisteredAddressView::from)
+                    .collect();
+
                 let network = (name, spec);
                 let view = NetworkView::from(&network);
-                let mut all = json!(view);
-                all["addresses"] = json!(addresses);
-                out.print_json(&all);
-                let is_wide = view.spec.is_managed();
+                let mut details = json!(view);
+                details["addresses"] = json!(addresses);
+                out.print_json(&details);
+
+                let show_tenant_columns = view.spec.is_managed();
                 out.print_table(
-                    &split_column_names(&format_table_header(is_wide)),
-                    [format_table_row(&view, is_wide)],
+                    &split_column_names(&format_table_header(show_tenant_columns)),
+                    [format_table_row(&view, show_tenant_columns)],
                 );
+
                 if view.spec.has_access_lists() || view.spec.port_security {
                     out.print_line("");
                 }
@@ -172,8 +178,11 @@ impl RunCommand for NetworkCommand {
                     out.print_field("security", "port security by default");
                 }
                 for (key, text) in view.spec.default_access_lists().text_by_direction() {
-                    text.into_iter().for_each(|text| out.print_field(key, text));
+                    if let Some(text) = text {
+                        out.print_field(key, text);
+                    }
                 }
+
                 if !addresses.is_empty() {
                     out.print_line("");
                     ip::print_address_table(&addresses, out);
@@ -195,22 +204,26 @@ impl NetworkAddArgs {
                 "specify a subnet, or pass --nat or --tenant to choose one automatically",
             ));
         }
-        let own = self.name.as_str().parse::<TenantName>();
-        own.map(Some)
+
+        self.name
+            .as_str()
+            .parse::<TenantName>()
+            .map(Some)
             .map_err(|error| error.with_hint("or specify the network's tenant: --tenant NAME"))
     }
 
-    /// Whether the command names a setting that changes without `--exact`.
-    fn requests_in_place_update(&self, asked: &NetworkSpec) -> bool {
-        asked.has_access_lists_or_exit()
+    /// Returns whether the command specifies a setting that can be changed without `--exact`.
+    fn requests_in_place_update(&self, requested: &NetworkSpec) -> bool {
+        requested.has_access_lists_or_exit()
             || self.no_in
             || self.no_out
             || self.no_exit
             || self.options.ipv6
     }
 
-    /// Changes the defaults, the exit or IPv6 of an existing network, and returns whether it differs. Returns none if
-    /// the command names none of them, or describes another network.
+    /// Updates the default access lists, the exit or IPv6 of an existing network, and returns
+    /// whether anything changed. Returns `None` if the command specifies none of these settings, or
+    /// does not match an existing network.
     fn update_existing_network(
         &self,
         ctx: &Context,
@@ -219,21 +232,28 @@ impl NetworkAddArgs {
         if !self.requests_in_place_update(&request.spec) {
             return Ok(None);
         }
-        let known = ctx.registry()?.network_record(&self.name)?;
-        let Some(known) = known.filter(|known| request.is_satisfied_by(&known.spec)) else {
+
+        let existing = ctx.registry()?.network_record(&self.name)?;
+        let Some(existing) = existing.filter(|existing| request.is_satisfied_by(&existing.spec))
+        else {
             return Ok(None);
         };
-        let kept = AccessLists {
-            inbound: known.spec.inbound.clone().filter(|_| !self.no_in),
-            outbound: known.spec.outbound.clone().filter(|_| !self.no_out),
+
+        let kept_lists = AccessLists {
+            inbound: existing.spec.inbound.clone().filter(|_| !self.no_in),
+            outbound: existing.spec.outbound.clone().filter(|_| !self.no_out),
         };
-        let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
-        let lists = request.spec.default_access_lists().with_defaults(kept);
+        let kept_exit = existing.spec.exit.clone().filter(|_| !self.no_exit);
+        let lists = request
+            .spec
+            .default_access_lists()
+            .with_defaults(kept_lists);
         let exit = request.spec.exit.clone().or(kept_exit);
+
         network_change::set_access_lists_exit_and_ipv6(
             ctx,
             &self.name,
-            &known,
+            &existing,
             lists,
             exit,
             self.options.ipv6,
@@ -252,6 +272,7 @@ impl NetworkAddArgs {
         if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
             exit::validate::reject_conflicting_exit(ctx, tenant, None)?;
         }
+
         let has_no_link = !request.spec.is_managed() && request.spec.bridge.is_none();
         let subnets = comma_list_or_dash(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
@@ -261,11 +282,13 @@ impl NetworkAddArgs {
                 &[NetworkBridgeOrTunnelName::Network(self.name.clone())],
             )?;
         }
-        // Attachments to a link use the network of its name.
+
+        // An attachment to a link uses the network named after the link, so such a network is
+        // useful without a bridge.
         let name = self.name.as_str();
-        let is_for_link =
+        let is_named_after_link =
             || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
-        if is_new && has_no_link && !is_for_link() {
+        if is_new && has_no_link && !is_named_after_link() {
             out.print_warning(&format!(
                 "a network with only --subnet just manages addresses, and Docker cannot use it; for `docker run \
                  --network`, run: netpipe network add {name} --tenant {name} --subnet {subnets} --exact"
@@ -277,8 +300,9 @@ impl NetworkAddArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let mut request = self.options.clone().into_request()?;
         let auto_vlan = request.auto_vlan;
-        let asked = request.spec.clone();
+        let requested = request.spec.clone();
         let mut differences = Vec::new();
+
         let action = if self.exact {
             request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
@@ -297,27 +321,35 @@ impl NetworkAddArgs {
             self.create_network(ctx, request, out)?
                 .then_some(ChangeAction::Add)
         };
-        let made = action == Some(ChangeAction::Add);
+        let created = action == Some(ChangeAction::Add);
         let updated = action == Some(ChangeAction::Change);
 
         let spec = network::find(ctx, &self.name)?;
         if updated || spec.as_ref().is_some_and(NetworkSpec::is_managed) {
             mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
-        // A command with only a list or an exit is meant to leave the rest alone.
-        let is_partial = self.requests_in_place_update(&asked)
+
+        // A command that specifies only an access list or an exit is meant to keep the other
+        // settings, so do not warn about them.
+        let is_partial = self.requests_in_place_update(&requested)
             && !self.exact
-            && asked.eq_ignoring_access_and_exit(&NetworkSpec::default());
-        if let Some(stored) = spec.as_ref().filter(|_| !made && !is_partial) {
-            network_defaults::warn_of_kept_access_lists_and_exit(ctx, &self.name, &asked, stored)?;
+            && requested.eq_ignoring_access_and_exit(&NetworkSpec::default());
+        if let Some(stored) = &spec
+            && !created
+            && !is_partial
+        {
+            network_defaults::warn_of_kept_access_lists_and_exit(
+                ctx, &self.name, &requested, stored,
+            )?;
         }
-        let word = match (made, updated) {
+
+        let verb = match (created, updated) {
             (true, _) => "registered",
             (_, true) => "updated",
             _ => "there already",
         };
-        let mut line = format!("{word}: network {}", self.name);
-        let mut shown = json!({ "name": self.name });
+        let mut line = format!("{verb}: network {}", self.name);
+        let mut view = json!({ "name": self.name });
         if let Some(spec) = spec.filter(|spec| auto_vlan || spec.is_managed()) {
             line.extend(
                 spec.tenant
@@ -329,25 +361,31 @@ impl NetworkAddArgs {
             let lists = spec.default_access_lists().to_shell_options();
             line.extend(lists.iter().map(|option| format!(" {option}")));
             line.extend(spec.exit.iter().map(|exit| format!(" --exit {exit}")));
-            shown = json!(NetworkView::from(&(self.name, spec)));
+            view = json!(NetworkView::from(&(self.name, spec)));
         }
-        shown["made"] = made.into();
+
+        view["made"] = created.into();
         if updated {
-            shown["updated"] = true.into();
+            view["updated"] = true.into();
         }
         if self.exact {
-            shown["changes"] = json!(differences);
+            view["changes"] = json!(differences);
         }
-        out.print_json_or_line(&shown, &line);
+
+        out.print_json_or_line(&view, &line);
         exact_output::print_corrected_differences(&differences, out);
         Ok(())
     }
 }
 
-/// The last two columns are there only if a network has something to say in them.
-fn format_table_header(is_wide: bool) -> String {
-    let more = if is_wide { " TENANT OUTSIDE" } else { "" };
-    format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{more}")
+/// Returns the table header. The TENANT and OUTSIDE columns appear only for managed networks.
+fn format_table_header(show_tenant_columns: bool) -> String {
+    let extra_columns = if show_tenant_columns {
+        " TENANT OUTSIDE"
+    } else {
+        ""
+    };
+    format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{extra_columns}")
 }
 
 pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
@@ -359,7 +397,7 @@ pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
     }
 }
 
-fn format_table_row(view: &NetworkView<'_>, is_wide: bool) -> Vec<String> {
+fn format_table_row(view: &NetworkView<'_>, show_tenant_columns: bool) -> Vec<String> {
     let mut cells = vec![
         view.name.to_string(),
         comma_list_or_dash(&view.spec.bridge),
@@ -374,7 +412,7 @@ fn format_table_row(view: &NetworkView<'_>, is_wide: bool) -> Vec<String> {
         comma_list_or_dash(&view.spec.ranges),
         comma_list_or_dash(&view.spec.exclude),
     ];
-    if is_wide {
+    if show_tenant_columns {
         cells.extend([
             comma_list_or_dash(&view.spec.tenant),
             format_nat_or_exit(view.spec),

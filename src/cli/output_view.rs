@@ -1,4 +1,4 @@
-//! How records look: in tables and as JSON. Field names here are stable.
+//! How records are shown in tables and as JSON. The JSON field names are a stable interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,8 +20,8 @@ use netpipe_spec::{
     PortMapping, PortVlanMode, RouteSpec, ServiceName, TenantName, TrafficShape, VlanId,
 };
 
-/// Defines the `--json` output of a value, one line a field: name, type and value. Expressions that
-/// several fields need follow `where`.
+/// Defines a struct for the `--json` output of a value, with one `name: type = expression` a field.
+/// Expressions that several fields share follow `where`.
 macro_rules! define_json_view {
     (
         $(#[$attribute:meta])*
@@ -56,12 +56,12 @@ define_json_view! {
         kind: &'static str = record.kind.as_str(),
         link: String = attach_point_name(record),
         vlan: Option<&'a PortVlanMode> = record.vlan.as_ref(),
-        /// The provider's VLAN that its VLAN is in.
+        /// The outer (provider) VLAN of a QinQ attachment.
         svlan: Option<VlanId> = nic.and_then(|nic| nic.svlan),
-        /// The parent of a link on a network interface: that interface, or a VLAN of it.
+        /// The parent of a macvlan or ipvlan: a NIC of the host, or a VLAN interface on that NIC.
         parent: Option<&'a str> = nic.map(|nic| nic.parent.as_str()),
         mode: Option<LinkMode> = attachment_link_mode(record),
-        /// The MACs it accepts, in mode `source`.
+        /// The source MACs that a macvlan in mode `source` accepts.
         source_macs: &'a [Mac] = nic.map_or(&[], |nic| &nic.sources),
         #[serde(skip_serializing_if = "Option::is_none")]
         port_security: Option<bool> = record.port_security,
@@ -73,12 +73,12 @@ define_json_view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         home: Option<&'a OriginalNicState> = record.home.as_deref(),
         host_ifname: Option<&'a str> = record.host_ifname.as_ref().map(|name| name.as_str()),
-        /// The other end of a routed link, in its tenant's router.
+        /// For a routed attachment, the name of the veth peer in the tenant's router.
         #[serde(skip_serializing_if = "Option::is_none")]
         router_port: Option<&'a IfName> = record.router_port.as_ref(),
         mac: String = record.mac.to_string(),
         mtu: u32 = record.mtu,
-        /// The network of its addresses, unless they are not registered.
+        /// The network in which the addresses are registered, or `None` if they are unregistered.
         network: Option<&'a str> = record.network.as_ref().map(|name| name.as_str()),
         #[serde(skip_serializing_if = "Option::is_none")]
         tenant: Option<&'a TenantName> = record.tenant.as_ref(),
@@ -87,10 +87,10 @@ define_json_view! {
         publish: &'a [PortMapping] = &record.publish,
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
         aliases: Vec<&'a DnsAlias> = record.aliases.iter().chain(&record.service).collect(),
-        /// The services that it is a backend of.
+        /// The services that the attachment is a backend of.
         #[serde(skip_serializing_if = "<[_]>::is_empty")]
-        services: Vec<&'a ServiceName> = record.services().map(|it| &it.name).collect(),
-        /// Its own access lists.
+        services: Vec<&'a ServiceName> = record.services().map(|service| &service.name).collect(),
+        /// The attachment's own inbound access list, not the network's default.
         #[serde(rename = "in", skip_serializing_if = "Option::is_none")]
         inbound: Option<&'a InboundList> = record.inbound.as_ref(),
         #[serde(rename = "out", skip_serializing_if = "Option::is_none")]
@@ -103,7 +103,7 @@ define_json_view! {
         shape: Option<&'a TrafficShape> = record.shape.as_ref(),
         state: &'static str = record.state_label(),
         container: Option<&'a str> = record.container.as_deref(),
-        /// The words by which the container asks for it at each start.
+        /// The attach arguments with which the container requests this attachment at each start.
         #[serde(skip_serializing_if = "Option::is_none")]
         at_start: Option<&'a str> = record.at_start.as_deref(),
     }
@@ -121,7 +121,8 @@ define_json_view! {
     }
 }
 
-/// The facts about attachments that their own records lack.
+/// The data about attachments that is not in their records: the networks' default access lists, and
+/// the status of services.
 pub struct NetworkAclAndServiceStatusLookup {
     /// The networks that have default access lists.
     networks: BTreeMap<NetworkName, NetworkSpec>,
@@ -129,27 +130,29 @@ pub struct NetworkAclAndServiceStatusLookup {
 }
 
 impl NetworkAclAndServiceStatusLookup {
-    /// Reads the networks only if one of these attachments is in a tenant, and the services only for a backend.
+    /// Reads the data for `records`. Networks are read only if some attachment belongs to a tenant,
+    /// and services only if some attachment is a backend.
     pub fn read<'r>(
         ctx: &Context,
         mut records: impl Iterator<Item = &'r AttachmentRecord> + Clone,
     ) -> Result<Self> {
-        let mut all = if records.clone().any(|record| record.tenant.is_some()) {
+        let mut networks = if records.clone().any(|record| record.tenant.is_some()) {
             ctx.registry()?.readable_networks()?
         } else {
             Vec::new()
         };
-        all.retain(|(_, spec)| spec.has_access_lists());
+        networks.retain(|(_, spec)| spec.has_access_lists());
+
         let services = if records.any(|record| record.backend.is_some()) {
             AllServicesStatus::read(ctx)?
         } else {
             AllServicesStatus::default()
         };
-        let networks = all.into_iter().collect();
+        let networks = networks.into_iter().collect();
         Ok(Self { networks, services })
     }
 
-    /// The default lists of an attachment's network.
+    /// Returns the default access lists of an attachment's network.
     pub fn network_access_lists(&self, record: &AttachmentRecord) -> netpipe_spec::AccessLists {
         let network = record
             .network
@@ -160,19 +163,20 @@ impl NetworkAclAndServiceStatusLookup {
             .unwrap_or_default()
     }
 
-    /// The key and text of each list that applies to an attachment because it has none of its own.
+    /// Returns the direction and text of each default access list that an attachment inherits from
+    /// its network.
     pub fn inherited_access_lists(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
         let defaults = self.network_access_lists(record).text_by_direction();
-        let both = defaults
+        defaults
             .into_iter()
-            .zip(record.own_access_lists().text_by_direction());
-        let lacking = both.filter(|(_, (_, own))| own.is_none());
-        lacking
+            .zip(record.own_access_lists().text_by_direction())
+            .filter(|(_, (_, own_list))| own_list.is_none())
             .filter_map(|((key, text), _)| Some((key, text?)))
             .collect()
     }
 
-    /// An attachment as JSON, with these lists as `network_in` and `network_out`, and a backend's state as `backend`.
+    /// Converts an attachment to JSON, adding inherited access lists as `network_in` and
+    /// `network_out`, and a backend's state as `backend`.
     pub fn attachment_to_json(&self, record: &AttachmentRecord) -> Value {
         let mut view = json!(AttachmentView::from(record));
         for (key, text) in self.inherited_access_lists(record) {
@@ -186,8 +190,8 @@ impl NetworkAclAndServiceStatusLookup {
 }
 
 fn attachment_link_mode(record: &AttachmentRecord) -> Option<LinkMode> {
-    let of_ipoib = record.ipoib.mode.map(LinkMode::Ipoib);
-    record.nic_mode().map(LinkMode::Nic).or(of_ipoib)
+    let ipoib_mode = record.ipoib.mode.map(LinkMode::Ipoib);
+    record.nic_mode().map(LinkMode::Nic).or(ipoib_mode)
 }
 
 pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
@@ -196,10 +200,10 @@ pub fn host_shim_name(record: &AttachmentRecord) -> Option<String> {
 }
 
 pub fn colourize_backend_state(state: BackendState, out: &ConsolePrinter) -> String {
-    let tone = match state {
+    let colour = match state {
         BackendState::Healthy => StatusColour::Good,
         BackendState::Unhealthy | BackendState::Unreachable => StatusColour::Bad,
         _ => StatusColour::Warn,
     };
-    out.colourize(tone, state.as_str())
+    out.colourize(colour, state.as_str())
 }

@@ -1,4 +1,4 @@
-//! `netpipe pipework`: the command line of pipework, the shell script.
+//! The `netpipe pipework` command, which accepts the command line of the shell script pipework.
 
 use std::ffi::OsString;
 
@@ -17,7 +17,7 @@ use netpipe_spec::pipework::{
 };
 use netpipe_sys::signal::Interrupt;
 
-/// The name by which the program is this subcommand alone.
+/// When the program is invoked under this name, it runs `netpipe pipework`.
 pub const PROGRAM_NAME: &str = "pipework";
 
 /// Accept the command line of the shell script pipework
@@ -70,7 +70,7 @@ pub struct PipeworkCompatCommand {
 }
 
 impl PipeworkCompatCommand {
-    /// Runs the command line. Every failure has the script's exit status.
+    /// Runs the command. Failures exit with status 1, as in the pipework script.
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
             .map_err(|error| with_interface_conflict_hint(error).into_generic_failure())
@@ -78,40 +78,45 @@ impl PipeworkCompatCommand {
 
     fn parse_and_run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         let parsed = parse_command_line(self.words)?;
-        parsed
-            .warnings
-            .iter()
-            .for_each(|warning| out.print_warning(warning));
-        let open_context = |purpose, interrupt| {
+        for warning in &parsed.warnings {
+            out.print_warning(warning);
+        }
+
+        let open_context = |store_access, interrupt| {
             super::sidecar::with_compose_service_lookup_if_hook(
                 global,
-                global.build_context(purpose, interrupt)?,
+                global.build_context(store_access, interrupt)?,
             )
         };
+
         match parsed.line {
-            // Inside a container there is no state to have a context of.
+            // `--wait` runs inside a container, where there is no netpipe state to build a context
+            // from.
             PipeworkAction::Wait(ifname) => interface_wait::wait_until_any_ready(
                 &[ifname],
                 None,
                 &Interrupt::install_handlers()?,
             )
             .map(|_| ()),
-            // Nothing to undo: signals do what they do to any program.
-            PipeworkAction::Run(run) => exec_in_guest_netns(
+            // There is nothing to roll back, so keep the default signal handling.
+            PipeworkAction::Run(command) => exec_in_guest_netns(
                 &open_context(StoreAccessMode::Claim, Interrupt::default())?,
                 out,
-                &run,
+                &command,
             ),
-            PipeworkAction::Plug(plug) => {
-                let purpose = StoreAccessMode::from_read_only_flag(self.dry_run);
-                let ctx = open_context(purpose, Interrupt::install_handlers()?)?;
-                run_and_print_warnings(ctx, out, |ctx| attach_guest(ctx, out, *plug, self.dry_run))
+            PipeworkAction::Plug(attach_args) => {
+                let store_access = StoreAccessMode::from_read_only_flag(self.dry_run);
+                let ctx = open_context(store_access, Interrupt::install_handlers()?)?;
+                run_and_print_warnings(ctx, out, |ctx| {
+                    attach_guest(ctx, out, *attach_args, self.dry_run)
+                })
             }
         }
     }
 }
 
-/// A conflict's hints are about the options of `netpipe attach`: says what pipework has.
+/// Adds a hint in pipework's syntax to a conflict error, whose other hints refer to options of
+/// `netpipe attach`.
 fn with_interface_conflict_hint(error: Error) -> Error {
     if error.kind() != ErrorKind::Conflict {
         return error;
@@ -126,30 +131,30 @@ fn with_interface_conflict_hint(error: Error) -> Error {
 fn exec_in_guest_netns(
     ctx: &Context,
     out: &ConsolePrinter,
-    run: &GuestIprouteCommand,
+    command: &GuestIprouteCommand,
 ) -> Result<()> {
-    let warnings = pipework::with_container_or_cgroup(ctx, &run.guest, |guest, _| {
+    let warnings = pipework::with_container_or_cgroup(ctx, &command.guest, |guest, _| {
         netns_exec::enter_target_netns(ctx, guest)
     })?;
-    warnings
-        .iter()
-        .for_each(|warning| out.print_warning(warning));
-    Err(netns_exec::exec_program(&run.command))
+    for warning in &warnings {
+        out.print_warning(warning);
+    }
+    Err(netns_exec::exec_program(&command.command))
 }
 
 fn attach_guest(
     ctx: &Context,
     out: &ConsolePrinter,
-    plug: PipeworkAttachArgs,
+    attach_args: PipeworkAttachArgs,
     dry_run: bool,
 ) -> Result<()> {
-    let meant = pipework::resolve_link_arg(ctx, plug)?;
-    meant
-        .warnings
-        .iter()
-        .for_each(|warning| out.print_warning(warning));
-    let guest = meant.request.target.clone();
-    let mut request = meant.request;
+    let resolved = pipework::resolve_link_arg(ctx, attach_args)?;
+    for warning in &resolved.warnings {
+        out.print_warning(warning);
+    }
+
+    let guest = resolved.request.target.clone();
+    let mut request = resolved.request;
     if dry_run {
         return out.print_dry_run_commands(pipework::with_container_or_cgroup(
             ctx,
@@ -160,24 +165,28 @@ fn attach_guest(
             },
         ));
     }
+
     let outcome: AttachOutcome = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
         request.target.clone_from(guest);
         attach::attach_target(ctx, &request, wait)
     })?;
-    let warnings = outcome.warnings.iter();
-    warnings.for_each(|warning| out.print_warning(warning));
+    for warning in &outcome.warnings {
+        out.print_warning(warning);
+    }
     out.print_json(&AttachOutcomeView::from(&outcome));
+
     let owner = &outcome.record.owner;
-    // One that stays from an earlier time goes on, unless its link is gone.
-    if !meant.stays {
+    if !resolved.stays {
         return Ok(());
     }
-    let nobody = if outcome.may_have_stale_renewer() {
+
+    // A renewer from an earlier attach keeps running, unless its link was removed.
+    let has_no_renewer = if outcome.may_have_stale_renewer() {
         renewer_process::wait_for_exit(ctx, owner)?
     } else {
         renewer_process::find_renewer_pid(ctx, owner).is_none()
     };
-    if nobody {
+    if has_no_renewer {
         renewer_process::start_in_background(ctx, owner).map(drop)
     } else {
         Ok(())

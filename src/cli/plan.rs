@@ -1,4 +1,4 @@
-//! `netpipe plan`
+//! The `netpipe plan` command, which shows the changes that `netpipe apply` would make.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use netpipe_console::output::{ConsolePrinter, StatusColour};
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_topology::apply::{self, ChangeAction, ResourceChange};
 
-/// The exit status with --exit-code if there are changes.
+/// The exit status of `plan --exit-code` if there are changes.
 pub const EXIT_CODE_HAS_CHANGES: u8 = 5;
 
 /// Show the changes that `apply` would make
@@ -38,8 +38,8 @@ impl RunCommand for PlanTopologyCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let topology = self.file.load_topology(ctx, out)?;
         let plan = apply::plan(ctx, &topology, &self.file.to_apply_options())?;
-        let differs = print_plan(&plan, out)?;
-        if differs && self.exit_code {
+        let has_changes = print_plan(&plan, out)?;
+        if has_changes && self.exit_code {
             out.set_exit_status(EXIT_CODE_HAS_CHANGES);
         }
         Ok(())
@@ -51,26 +51,29 @@ fn print_planned_change(
     commands: &Result<Vec<String>>,
     out: &ConsolePrinter,
 ) {
-    let tone = match change.action {
+    let colour = match change.action {
         ChangeAction::Add => StatusColour::Good,
         ChangeAction::Change => StatusColour::Warn,
         ChangeAction::Remove => StatusColour::Bad,
     };
-    let sign = out.colourize(tone, &change.action.diff_symbol().to_string());
+    let sign = out.colourize(colour, &change.action.diff_symbol().to_string());
     let text = format!("  {sign} {} {}", change.name, change.what);
     out.print_line(text.trim_end());
+
     for reason in &change.reasons {
         out.print_line(&format!("      # {reason}"));
     }
     match commands {
         Ok(commands) => {
-            let lines = commands.iter().flat_map(|command| command.lines());
-            lines.for_each(|line| out.print_line(&format!("      {line}")));
+            for line in commands.iter().flat_map(|command| command.lines()) {
+                out.print_line(&format!("      {line}"));
+            }
         }
         Err(error) => out.print_error(error),
     }
 }
 
+/// Prints a plan, and returns whether it has any changes. Fails if a change is impossible.
 pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool> {
     let views: Vec<_> = plan.changes.iter().map(change_to_json).collect();
     let [add, change, remove] = [
@@ -79,37 +82,46 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool>
         ChangeAction::Remove,
     ]
     .map(|action| {
-        let of = plan.changes.iter().filter(|(one, _)| one.action == action);
-        of.count()
+        plan.changes
+            .iter()
+            .filter(|(change, _)| change.action == action)
+            .count()
     });
     out.print_json(&json!({
         "add": add, "change": change, "remove": remove,
         "unchanged": plan.unchanged, "changes": views, "kept": plan.kept,
     }));
+
     let mut section = None;
     for (change, commands) in &plan.changes {
-        let head = (change.sort, change.action == ChangeAction::Remove);
-        if section != Some(head) {
+        let change_section = (change.sort, change.action == ChangeAction::Remove);
+        if section != Some(change_section) {
             out.print_line(change.sort.section_name());
-            section = Some(head);
+            section = Some(change_section);
         }
         print_planned_change(change, commands, out);
     }
+
     if !plan.kept.is_empty() {
         out.print_line("not in the file, and kept without --prune");
-        let kept = plan.kept.iter();
-        kept.for_each(|what| out.print_line(&format!("  {what}")));
+        for object in &plan.kept {
+            out.print_line(&format!("  {object}"));
+        }
     }
     out.print_line(&format!(
         "{add} to add, {change} to change, {remove} to remove, {} unchanged",
         plan.unchanged
     ));
-    let changes = plan.changes.iter();
-    let broken = changes.filter(|(_, told)| told.is_err()).count();
-    match broken {
+
+    let impossible = plan
+        .changes
+        .iter()
+        .filter(|(_, commands)| commands.is_err())
+        .count();
+    match impossible {
         0 => Ok(!plan.changes.is_empty()),
         _ => Err(Error::failed(format!(
-            "{broken} of {} changes are not possible",
+            "{impossible} of {} changes are not possible",
             plan.changes.len()
         ))),
     }

@@ -1,4 +1,4 @@
-//! `netpipe bridge port`
+//! The `netpipe bridge port` commands, which add host interfaces to a bridge and remove them.
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
@@ -95,8 +95,11 @@ define_json_view! {
 }
 
 fn addresses_moved_to_bridge(moved: Option<&MovedNicConfig>) -> Vec<IpNetwork> {
-    let all = moved.into_iter().flat_map(|moved| &moved.addresses);
-    all.map(|address| address.ip).collect()
+    moved
+        .into_iter()
+        .flat_map(|moved| &moved.addresses)
+        .map(|address| address.ip)
+        .collect()
 }
 
 const TABLE_HEADER: &str = "PORT MAC MTU STATE OWNER TAKEN";
@@ -111,11 +114,11 @@ impl BridgePortCommand {
     }
 
     pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObjectId> {
-        let Self::Add(BridgePortAddArgs { place, .. }) = self else {
+        let Self::Add(BridgePortAddArgs { place: names, .. }) = self else {
             return None;
         };
         let (bridge, nic) =
-            port::resolve_bridge_and_nic_names(ctx, &place.bridge, &place.nic).ok()?;
+            port::resolve_bridge_and_nic_names(ctx, &names.bridge, &names.nic).ok()?;
         Some(HookHostObjectId::Port { bridge, nic })
     }
 
@@ -130,21 +133,22 @@ impl BridgePortCommand {
                 if dry_run {
                     return out.print_dry_run_commands(port::dry_run_delete(ctx, &bridge, &nic));
                 }
+
                 let removed = port::delete(ctx, &bridge, &nic)?;
                 netpipe_tenants::sync_nat_with_host_routing(ctx);
-                let what = format!("port {nic} of {bridge}");
+                let description = format!("port {nic} of {bridge}");
                 out.print_change(
                     "removed",
                     removed,
                     json!({ "bridge": bridge, "name": nic }),
-                    &what,
+                    &description,
                 );
             }
             Self::List { bridge } => {
-                let all = port::list(ctx, &ctx.canonical_link_name(&bridge)?)?;
+                let ports = port::list(ctx, &ctx.canonical_link_name(&bridge)?)?;
                 out.print_json_or_table(
                     TABLE_HEADER,
-                    all.iter().map(BridgePortView::from),
+                    ports.iter().map(BridgePortView::from),
                     format_bridge_port_row,
                 );
             }
@@ -167,24 +171,26 @@ impl BridgePortAddArgs {
         if self.dry_run {
             return out.print_dry_run_commands(port::dry_run_add(ctx, &request));
         }
+
         let added = port::add(ctx, &request)?;
         netpipe_tenants::sync_nat_with_host_routing(ctx);
+
         let NicPortAddRequest { bridge, nic, .. } = &request;
-        let taken = addresses_moved_to_bridge(added.moved.as_ref());
-        let routes = added.moved.iter().flat_map(|moved| &moved.routes);
-        let routes: Vec<_> = routes.map(ToString::to_string).collect();
-        let thing = json!({
-            "bridge": bridge, "name": nic, "taken": taken,
+        let moved_addresses = addresses_moved_to_bridge(added.moved.as_ref());
+        let routes: Vec<_> = added
+            .moved
+            .iter()
+            .flat_map(|moved| &moved.routes)
+            .map(ToString::to_string)
+            .collect();
+        let view = json!({
+            "bridge": bridge, "name": nic, "taken": moved_addresses,
             "routes": routes, "confirmed": added.confirmed,
         });
-        out.print_change(
-            "made",
-            added.made,
-            thing,
-            &format!("port {nic} of {bridge}"),
-        );
-        if added.made && !taken.is_empty() {
-            out.print_field("taken", comma_list_or_dash(&taken));
+        out.print_change("made", added.made, view, &format!("port {nic} of {bridge}"));
+
+        if added.made && !moved_addresses.is_empty() {
+            out.print_field("taken", comma_list_or_dash(&moved_addresses));
             out.print_field("routes", routes.len());
         }
         if !added.confirmed.is_empty() {

@@ -1,5 +1,5 @@
-//! The tenants' services in `netpipe service list` and `show`. The crate `kv-cli` has the subcommands, because they
-//! share their name and options with the announced addresses.
+//! Prints the tenants' services for `netpipe service list` and `show`. The subcommands are defined
+//! in the crate `kv-cli`, because they also handle addresses announced in the store.
 
 use super::output_view::colourize_backend_state;
 use netpipe_base::Result;
@@ -22,14 +22,20 @@ impl TenantServiceLister for TenantServicePrinter {
         if let Some(tenant) = tenant {
             tenant::require_local_overview(ctx, tenant)?;
         }
+
         let mut services = AllServicesStatus::read(ctx)?;
-        services.all.retain(|one| {
-            name.is_none_or(|it| one.matches_name(it)) && tenant.is_none_or(|it| *it == one.tenant)
+        services.all.retain(|service| {
+            name.is_none_or(|filter| service.matches_name(filter))
+                && tenant.is_none_or(|filter| *filter == service.tenant)
         });
-        let all = fetch_connection_counts_and_ports(ctx, services)?;
+
+        let views = fetch_connection_counts_and_ports(ctx, services)?;
         Ok(TenantServiceListOutput {
-            json: all.iter().map(|one| serde_json::json!(one)).collect(),
-            print_table: Box::new(move |out| print_backends_and_port_conflicts(&all, out)),
+            json: views
+                .iter()
+                .map(|service| serde_json::json!(service))
+                .collect(),
+            print_table: Box::new(move |out| print_backends_and_port_conflicts(&views, out)),
         })
     }
 
@@ -42,13 +48,14 @@ impl TenantServiceLister for TenantServicePrinter {
     ) -> Result<()> {
         let mut services = AllServicesStatus::read(ctx)?;
         if let Err(error) = services.retain_named_service(name, tenant) {
-            let is_unknown = services.all.is_empty();
-            return Err(ctx
-                .records
-                .outage_error()
-                .filter(|_| is_unknown)
-                .unwrap_or(error));
+            if services.all.is_empty()
+                && let Some(outage) = ctx.records.outage_error()
+            {
+                return Err(outage);
+            }
+            return Err(error);
         }
+
         for service in fetch_connection_counts_and_ports(ctx, services)? {
             out.print_json(&service);
             out.print_line(service.name.as_str());
@@ -58,21 +65,23 @@ impl TenantServiceLister for TenantServicePrinter {
             if !service.ports.is_empty() {
                 out.print_field("ports", comma_list_or_dash(&service.ports));
             }
-            format_port_conflicts(&service).for_each(|text| {
+            for text in format_port_conflicts(&service) {
                 out.print_field("conflict", out.colourize(StatusColour::Bad, &text));
-            });
+            }
             out.print_field("backends", service.format_healthy_count());
+
             if service.backends.is_empty() {
                 continue;
             }
-            let row = |backend: &BackendView| {
+
+            let format_row = |backend: &BackendView| {
                 let mut row = format_backend_cells(backend, out).to_vec();
                 row.insert(2, comma_list_or_dash(&backend.addresses));
                 row
             };
             out.print_line("");
-            let head = split_column_names("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
-            out.print_table_to_fit(&head, &["PORTS"], service.backends.iter().map(row));
+            let header = split_column_names("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
+            out.print_table_to_fit(&header, &["PORTS"], service.backends.iter().map(format_row));
         }
         Ok(())
     }
@@ -94,23 +103,27 @@ fn fetch_connection_counts_and_ports(
 
 const TABLE_HEADER: &str = "SERVICE ADDRESS TENANT BACKEND HOST STATE CONNECTIONS PORTS";
 
-/// A row for each backend, and one for a service without any.
-fn format_table_rows(all: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<String>> {
+/// Returns a table row for each backend, and a placeholder row for each service without backends.
+fn format_table_rows(services: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for service in all {
+    for service in services {
         let name = service.name.to_string();
         let tenant = service.tenant.to_string();
-        let start = [name, comma_list_or_dash(&service.addresses), tenant];
-        let mut ends = Vec::from_iter(
+        let service_cells = [name, comma_list_or_dash(&service.addresses), tenant];
+        let mut backend_rows = Vec::from_iter(
             service
                 .backends
                 .iter()
-                .map(|one| format_backend_cells(one, out)),
+                .map(|backend| format_backend_cells(backend, out)),
         );
-        if ends.is_empty() {
-            ends.push(["-"; 5].map(String::from));
+        if backend_rows.is_empty() {
+            backend_rows.push(["-"; 5].map(String::from));
         }
-        rows.extend(ends.iter().map(|end| [&start[..], end].concat()));
+        rows.extend(
+            backend_rows
+                .iter()
+                .map(|backend_cells| [&service_cells[..], backend_cells].concat()),
+        );
     }
     rows
 }
@@ -126,19 +139,21 @@ fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String;
     ]
 }
 
-fn print_backends_and_port_conflicts(all: &[ServiceView], out: &ConsolePrinter) {
-    let mut spare = vec!["PORTS"];
-    spare.extend(
-        all.windows(2)
-            .all(|it| it[0].tenant == it[1].tenant)
+fn print_backends_and_port_conflicts(services: &[ServiceView], out: &ConsolePrinter) {
+    let mut hideable = vec!["PORTS"];
+    hideable.extend(
+        services
+            .windows(2)
+            .all(|pair| pair[0].tenant == pair[1].tenant)
             .then_some("TENANT"),
     );
     out.print_table_to_fit(
         &split_column_names(TABLE_HEADER),
-        &spare,
-        format_table_rows(all, out),
+        &hideable,
+        format_table_rows(services, out),
     );
-    for service in all {
+
+    for service in services {
         for text in format_port_conflicts(service) {
             out.print_warning(&format!("service `{}`: {text}", service.name));
         }
@@ -146,13 +161,13 @@ fn print_backends_and_port_conflicts(all: &[ServiceView], out: &ConsolePrinter) 
 }
 
 fn format_port_conflicts(service: &ServiceView) -> impl Iterator<Item = String> {
-    service.conflicts.iter().map(|one| {
-        let port = one.port;
-        let protocol = one.protocol;
-        let host = escape_and_truncate(&one.host);
+    service.conflicts.iter().map(|conflict| {
+        let port = conflict.port;
+        let protocol = conflict.protocol;
+        let host = escape_and_truncate(&conflict.host);
         format!(
             "port {port}/{protocol} is taken on host `{host}` by {}",
-            one.holder
+            conflict.holder
         )
     })
 }

@@ -1,4 +1,5 @@
-//! `netpipe setup`
+//! The `netpipe setup` command, which installs or removes the host's settings, engine hooks and
+//! systemd units.
 
 use std::path::PathBuf;
 
@@ -97,33 +98,38 @@ impl SetupCommand {
         if self.all {
             return self.uninstall(global, out);
         }
-        let places = SetupPaths::under_root(&self.root);
+
+        let paths = SetupPaths::under_root(&self.root);
         let interrupt = Interrupt::install_handlers()?;
-        let manages = places.is_host && !self.no_start && !self.dry_run;
+        let manages_units = paths.is_host && !self.no_start && !self.dry_run;
         let mut _suspended = None;
+
         let plan = if self.undo {
-            let plan = || SetupPlan::plan_undo(global, places.clone(), interrupt.clone());
-            if manages && systemd::is_init_system() {
-                // A Docker that fails must not prevent the undo, which names the networks that are left.
-                _suspended = mirrored_network::suspend_and_remove_unused(&plan()?.ctx).ok();
+            let plan_undo = || SetupPlan::plan_undo(global, paths.clone(), interrupt.clone());
+            if manages_units && systemd::is_init_system() {
+                // Ignore Docker's errors here: they must not prevent the undo, which reports the
+                // networks that remain.
+                _suspended = mirrored_network::suspend_and_remove_unused(&plan_undo()?.ctx).ok();
             }
-            plan()?
+            plan_undo()?
         } else {
             if self.docker_runtime {
                 require_runc_wrapper_file_exists()?;
             }
-            let member = self
-                .member
-                .then(|| parse_kv_serve_settings(&self.options))
-                .transpose()?;
+            let member = if self.member {
+                Some(parse_kv_serve_settings(&self.options)?)
+            } else {
+                None
+            };
             SetupPlan::new(
                 global,
                 member.as_ref(),
                 self.docker_runtime,
-                places.clone(),
+                paths.clone(),
                 interrupt,
             )?
         };
+
         if self.undo
             && !netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&plan.ctx.state_dir)
                 .tracked_netns_cookies()
@@ -131,31 +137,36 @@ impl SetupCommand {
         {
             out.print_warning("running containers get their engines' DNS back, which asks public servers for netpipe's names");
         }
+
         let units = if self.dry_run {
             Ok(Vec::new())
         } else {
-            plan.run(manages && systemd::is_init_system())
+            plan.run(manages_units && systemd::is_init_system())
         };
-        plan.ctx
-            .take_warnings()
-            .iter()
-            .for_each(|text| out.print_warning(text));
+        for warning in plan.ctx.take_warnings() {
+            out.print_warning(&warning);
+        }
         let units = units?;
-        let wanted = if self.undo {
+
+        let manual_files = if self.undo {
             Ok(ManPagesAndCompletions::default())
         } else {
-            render_man_and_completions(&places)
+            render_man_and_completions(&paths)
         };
-        let manual = sync_man_and_completion_files(wanted, &places, self.dry_run, out);
-        let steps = || plan.steps.iter().chain(&manual);
-        out.print_json(&steps().collect::<Vec<_>>());
-        steps().for_each(|step| self.print_file_change(out, step));
+        let manual_steps = sync_man_and_completion_files(manual_files, &paths, self.dry_run, out);
+
+        let all_steps = || plan.steps.iter().chain(&manual_steps);
+        out.print_json(&all_steps().collect::<Vec<_>>());
+        for step in all_steps() {
+            self.print_file_change(out, step);
+        }
         self.converge_if_store_moved(&plan, out);
+
         if !units.is_empty() {
             let state = if self.undo { "stopped" } else { "running" };
             out.print_line(&format!("{state}: {}", units.join(" ")));
         }
-        if manages && !self.undo && !systemd::is_init_system() {
+        if manages_units && !self.undo && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
             } else {
@@ -167,14 +178,16 @@ impl SetupCommand {
                 systemd::DOCKER_PLUGIN_SOCKET
             ));
         }
+
         if !self.dry_run {
             print_next_steps(out, &plan.steps);
         }
-        // JSON has no place for it, and packages are made without an engine.
+        // Skip the engine's CDI support with `--json`, whose output has no field for it. A missing
+        // engine is no error, because packages are built without one.
         if !self.undo && !out.is_json() {
             print_engine_cdi_support(&plan.ctx, out);
         }
-        if manages && !self.undo {
+        if manages_units && !self.undo {
             out.print_line(if plan.has_networks {
                 "next: check this host with `netpipe doctor`"
             } else {
@@ -197,54 +210,62 @@ impl SetupCommand {
             "moved: this host's records ({count}), to the new store"
         ));
 
-        // Tenants may have other numbers in the new store.
+        // Converge the host, because tenants may have different numbers in the new store.
         let records = RecordStore::open(plan.ctx.records.config().clone(), StoreAccessMode::Claim);
         let ctx = plan.ctx.with_record_store(records, Interrupt::default());
-        let followed = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
-        ctx.records.refresh_local_copy(&followed);
-        ctx.take_warnings()
-            .iter()
-            .for_each(|text| out.print_warning(text));
-        if let Err(error) = followed {
+        let converge_result = netpipe_tenants::converge(&ctx, ConvergeScope::Host);
+        ctx.records.refresh_local_copy(&converge_result);
+
+        for warning in ctx.take_warnings() {
+            out.print_warning(&warning);
+        }
+        if let Err(error) = converge_result {
             out.print_warning(&format!(
                 "the host did not follow: {error}; run `netpipe check --repair`"
             ));
         }
     }
 
-    /// `--undo --all`
+    /// Runs `setup --undo --all`, which removes everything except netpipe's programs.
     fn uninstall(&self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let places = SetupPaths::under_root(&self.root);
+        let paths = SetupPaths::under_root(&self.root);
         let warn = |text: &str| {
             out.print_warning(text);
         };
-        let uninstall = Uninstaller::new(global, places.clone())?;
-        let mut all = uninstall.describe_removals(&warn)?;
-        if !sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &places, true, out)
+        let uninstaller = Uninstaller::new(global, paths.clone())?;
+
+        let mut removals = uninstaller.describe_removals(&warn)?;
+        if !sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &paths, true, out)
             .is_empty()
         {
-            all.push("the manual pages and completions".into());
+            removals.push("the manual pages and completions".into());
         }
-        all.iter()
-            .for_each(|one| out.print_line(&format!("to remove: {one}")));
+
+        for removal in &removals {
+            out.print_line(&format!("to remove: {removal}"));
+        }
         if self.dry_run {
-            out.print_json(&json!({ "done": [], "would": all }));
+            out.print_json(&json!({ "done": [], "would": removals }));
             return Ok(());
         }
+
         if !self.yes && !out.is_interactive() {
-            let why = "nothing was removed, because there is no terminal to ask for confirmation";
-            return Err(Error::usage(why)
+            let message =
+                "nothing was removed, because there is no terminal to ask for confirmation";
+            return Err(Error::usage(message)
                 .with_hint("to remove all of it: netpipe setup --undo --all --yes"));
         }
         if !self.yes && !ConsolePrinter::prompt_yes_no("This cannot be undone. Remove all of it?") {
             return Err(Error::failed("nothing was removed"));
         }
-        let steps = uninstall.run(&Interrupt::install_handlers()?, &warn)?;
-        sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &places, false, out);
-        let report = json!({ "done": all, "would": [] });
+
+        let steps = uninstaller.run(&Interrupt::install_handlers()?, &warn)?;
+        sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &paths, false, out);
+        let report = json!({ "done": removals, "would": [] });
         out.print_json_or_line(&report, "removed: everything but netpipe's programs");
+
         print_next_steps(out, &steps);
-        if man_pages::is_installed_by_package(&places) {
+        if man_pages::is_installed_by_package(&paths) {
             out.print_line("next: apt purge netpipe");
         } else if let Ok(program) = std::env::current_exe() {
             out.print_line(&format!("next: rm {0} {0}-member", program.display()));
@@ -253,7 +274,7 @@ impl SetupCommand {
     }
 
     fn print_file_change(&self, out: &ConsolePrinter, step: &SetupFileStep) {
-        let word = match (step.change, self.dry_run) {
+        let verb = match (step.change, self.dry_run) {
             (SetupFileChangeKind::Written, true) => "to write",
             (SetupFileChangeKind::Written, false) => "written",
             (SetupFileChangeKind::Removed, true) => "to remove",
@@ -262,7 +283,8 @@ impl SetupCommand {
             (SetupFileChangeKind::Kept, _) => "kept",
         };
         let path = step.path.display();
-        out.print_line(&format!("{word}: {path}"));
+        out.print_line(&format!("{verb}: {path}"));
+
         let is_unit = step.path.iter().any(|part| part == "systemd");
         if step.change == SetupFileChangeKind::Kept
             && is_unit
@@ -277,61 +299,67 @@ impl SetupCommand {
     }
 }
 
-/// The manual pages and completions that a host is to have.
+/// Renders the manual pages and completions to install. Returns an empty set if a package provides
+/// them.
 pub(super) fn render_man_and_completions(paths: &SetupPaths) -> Result<ManPagesAndCompletions> {
     if man_pages::is_installed_by_package(paths) {
         return Ok(ManPagesAndCompletions::default());
     }
-    let script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
+
+    let render_script = |(shell, path)| Ok((path, super::completions::generate_script(shell)?));
     Ok(ManPagesAndCompletions {
         pages: super::man::render_all_pages()?,
         scripts: SHELL_COMPLETION_PATHS
             .into_iter()
-            .map(script)
+            .map(render_script)
             .collect::<Result<_>>()?,
     })
 }
 
-/// Installs them. The host works without them, so a failure is a warning.
+/// Installs the manual pages and completions, and removes obsolete ones. A failure is only a
+/// warning, because the host works without these files.
 pub(super) fn sync_man_and_completion_files(
-    wanted: Result<ManPagesAndCompletions>,
+    manual_files: Result<ManPagesAndCompletions>,
     paths: &SetupPaths,
     dry_run: bool,
     out: &ConsolePrinter,
 ) -> Vec<SetupFileStep> {
-    let done = wanted.and_then(|wanted| wanted.install(paths, dry_run));
-    done.unwrap_or_else(|error| {
+    let result = manual_files.and_then(|files| files.install(paths, dry_run));
+    result.unwrap_or_else(|error| {
         out.print_warning(&format!("{error}; `netpipe man` shows the manual pages"));
         Vec::new()
     })
 }
 
-/// The settings for a member with these options of `netpipe kv serve`.
+/// Converts options of `netpipe kv serve` into the store member's settings, making paths absolute.
 #[cfg(feature = "cluster")]
-fn parse_kv_serve_settings(words: &[String]) -> Result<KvServeSettings> {
+fn parse_kv_serve_settings(args: &[String]) -> Result<KvServeSettings> {
     use netpipe_context::settings_file::{is_path_option, parse_kv_serve_option};
 
-    let given = netpipe_kv_cli::member::parse_args_to_raw_flags(words)?.into_iter();
-    let full = given.map(|(key, value)| match std::path::absolute(&value) {
-        Ok(path) if is_path_option(key) => {
-            parse_kv_serve_option(key, &path.to_string_lossy().into())
-        }
-        _ => parse_kv_serve_option(key, &value.into()),
-    });
-    full.collect()
+    netpipe_kv_cli::member::parse_args_to_raw_flags(args)?
+        .into_iter()
+        .map(|(key, value)| match std::path::absolute(&value) {
+            Ok(path) if is_path_option(key) => {
+                parse_kv_serve_option(key, &path.to_string_lossy().into())
+            }
+            _ => parse_kv_serve_option(key, &value.into()),
+        })
+        .collect()
 }
 
 #[cfg(not(feature = "cluster"))]
-fn parse_kv_serve_settings(_words: &[String]) -> Result<KvServeSettings> {
+fn parse_kv_serve_settings(_args: &[String]) -> Result<KvServeSettings> {
     Err(Error::usage("this netpipe was built without members"))
 }
 
-/// Refuses to name a runtime in Docker's settings that is not there.
+/// Fails if the `netpipe-runc` link is missing, so that Docker's settings never name a nonexistent
+/// runtime.
 fn require_runc_wrapper_file_exists() -> Result<()> {
     let runtime = DockerRuntimeEntry::next_to_program(&runc_wrapper::current_exe_path()?);
     if runtime.path().exists() {
         return Ok(());
     }
+
     let path = runtime.path().display();
     Err(
         Error::not_found(format!("there is no `{path}`")).with_hint(format!(
@@ -340,32 +368,35 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
     )
 }
 
-/// The support of this host's container engine for the devices, if there is an engine.
+/// Prints whether this host's container engine supports CDI devices. Prints nothing if no engine
+/// responds.
 fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
     let engine = ctx.connect_engine();
     let Ok(engine) = engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) else {
         return;
     };
-    let (offer, more) = setup::describe_engine_cdi_support(&engine);
-    out.print_line(&match more {
-        Some(more) => format!("{offer}: {more}"),
-        None => offer,
+
+    let (support, advice) = setup::describe_engine_cdi_support(&engine);
+    out.print_line(&match advice {
+        Some(advice) => format!("{support}: {advice}"),
+        None => support,
     });
 }
 
-/// The remaining steps by hand.
+/// Prints what the user must still do after these file changes.
 fn print_next_steps(out: &ConsolePrinter, steps: &[SetupFileStep]) {
-    let change = |end: &str| {
-        let step = steps.iter().find(|step| step.path.ends_with(end));
+    let change_of = |suffix: &str| {
+        let step = steps.iter().find(|step| step.path.ends_with(suffix));
         step.map(|step| step.change)
     };
-    if change("cdi/netpipe.json") == Some(SetupFileChangeKind::Removed) {
+
+    if change_of("cdi/netpipe.json") == Some(SetupFileChangeKind::Removed) {
         out.print_line(
             "containers with `--device netpipe/net=…` can no longer start (`unresolvable CDI \
              devices`): recreate them without that option, or run `netpipe setup` again",
         );
     }
-    if change("docker/daemon.json") == Some(SetupFileChangeKind::Written) {
+    if change_of("docker/daemon.json") == Some(SetupFileChangeKind::Written) {
         out.print_line("next: systemctl reload docker");
     }
 }

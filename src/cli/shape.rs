@@ -1,4 +1,4 @@
-//! `netpipe shape`
+//! The `netpipe shape` command, which limits bandwidth or adds delay and loss on an interface.
 
 use clap::Args;
 
@@ -77,18 +77,27 @@ impl RunCommand for ShapeCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let wanted = self.shape;
-        let changes = self.clear || !wanted.is_empty();
-        let here = |arg| ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?);
-        let target = self.target.as_ref().map(here).transpose()?;
+        let requested = self.shape;
+        let is_change = self.clear || !requested.is_empty();
+        let target = match &self.target {
+            Some(arg) => Some(ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?)?),
+            None => None,
+        };
+
         match (&target, &self.ifname) {
-            (Some(target), ifname) if changes => {
-                let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
-                let only = || shape::require_only_ifname_of_target(ctx, target);
-                let ifname = ifname.clone().map_or_else(only, Ok)?;
+            (Some(target), ifname) if is_change => {
+                let shape = if self.clear {
+                    None
+                } else {
+                    Some(requested.validated()?)
+                };
+                let ifname = match ifname {
+                    Some(ifname) => ifname.clone(),
+                    None => shape::require_only_ifname_of_target(ctx, target)?,
+                };
                 self.apply_shaping(ctx, out, target, &ifname, shape)
             }
-            _ if changes => Err(Error::usage("no target is specified").with_hint(
+            _ if is_change => Err(Error::usage("no target is specified").with_hint(
                 "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
             )),
             _ if self.dry_run => Err(Error::usage("--dry-run needs a change to show")
@@ -110,7 +119,11 @@ impl ShapeCommand {
         Ok(Some(HookCommand::Shape(ShapeHook {
             target: resolve_target(target)?,
             ifname: self.ifname.clone(),
-            shape: (!self.clear).then(|| self.shape.validated()).transpose()?,
+            shape: if self.clear {
+                None
+            } else {
+                Some(self.shape.validated()?)
+            },
         })))
     }
 
@@ -133,23 +146,24 @@ impl ShapeCommand {
     }
 }
 
-fn print_outcome(done: &shape::ShapingOutcome, out: &ConsolePrinter) {
-    let view = ShapingView::from(&done.record);
-    let verb = match (done.changed, view.shape) {
+fn print_outcome(outcome: &shape::ShapingOutcome, out: &ConsolePrinter) {
+    let view = ShapingView::from(&outcome.record);
+    let verb = match (outcome.changed, view.shape) {
         (false, _) => "unchanged",
         (true, Some(_)) => "shaped",
         (true, None) => "cleared",
     };
-    let what = view.shape.map(|shape| format!(": {shape}"));
+    let settings_text = view.shape.map(|shape| format!(": {shape}"));
     out.print_line(&format!(
         "{verb}: {} {}{}",
         view.target,
         view.ifname,
-        what.unwrap_or_default()
+        settings_text.unwrap_or_default()
     ));
-    let mut shown = serde_json::json!(view);
-    shown["changed"] = done.changed.into();
-    out.print_json(&shown);
+
+    let mut json = serde_json::json!(view);
+    json["changed"] = outcome.changed.into();
+    out.print_json(&json);
 }
 
 pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &ConsolePrinter) {
@@ -173,22 +187,23 @@ fn print_interface_shaping(
     if let Some(drift) = &drift {
         out.print_field("drift", out.colourize(StatusColour::Bad, drift));
     }
-    let mut shown = serde_json::json!(view);
-    shown["drift"] = drift.into();
-    out.print_json(&shown);
+
+    let mut json = serde_json::json!(view);
+    json["drift"] = drift.into();
+    out.print_json(&json);
     Ok(())
 }
 
 fn print_shaping_table(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) -> Result<()> {
-    let all = shape::list_shaped_interfaces(ctx, target)?;
-    let row = |view: &ShapingView<'_>| {
+    let records = shape::list_shaped_interfaces(ctx, target)?;
+    let format_row = |view: &ShapingView<'_>| {
         let shape = comma_list_or_dash(view.shape);
         vec![view.target.clone(), view.ifname.to_owned(), shape]
     };
     out.print_json_or_table(
         "TARGET IFNAME SHAPE",
-        all.iter().map(ShapingView::from),
-        row,
+        records.iter().map(ShapingView::from),
+        format_row,
     );
     Ok(())
 }

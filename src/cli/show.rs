@@ -1,4 +1,4 @@
-//! `netpipe show`
+//! The `netpipe show` command, which prints the details of attachments.
 
 use clap::Args;
 
@@ -36,11 +36,11 @@ pub struct ShowAttachmentsCommand {
 }
 
 fn attachment_to_json(
-    one: &AttachmentDrift,
-    around: &NetworkAclAndServiceStatusLookup,
+    attachment: &AttachmentDrift,
+    lookup: &NetworkAclAndServiceStatusLookup,
 ) -> serde_json::Value {
-    let mut view = around.attachment_to_json(&one.record);
-    let drift: Vec<_> = one.drift.iter().map(ToString::to_string).collect();
+    let mut view = lookup.attachment_to_json(&attachment.record);
+    let drift: Vec<_> = attachment.drift.iter().map(ToString::to_string).collect();
     view["drift"] = drift.into();
     view
 }
@@ -49,7 +49,7 @@ impl RunCommand for ShowAttachmentsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let all = match &self.target {
+        let attachments = match &self.target {
             TargetOrSearchTerm::Target(arg) => {
                 self.find_by_target(ctx, &ctx.resolve_target_arg(arg)?)?
             }
@@ -58,48 +58,56 @@ impl RunCommand for ShowAttachmentsCommand {
             }
         };
 
-        let around =
-            NetworkAclAndServiceStatusLookup::read(ctx, all.iter().map(|one| &one.record))?;
+        let lookup = NetworkAclAndServiceStatusLookup::read(
+            ctx,
+            attachments.iter().map(|attachment| &attachment.record),
+        )?;
         out.print_json(&Vec::from_iter(
-            all.iter().map(|one| attachment_to_json(one, &around)),
+            attachments
+                .iter()
+                .map(|attachment| attachment_to_json(attachment, &lookup)),
         ));
-        all.iter()
-            .for_each(|one| print_attachment(one, &around, &ctx.host, out));
+        for attachment in &attachments {
+            print_attachment(attachment, &lookup, &ctx.host, out);
+        }
         Ok(())
     }
 }
 
 impl ShowAttachmentsCommand {
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
-        let mut called = ctx.find_attachments_by_alias(target)?;
-        if !called.is_empty() && ctx.resolve_target(target, None).is_ok() {
-            // The name is that of a container here, whose record gets it a moment after the start.
-            called.retain(|it| it.owner.host == ctx.host && it.awaits_engine_move());
+        let mut matches = ctx.find_attachments_by_alias(target)?;
+        if !matches.is_empty() && ctx.resolve_target(target, None).is_ok() {
+            // The name belongs to a local container. Keep only the records that still await the
+            // container's name, which is recorded shortly after the start.
+            matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
         }
-        if called.is_empty()
+
+        if matches.is_empty()
             && let Some(name) = ctx.unknown_target_as_listed_name(target)?
         {
-            called = find_attachments_by_name(ctx, &name)?;
+            matches = find_attachments_by_name(ctx, &name)?;
         }
-        if !called.is_empty() {
-            return self.check_selected_for_drift(ctx, target, called);
+        if !matches.is_empty() {
+            return self.check_selected_for_drift(ctx, target, matches);
         }
 
         let Some(name) = &self.ifname else {
             return check::list_attachments_with_drift(ctx, target, None);
         };
-        let mut own = ctx.list_target_interfaces(target)?;
-        filter_by_ifname_else_other_fields(&mut own, name);
+        let mut records = ctx.list_target_interfaces(target)?;
+        filter_by_ifname_else_other_fields(&mut records, name);
         match name.to_ifname() {
-            // This also reports a record that cannot be read.
-            Some(ifname) if own.iter().all(|it| it.owner.ifname == ifname) => {
+            // `list_attachments_with_drift` also reports an unreadable record.
+            Some(ifname) if records.iter().all(|record| record.owner.ifname == ifname) => {
                 check::list_attachments_with_drift(ctx, target, Some(&ifname))
             }
-            _ => self.check_selected_for_drift(ctx, target, own),
+            _ => self.check_selected_for_drift(ctx, target, records),
         }
     }
 
-    /// Compares the attachments that the second argument selects with the kernel.
+    /// Filters `records` by the `IFNAME` argument, and compares this host's attachments among them
+    /// with the kernel.
     fn check_selected_for_drift(
         &self,
         ctx: &Context,
@@ -119,137 +127,157 @@ impl ShowAttachmentsCommand {
         }
 
         let mut checker = DriftChecker::new(ctx);
-        let mut all = Vec::new();
+        let mut attachments = Vec::new();
         for record in records {
             let mut drift = Vec::new();
             if record.owner.host == ctx.host {
-                // Only one end of a veth pair has a record, by which both ends are compared.
+                // Only one end of a veth pair has a stored record, so use that record to compare
+                // both ends.
                 let other_end = match &record.peer {
                     Some(peer) => ctx.registry()?.attachment(&peer.attachment_id(&ctx.host))?,
                     None => None,
                 };
                 drift = checker.find_drift(other_end.as_ref().unwrap_or(&record))?;
             }
-            all.push(AttachmentDrift { record, drift });
+            attachments.push(AttachmentDrift { record, drift });
         }
-        Ok(all)
+        Ok(attachments)
     }
 }
 
-/// The attachments that have a name. For an address that something else has, the error names the owner.
+/// Returns the attachments on all hosts that match a search term. For an address that belongs to
+/// something other than an attachment, fails with an error that names the owner.
 fn find_attachments_by_name(
     ctx: &Context,
     name: &AttachmentSearchTerm,
 ) -> Result<Vec<AttachmentRecord>> {
-    let mut found = ctx.find_local_attachments(name)?;
-    found.extend(ctx.find_remote_attachments(name)?);
+    let mut records = ctx.find_local_attachments(name)?;
+    records.extend(ctx.find_remote_attachments(name)?);
 
-    if found.is_empty()
+    if records.is_empty()
         && let Some(address) = name.to_ip()
         && let Some((network, owner)) = ip::find_address_owner(ctx, address)?
     {
-        let why = format!("{address} of `{network}` is taken, but not by an attachment: {owner}");
+        let message =
+            format!("{address} of `{network}` is taken, but not by an attachment: {owner}");
         return Err(
-            Error::not_found(why).with_hint("see `netpipe ip list` and `netpipe network list`")
+            Error::not_found(message).with_hint("see `netpipe ip list` and `netpipe network list`")
         );
     }
-    Ok(found)
+    Ok(records)
 }
 
-fn print_lease_fields(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
-    field("asks", comma_list_or_dash(&record.leasing.asks));
-    let at = unix_now_secs();
+fn print_lease_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
+    print_field("asks", comma_list_or_dash(&record.leasing.asks));
+
+    let now = unix_now_secs();
     for lease in &record.leasing.leases {
-        let left = match lease.remaining_secs(at) {
+        let time_left = match lease.remaining_secs(now) {
             INFINITE_LEASE_SECS => "forever".to_owned(),
-            left => format!("{left} s left"),
+            seconds => format!("{seconds} s left"),
         };
-        let from = lease.server.map(|ip| format!(" from {ip}"));
-        let text = format!("{}{}, {left}", lease.address, from.unwrap_or_default());
-        field(lease.kind.as_str(), text);
-        field("routers", comma_list_or_dash(&lease.routers));
-        field("given", comma_list_or_dash(&lease.routes));
-        field("mtu given", comma_list_or_dash(lease.mtu));
-        field("dns", comma_list_or_dash(&lease.dns));
-        field("search", comma_list_or_dash(&lease.search));
-        field("domain", comma_list_or_dash(&lease.domain));
-        field("client id", lease.client.clone());
+        let server_text = lease.server.map(|ip| format!(" from {ip}"));
+        let text = format!(
+            "{}{}, {time_left}",
+            lease.address,
+            server_text.unwrap_or_default()
+        );
+
+        print_field(lease.kind.as_str(), text);
+        print_field("routers", comma_list_or_dash(&lease.routers));
+        print_field("given", comma_list_or_dash(&lease.routes));
+        print_field("mtu given", comma_list_or_dash(lease.mtu));
+        print_field("dns", comma_list_or_dash(&lease.dns));
+        print_field("search", comma_list_or_dash(&lease.search));
+        print_field("domain", comma_list_or_dash(&lease.domain));
+        print_field("client id", lease.client.clone());
     }
 }
 
-/// The link on the host, with the fields of its kind.
-fn print_host_link_fields(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
+/// Prints the fields that describe an attachment's link on the host, which depend on the kind of
+/// link.
+fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, String)) {
     if let Some(peer) = &record.peer {
         let addresses = comma_list_or_dash(&peer.addresses);
-        let end = format!("{} {} {}", peer.target, peer.ifname, peer.mac);
-        field("other end", format!("{end} {addresses}"));
-        field("far shape", comma_list_or_dash(peer.shape));
+        let peer_text = format!("{} {} {}", peer.target, peer.ifname, peer.mac);
+        print_field("other end", format!("{peer_text} {addresses}"));
+        print_field("far shape", comma_list_or_dash(peer.shape));
     }
-    field("partition", comma_list_or_dash(record.ipoib.pkey));
-    field("mode", comma_list_or_dash(record.ipoib.mode));
+
+    print_field("partition", comma_list_or_dash(record.ipoib.pkey));
+    print_field("mode", comma_list_or_dash(record.ipoib.mode));
     if let Some(home) = &record.home {
-        let was = if home.up { "up" } else { "down" };
-        let held = comma_list_or_dash(home.addresses.iter().map(|held| held.ip));
+        let original_state = if home.up { "up" } else { "down" };
+        let addresses = comma_list_or_dash(home.addresses.iter().map(|addresses| addresses.ip));
         let link = &record.link;
         let mac = &home.mac;
-        field("at home", format!("{link} {mac} {was} {held}"));
+        print_field(
+            "at home",
+            format!("{link} {mac} {original_state} {addresses}"),
+        );
     }
-    field("vlan", comma_list_or_dash(&record.vlan));
-    let word = |on| format!("port security {}", if on { "on" } else { "off" });
-    field(
+
+    print_field("vlan", comma_list_or_dash(&record.vlan));
+    let format_security = |on| format!("port security {}", if on { "on" } else { "off" });
+    print_field(
         "security",
-        comma_list_or_dash(record.port_security.map(word)),
+        comma_list_or_dash(record.port_security.map(format_security)),
     );
+
     if let Some(nic) = &record.nic {
-        field("svlan", comma_list_or_dash(nic.svlan));
-        field("on", nic.parent.to_string());
-        field("mode", nic.mode.to_string());
-        field("accepts", comma_list_or_dash(&nic.sources));
-        field("host shim", comma_list_or_dash(host_shim_name(record)));
+        print_field("svlan", comma_list_or_dash(nic.svlan));
+        print_field("on", nic.parent.to_string());
+        print_field("mode", nic.mode.to_string());
+        print_field("accepts", comma_list_or_dash(&nic.sources));
+        print_field("host shim", comma_list_or_dash(host_shim_name(record)));
     }
+
     if let Ok((name, mac)) = record.host_end() {
-        field("host end", format!("{name} {mac}"));
+        print_field("host end", format!("{name} {mac}"));
     }
-    field("router port", comma_list_or_dash(&record.router_port));
+    print_field("router port", comma_list_or_dash(&record.router_port));
 }
 
 fn print_attachment(
-    one: &AttachmentDrift,
-    around: &NetworkAclAndServiceStatusLookup,
+    attachment: &AttachmentDrift,
+    lookup: &NetworkAclAndServiceStatusLookup,
     host: &str,
     out: &ConsolePrinter,
 ) {
-    let record = &one.record;
+    let record = &attachment.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));
-    let field = |name: &str, value: String| {
+    let print_field = |name: &str, value: String| {
         if value != "-" {
             out.print_field(name, value);
         }
     };
+
     if record.owner.host != host {
-        field("host", escape_and_truncate(&record.owner.host));
+        print_field("host", escape_and_truncate(&record.owner.host));
     }
-    field("state", record.state_label().to_owned());
-    field(
+    print_field("state", record.state_label().to_owned());
+    print_field(
         "link",
         format!("{} ({})", attach_point_name(record), record.kind),
     );
-    print_host_link_fields(record, &field);
-    field("mac", record.mac.to_string());
-    field("mtu", record.mtu.to_string());
-    field("network", comma_list_or_dash(&record.network));
-    field("tenant", comma_list_or_dash(&record.tenant));
-    field("addresses", comma_list_or_dash(&record.addresses));
-    print_lease_fields(record, &field);
-    field("gateways", comma_list_or_dash(&record.gateways));
-    field("routes", comma_list_or_dash(&record.routes));
-    field("ports", comma_list_or_dash(&record.publish));
-    field(
+    print_host_link_fields(record, &print_field);
+
+    print_field("mac", record.mac.to_string());
+    print_field("mtu", record.mtu.to_string());
+    print_field("network", comma_list_or_dash(&record.network));
+    print_field("tenant", comma_list_or_dash(&record.tenant));
+    print_field("addresses", comma_list_or_dash(&record.addresses));
+    print_lease_fields(record, &print_field);
+    print_field("gateways", comma_list_or_dash(&record.gateways));
+    print_field("routes", comma_list_or_dash(&record.routes));
+    print_field("ports", comma_list_or_dash(&record.publish));
+    print_field(
         "aliases",
         comma_list_or_dash(record.aliases.iter().chain(&record.service)),
     );
+
     for service in record.services() {
-        field(
+        print_field(
             "service",
             format!(
                 "{} {}",
@@ -258,32 +286,40 @@ fn print_attachment(
             ),
         );
     }
-    let state = around.services.backend_state(&record.owner);
-    field(
+    let state = lookup.services.backend_state(&record.owner);
+    print_field(
         "backend",
-        comma_list_or_dash(state.map(|it| colourize_backend_state(it, out))),
+        comma_list_or_dash(state.map(|state| colourize_backend_state(state, out))),
     );
+
     let narrowed = record
         .own_access_lists()
-        .narrowed_by_defaults(around.network_access_lists(record));
-    for (key, own) in record.own_access_lists().text_by_direction() {
-        match narrowed.iter().find(|it| it.0 == key) {
-            Some((_, now)) => field(key, format!("{now} ({IMAGE_LABEL_NARROWS_HINT})")),
-            None => field(key, comma_list_or_dash(own)),
+        .narrowed_by_defaults(lookup.network_access_lists(record));
+    for (key, own_list) in record.own_access_lists().text_by_direction() {
+        match narrowed.iter().find(|entry| entry.0 == key) {
+            Some((_, effective)) => {
+                print_field(key, format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"))
+            }
+            None => print_field(key, comma_list_or_dash(own_list)),
         }
     }
-    for (key, text) in around.inherited_access_lists(record) {
-        field(key, format!("{text} (the network's default)"));
+    for (key, text) in lookup.inherited_access_lists(record) {
+        print_field(key, format!("{text} (the network's default)"));
     }
-    field("sysctls", comma_list_or_dash(&record.sysctls));
-    field("shape", comma_list_or_dash(record.shape));
-    field("rules", comma_list_or_dash(&record.rules));
-    let replaced = record.saved.routes.iter();
-    let replaced = replaced.map(|saved| format!("{} dev {}", saved.route, saved.dev));
-    field("replaced", comma_list_or_dash(replaced));
-    field("container", comma_list_or_dash(&record.container));
-    field("at start", comma_list_or_dash(&record.at_start));
-    for drift in &one.drift {
+
+    print_field("sysctls", comma_list_or_dash(&record.sysctls));
+    print_field("shape", comma_list_or_dash(record.shape));
+    print_field("rules", comma_list_or_dash(&record.rules));
+    let replaced = record
+        .saved
+        .routes
+        .iter()
+        .map(|saved| format!("{} dev {}", saved.route, saved.dev));
+    print_field("replaced", comma_list_or_dash(replaced));
+    print_field("container", comma_list_or_dash(&record.container));
+    print_field("at start", comma_list_or_dash(&record.at_start));
+
+    for drift in &attachment.drift {
         out.print_field(
             "drift",
             out.colourize(StatusColour::Bad, &drift.to_string()),

@@ -1,4 +1,5 @@
-//! The program inside a Compose sidecar, where a command is a hook that declares a part of its project.
+//! Runs netpipe inside a Compose sidecar, where each command is a hook that declares part of the
+//! project's network.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -19,8 +20,9 @@ use netpipe_sys::host_mount_namespace;
 use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HostObjectRequest, OwnComposeSidecarContext};
 
-/// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
-/// commands. [`enter_host_mount_namespace`] reads it before any thread starts.
+/// The value of `NETPIPE_SIDECAR`, which the sidecar's Compose file sets to `hook`, `main` or
+/// `command`. The files of 0.5.0 do not set it, so their hooks run as plain commands.
+/// [`enter_host_mount_namespace`] reads it before any thread starts.
 static SIDECAR_ROLE: LazyLock<Option<OsString>> =
     LazyLock::new(|| host_mount_namespace::read_and_unset_env_var("NETPIPE_SIDECAR"));
 
@@ -36,8 +38,9 @@ pub fn is_sidecar_entrypoint() -> bool {
     env_role_equals("main")
 }
 
-/// In a sidecar, switches to the host's files, which include tenants' routers, containers' resolv.conf and the store's
-/// certificates. Options that name a volume of the sidecar get that volume's path on the host.
+/// In a sidecar, enters the host's mount namespace, to reach the tenants' routers, the containers'
+/// resolv.conf and the store's certificates. Paths in `options` that point into a volume of the
+/// sidecar are rewritten to host paths.
 pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()> {
     if SIDECAR_ROLE.is_none() {
         return Ok(());
@@ -52,17 +55,18 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
         &mut remote.kv_key,
         &mut remote.kv_password_file,
     ];
-    let mut given = Vec::from_iter(credentials.into_iter().flatten());
+
+    let mut option_paths = Vec::from_iter(credentials.into_iter().flatten());
     if let Some(OvsdbRemote::Unix(socket)) = &mut options.ovs_db {
-        given.push(socket);
+        option_paths.push(socket);
     }
 
-    let files = given
+    let files = option_paths
         .iter()
         .map(|path| &**path)
         .chain(&engine)
         .chain([&state_dir]);
-    let moved = host_mount_namespace::enter_host_mount_namespace(
+    let host_paths = host_mount_namespace::enter_host_mount_namespace(
         Path::new("/etc/netpipe"),
         files.cloned().collect(),
     )
@@ -73,25 +77,29 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
                 "extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`",
             )
     })?;
-    let Some(moved) = moved else { return Ok(()) };
+    let Some(host_paths) = host_paths else {
+        return Ok(());
+    };
 
-    for path in given {
-        if let Some(on_host) = moved.get(path) {
-            path.clone_from(on_host);
+    for path in option_paths {
+        if let Some(host_path) = host_paths.get(path) {
+            path.clone_from(host_path);
         }
     }
-    if let Some(directory) = moved.get(&state_dir) {
+    if let Some(directory) = host_paths.get(&state_dir) {
         options.state_dir = Some(directory.clone());
     }
-    // On the host, root's Docker context may name another engine.
+    // Set the engine's socket explicitly: on the host, root's Docker context may select a different
+    // engine.
     if let Some(socket) = &engine {
-        let socket = moved.get(socket).unwrap_or(socket);
+        let socket = host_paths.get(socket).unwrap_or(socket);
         options.engine = Some(format!("unix://{}", socket.display()));
     }
     Ok(())
 }
 
-/// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.
+/// Runs the sidecar's main process: waits for the last hook, and then removes the objects that no
+/// hook requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
@@ -101,7 +109,7 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
         return run_and_print_warnings(ctx, out, |_| Ok(()));
     }
 
-    // The settings may have changed during the wait.
+    // Build a new context, because the settings may have changed during the wait.
     run_and_print_warnings(
         global.build_context(StoreAccessMode::RESTORE, ctx.interrupt)?,
         out,
@@ -119,7 +127,8 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     )
 }
 
-/// The context in which a hook's targets are first the services of its project.
+/// In a Compose hook, returns a context that resolves targets as services of the hook's project
+/// first. Otherwise returns `ctx` unchanged.
 pub fn with_compose_service_lookup_if_hook(
     global: &GlobalOptions,
     ctx: Context,
@@ -127,20 +136,20 @@ pub fn with_compose_service_lookup_if_hook(
     if is_compose_hook()
         && let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)?
     {
-        let reader = global.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
-        return context_with_compose_services(&session, &reader, &ctx);
+        let read_ctx = global.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
+        return context_with_compose_services(&session, &read_ctx, &ctx);
     }
     Ok(ctx)
 }
 
 fn context_with_compose_services(
     session: &OwnComposeSidecarContext,
-    reader: &Context,
+    read_ctx: &Context,
     ctx: &Context,
 ) -> Result<Context> {
-    let mut services = session.list_services(reader)?;
+    let mut services = session.list_services(read_ctx)?;
     services.retain(|name, _| {
-        args_with_pipework_verb_from_argv0().all(|word| word != *format!("docker:{name}"))
+        args_with_pipework_verb_from_argv0().all(|arg| arg != *format!("docker:{name}"))
     });
     Ok(ctx.with_compose_services(services))
 }
@@ -156,9 +165,10 @@ pub fn run_compose_hook(
         return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
     };
 
-    // An unchanged hook only restores, so it works while a shared store is unreachable.
+    // A hook that is already recorded only restores, so it must work while the shared store is
+    // unreachable.
     let is_read_only = command.store_access().is_read_only();
-    let restoring = global.build_context(
+    let restore_ctx = global.build_context(
         if is_read_only {
             StoreAccessMode::Report
         } else {
@@ -166,21 +176,23 @@ pub fn run_compose_hook(
         },
         interrupt,
     )?;
-    let restoring = context_with_compose_services(&session, &restoring, &restoring)?;
-    let objects = command.requested_objects(&restoring);
+    let restore_ctx = context_with_compose_services(&session, &restore_ctx, &restore_ctx)?;
+
+    let objects = command.requested_objects(&restore_ctx);
     let request = if is_read_only {
         None
     } else {
-        command_to_recordable_hook(&command, objects.as_ref(), &session, &restoring)?
+        command_to_recordable_hook(&command, objects.as_ref(), &session, &restore_ctx)?
     };
-    let is_recorded = request
-        .as_ref()
-        .map(|it| session.is_hook_recorded(&restoring, it))
-        .transpose()?;
-    let ctx = if is_recorded == Some(true) {
-        restoring
+
+    let is_recorded = match &request {
+        Some(request) => session.is_hook_recorded(&restore_ctx, request)?,
+        None => false,
+    };
+    let ctx = if is_recorded {
+        restore_ctx
     } else {
-        context_with_compose_services(&session, &restoring, &ctx)?
+        context_with_compose_services(&session, &restore_ctx, &ctx)?
     };
 
     run_and_print_warnings(ctx, out, |ctx| match (command, request, objects) {
@@ -220,7 +232,8 @@ pub fn run_compose_hook(
     })
 }
 
-/// None for a command that only runs, and is not recorded.
+/// Converts a command into a hook to record. Returns `None` for a command that is run but not
+/// recorded.
 fn command_to_recordable_hook(
     command: &Command,
     objects: Option<&HostObjectRequest>,
@@ -239,21 +252,21 @@ fn command_to_recordable_hook(
 
     match (command, objects) {
         (Command::Attach(attach), _) => {
-            let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
-            let words = clap_matches_to_canonical_argv(
-                &grammar,
+            let definition = AttachLinkArgs::augment_args(clap::Command::new("attach"));
+            let args = clap_matches_to_canonical_argv(
+                &definition,
                 &parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?.1,
             );
             attach
-                .build_hook_request(ctx, words, resolve_target)
+                .build_hook_request(ctx, args, resolve_target)
                 .map(Some)
         }
         (Command::Shape(shape), _) => shape.build_hook_request(resolve_target),
         (_, Some(objects)) => {
-            let (grammar, matches) =
+            let (definition, matches) =
                 parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
             Ok(Some(HookCommand::Host {
-                words: clap_matches_to_canonical_argv(&grammar, &matches),
+                words: clap_matches_to_canonical_argv(&definition, &matches),
                 objects: objects.list_objects(),
             }))
         }
@@ -261,33 +274,42 @@ fn command_to_recordable_hook(
     }
 }
 
-/// The grammar and the arguments of the innermost subcommand.
+/// Returns the clap definition and the parsed arguments of the innermost subcommand.
 fn parse_innermost_subcommand(
-    words: impl Iterator<Item = OsString>,
+    args: impl Iterator<Item = OsString>,
 ) -> Result<(clap::Command, ArgMatches)> {
-    let mut grammar = Cli::command();
-    let mut matches = grammar
-        .try_get_matches_from_mut(words)
+    let mut definition = Cli::command();
+    let mut matches = definition
+        .try_get_matches_from_mut(args)
         .map_err(|error| Error::usage(error.to_string()))?;
+
     while let Some((name, inner)) = matches.remove_subcommand() {
-        grammar = grammar.find_subcommand(name).cloned().unwrap_or(grammar);
+        definition = definition
+            .find_subcommand(name)
+            .cloned()
+            .unwrap_or(definition);
         matches = inner;
     }
-    Ok((grammar, matches))
+    Ok((definition, matches))
 }
 
-/// The typed arguments of `grammar` in one fixed spelling. Global options are left out, because they may be secret.
-fn clap_matches_to_canonical_argv(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
+/// Returns the typed arguments in a canonical spelling. Global options are omitted, because they
+/// may contain secrets.
+fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatches) -> Vec<String> {
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];
 
-    for arg in grammar.get_arguments().filter(|arg| !arg.is_global_set()) {
+    for arg in definition
+        .get_arguments()
+        .filter(|arg| !arg.is_global_set())
+    {
         let id = arg.get_id().as_str();
-        if !matches.ids().any(|typed| typed == id)
+        if !matches.ids().any(|matched_id| matched_id == id)
             || matches.value_source(id) != Some(ValueSource::CommandLine)
         {
             continue;
         }
+
         let values = matches
             .get_raw(id)
             .into_iter()
@@ -318,16 +340,16 @@ mod tests {
         let (_, matches) = parse(
             "netpipe attach --wait -i lan web --kv-user a:secret br0 auto,fd00::5/64 --reserved",
         );
-        let grammar = AttachLinkArgs::augment_args(clap::Command::new("attach"));
+        let definition = AttachLinkArgs::augment_args(clap::Command::new("attach"));
         assert_eq!(
-            clap_matches_to_canonical_argv(&grammar, &matches).join(" "),
+            clap_matches_to_canonical_argv(&definition, &matches).join(" "),
             "--reserved --ifname=lan -- br0 auto fd00::5/64"
         );
 
-        let (grammar, matches) =
+        let (definition, matches) =
             parse("netpipe --kv-user a:secret tunnel create gre --key 7 wan --json");
         assert_eq!(
-            clap_matches_to_canonical_argv(&grammar, &matches).join(" "),
+            clap_matches_to_canonical_argv(&definition, &matches).join(" "),
             "--key=7 -- gre wan"
         );
     }

@@ -1,4 +1,4 @@
-//! `netpipe stats`
+//! The `netpipe stats` command, which shows containers' resource usage and traffic.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -44,10 +44,11 @@ impl RunCommand for ContainerStatsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        // clap does not tell which word stood behind the option.
-        let mut words = std::env::args_os().skip_while(|word| word != "--watch");
-        let next = words.nth(1).and_then(|word| word.into_string().ok());
-        if let Some(number @ 1..=3600_u32) = next.and_then(|word| word.parse().ok()) {
+        // Reject the ambiguous `--watch 5`. This needs the raw arguments, because clap does not
+        // report which argument followed the option.
+        let mut args = std::env::args_os().skip_while(|arg| arg != "--watch");
+        let next_arg = args.nth(1).and_then(|arg| arg.into_string().ok());
+        if let Some(number @ 1..=3600_u32) = next_arg.and_then(|arg| arg.parse().ok()) {
             let error = Error::usage(format!(
                 "`{number}` could be a number of seconds or a container"
             ));
@@ -55,35 +56,43 @@ impl RunCommand for ContainerStatsCommand {
                 "write --watch={number}, or the container before --watch"
             )));
         }
-        let is_single = !self.targets.is_empty();
-        let targets = self.targets.iter().map(|it| ctx.resolve_local_targets(it));
+
+        let has_targets = !self.targets.is_empty();
+        let targets = self
+            .targets
+            .iter()
+            .map(|target| ctx.resolve_local_targets(target));
         let mut sampler = StatsSampler::new(ctx, targets.collect::<Result<Vec<_>>>()?.concat())?;
-        let Some(pause) = self.watch else {
+        let Some(interval_secs) = self.watch else {
             let stats = sampler.sample()?;
             out.print_json(&stats);
-            print_resource_usage(&stats, is_single, out);
+            print_resource_usage(&stats, has_targets, out);
             return Ok(());
         };
+
         let mut warned = HashSet::new();
-        let mut watch = || loop {
+        let mut watch_loop = || loop {
             let stats = sampler.sample()?;
             out.print_json_line(&stats);
             out.clear_screen();
-            print_resource_usage(&stats, is_single, out);
-            // Each once: what does not answer is told of at each look.
+            print_resource_usage(&stats, has_targets, out);
+
+            // Print each warning only once: an unresponsive source warns again on every sample.
             for warning in ctx.take_warnings() {
                 if warned.insert(warning.clone()) {
                     out.print_warning(&warning);
                 }
             }
             out.check_stdout_open()?;
-            ctx.interrupt.sleep_for(Duration::from_secs(pause.into()))?;
+            ctx.interrupt
+                .sleep_for(Duration::from_secs(interval_secs.into()))?;
         };
-        out.set_status_if_interrupted(watch())
+
+        out.set_status_if_interrupted(watch_loop())
     }
 }
 
-fn print_resource_usage(stats: &stats::StatsReport, is_single: bool, out: &ConsolePrinter) {
+fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &ConsolePrinter) {
     if let Some(host) = &stats.host {
         print_host_cpu_memory_disk_and_links(host, out);
         let rows = stats.images.iter().map(|image| {
@@ -96,57 +105,65 @@ fn print_resource_usage(stats: &stats::StatsReport, is_single: bool, out: &Conso
         });
         print_table_if_nonempty(out, "IMAGE SIZE CONTAINERS", "", rows);
     }
+
     let rows = stats
         .containers
         .iter()
-        .map(|one| format_container_row(one, out));
-    let head = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
-    let spare = "COMMAND TASKS DISK";
-    if is_single {
-        out.print_truncated_table(head, spare, rows.collect())
+        .map(|container| format_container_row(container, out));
+    let header = "CONTAINER STATE CPU MEMORY DISK TASKS IMAGE PORTS COMMAND";
+    let hideable = "COMMAND TASKS DISK";
+    if has_targets {
+        out.print_truncated_table(header, hideable, rows.collect())
     } else {
-        print_table_if_nonempty(out, head, spare, rows)
+        print_table_if_nonempty(out, header, hideable, rows)
     }
-    let all = stats.containers.iter().flat_map(|one| &one.interfaces);
-    let rows = stats.containers.iter().flat_map(|one| {
-        let all = one.interfaces.iter();
-        all.map(|interface| format_interface_row(&one.target, interface, out))
+
+    let all_interfaces = stats
+        .containers
+        .iter()
+        .flat_map(|container| &container.interfaces);
+    let rows = stats.containers.iter().flat_map(|container| {
+        container
+            .interfaces
+            .iter()
+            .map(|interface| format_interface_row(&container.target, interface, out))
     });
     print_table_if_nonempty(
         out,
-        &format!("CONTAINER {}", format_interface_header(all)),
+        &format!("CONTAINER {}", format_interface_header(all_interfaces)),
         HIDEABLE_COLUMNS,
         rows,
     );
 }
 
-/// The columns of interfaces that a narrow terminal does without.
+/// The columns of the interface table that a narrow terminal may hide.
 const HIDEABLE_COLUMNS: &str = "ERRORS LINK VLAN DROPPED";
 
-/// A table with an empty line before it; nothing if it has no rows.
+/// Prints a blank line and a table, or nothing if there are no rows.
 fn print_table_if_nonempty(
     out: &ConsolePrinter,
-    head: &str,
-    spare: &str,
+    header: &str,
+    hideable: &str,
     rows: impl Iterator<Item = Vec<String>>,
 ) {
     let rows: Vec<_> = rows.collect();
     if !rows.is_empty() {
         out.print_line("");
-        out.print_truncated_table(head, spare, rows);
+        out.print_truncated_table(header, hideable, rows);
     }
 }
 
 fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
-    let [one, five, fifteen] = host.load;
+    let [load_1, load_5, load_15] = host.load;
+
     out.print_line(&format!("host {}", host.host));
     out.print_field(
         "processors",
         format!("{}, {}% used", host.processors, host.cpu_percent),
     );
-    out.print_field("load", format!("{one:.2} {five:.2} {fifteen:.2}"));
+    out.print_field("load", format!("{load_1:.2} {load_5:.2} {load_15:.2}"));
     out.print_field(
         "memory",
         format!(
@@ -157,9 +174,10 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
     );
     for disk in &host.disks {
         let free = format_bytes(disk.available_bytes);
-        let all = format_bytes(disk.total_bytes);
-        out.print_field("disk", format!("{} {free} of {all} free", disk.mount));
+        let total = format_bytes(disk.total_bytes);
+        out.print_field("disk", format!("{} {free} of {total} free", disk.mount));
     }
+
     let rows = host.interfaces.iter().map(|interface| {
         let mut cells = format_interface_row("", interface, out);
         cells.remove(0);
@@ -173,9 +191,10 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
     );
 }
 
-/// The columns of these interfaces.
-fn format_interface_header<'a>(mut all: impl Iterator<Item = &'a InterfaceStats>) -> String {
-    let tenant = if all.any(|one| one.tenant.is_some()) {
+/// Returns the header of the interface table, with a TENANT column if any interface belongs to a
+/// tenant.
+fn format_interface_header<'a>(mut interfaces: impl Iterator<Item = &'a InterfaceStats>) -> String {
+    let tenant = if interfaces.any(|interface| interface.tenant.is_some()) {
         " TENANT"
     } else {
         ""
@@ -183,35 +202,36 @@ fn format_interface_header<'a>(mut all: impl Iterator<Item = &'a InterfaceStats>
     format!("INTERFACE LINK VLAN NETWORK RECEIVES SENDS DROPPED ERRORS{tenant}")
 }
 
-fn format_container_row(one: &ContainerStats, out: &ConsolePrinter) -> Vec<String> {
-    let tone = match one.state.as_str() {
+fn format_container_row(container: &ContainerStats, out: &ConsolePrinter) -> Vec<String> {
+    let colour = match container.state.as_str() {
         "running" => StatusColour::Good,
         _ => StatusColour::Warn,
     };
-    let of = |value: fn(&stats::ContainerResourceUsage) -> String| {
-        one.usage.as_ref().map(value).unwrap_or_default()
+    let usage_cell = |format: fn(&stats::ContainerResourceUsage) -> String| {
+        container.usage.as_ref().map(format).unwrap_or_default()
     };
+
     vec![
-        one.target.clone(),
-        out.colourize(tone, &one.state),
-        of(|used| format!("{}%", used.cpu_percent)),
-        of(|used| match used.memory_limit_bytes {
+        container.target.clone(),
+        out.colourize(colour, &container.state),
+        usage_cell(|usage| format!("{}%", usage.cpu_percent)),
+        usage_cell(|usage| match usage.memory_limit_bytes {
             Some(limit) => format!(
                 "{} of {}",
-                format_bytes(used.memory_bytes),
+                format_bytes(usage.memory_bytes),
                 format_bytes(limit)
             ),
-            None => format_bytes(used.memory_bytes),
+            None => format_bytes(usage.memory_bytes),
         }),
-        of(|used| format!("{}/s", format_bytes(used.disk_bytes_per_second as u64))),
-        of(|used| used.tasks.to_string()),
-        one.image.clone(),
-        one.ports.join(", "),
-        truncate_command(&one.command),
+        usage_cell(|usage| format!("{}/s", format_bytes(usage.disk_bytes_per_second as u64))),
+        usage_cell(|usage| usage.tasks.to_string()),
+        container.image.clone(),
+        container.ports.join(", "),
+        truncate_command(&container.command),
     ]
 }
 
-/// The most characters of a command in a table.
+/// The maximum length of a container's command in the table.
 const MAX_COMMAND_CHARS: usize = 30;
 
 fn truncate_command(command: &str) -> String {
@@ -221,27 +241,34 @@ fn truncate_command(command: &str) -> String {
     }
 }
 
-fn format_interface_row(target: &str, one: &InterfaceStats, out: &ConsolePrinter) -> Vec<String> {
-    let flow = |traffic: &OneWayTrafficStats| {
+fn format_interface_row(
+    target: &str,
+    interface: &InterfaceStats,
+    out: &ConsolePrinter,
+) -> Vec<String> {
+    let format_rate = |traffic: &OneWayTrafficStats| {
         format!("{}/s", format_bytes(traffic.bytes_per_second as u64))
     };
-    let count = |of: fn(&OneWayTrafficStats) -> u64| match of(&one.received) + of(&one.sent) {
+    let format_count = |counter: fn(&OneWayTrafficStats) -> u64| match counter(&interface.received)
+        + counter(&interface.sent)
+    {
         0 => "0".to_owned(),
-        some => out.colourize(StatusColour::Warn, &some.to_string()),
+        total => out.colourize(StatusColour::Warn, &total.to_string()),
     };
-    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let text_or_empty = |value: &Option<String>| value.clone().unwrap_or_default();
+
     let mut cells = vec![
         target.to_owned(),
-        one.ifname.clone(),
-        text(&one.link),
-        text(&one.vlan),
-        text(&one.network),
-        flow(&one.received),
-        flow(&one.sent),
-        count(|traffic| traffic.dropped),
-        count(|traffic| traffic.errors),
+        interface.ifname.clone(),
+        text_or_empty(&interface.link),
+        text_or_empty(&interface.vlan),
+        text_or_empty(&interface.network),
+        format_rate(&interface.received),
+        format_rate(&interface.sent),
+        format_count(|traffic| traffic.dropped),
+        format_count(|traffic| traffic.errors),
     ];
-    cells.extend(one.tenant.clone());
+    cells.extend(interface.tenant.clone());
     cells
 }
 

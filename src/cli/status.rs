@@ -1,4 +1,4 @@
-//! `netpipe status`
+//! The `netpipe status` command, which summarises the health of all hosts.
 
 use std::io::IsTerminal as _;
 
@@ -17,7 +17,7 @@ use netpipe_spec::{comma_list_or_dash, escape_and_truncate, join_with_commas};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
-/// The most networks, and the most services, that are named.
+/// The maximum number of networks, and of services, that the summary lists by name.
 const MAX_LISTED_ITEMS: usize = 8;
 
 /// Show whether all is well on all hosts, and how to fix each problem
@@ -51,13 +51,15 @@ impl StatusCommand {
         let mut settings = global.load_settings()?;
         fabric::shorten_timeout_if_no_quorum(&mut settings);
         let mut ctx = settings.build_context(StoreAccessMode::Report, Interrupt::default())?;
+
         let health =
             HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())?;
-        // Cron would mail this line.
+        // Print the notice only on a terminal, because cron would mail any output on stderr.
         if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
             ConsolePrinter::print_notice("checking whether the problems last");
         }
         let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
+
         let summary = StatusSummary::read(&ctx, &health);
         out.print_json(&summary);
         let rows = summary
@@ -68,10 +70,12 @@ impl StatusCommand {
             &split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"),
             rows,
         );
+
         out.print_line("");
         for (name, text) in format_store_and_network_summary(&summary) {
             out.print_line(&format!("{:<9} {text}", format!("{name}:")));
         }
+
         out.print_line("");
         print_findings(
             &summary.problems,
@@ -83,6 +87,7 @@ impl StatusCommand {
             &out.colourize(StatusColour::Warn, "warning"),
             out,
         );
+
         let ok = out.colourize(StatusColour::Good, "ok");
         match (summary.problems.len(), summary.warnings.len()) {
             (0, 0) => out.print_line(&format!("{ok}: all is well")),
@@ -106,7 +111,8 @@ fn format_host_row(
     summary: &StatusSummary,
     out: &ConsolePrinter,
 ) -> Vec<String> {
-    // Without the store, only this host is examined, and only its containers are known.
+    // While the store is unreachable, only this host is examined, so other hosts' containers are
+    // unknown.
     let is_known = summary.store.answers || host.reachable.is_none();
     let state = match host.problems {
         _ if host.reachable == Some(false) => out.colourize(StatusColour::Bad, "unreachable"),
@@ -115,6 +121,7 @@ fn format_host_row(
         0 => out.colourize(StatusColour::Good, "ok"),
         count => out.colourize(StatusColour::Bad, &format_count_with_noun(count, "problem")),
     };
+
     let role = if host.manager { "manager" } else { "host" };
     let containers = comma_list_or_dash(is_known.then_some(host.containers));
     vec![
@@ -128,15 +135,16 @@ fn format_host_row(
 
 fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
-    let place = match &store.copies[..] {
+    let location = match &store.copies[..] {
         _ if !store.answers => return vec![("store", "does not answer".into())],
         [] => store.place.clone(),
         copies => format!(
             "on {}",
-            join_with_commas(copies.iter().map(|it| escape_and_truncate(it)))
+            join_with_commas(copies.iter().map(|host| escape_and_truncate(host)))
         ),
     };
-    let mut all = vec![("store", place)];
+
+    let mut lines = vec![("store", location)];
     if let Some(backups) = &summary.backup {
         let mut text = format!(
             "last `fabric backup`: {}",
@@ -148,43 +156,48 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
                 format_time_ago(backups.daily_at)
             );
         }
-        all.push(("backup", text));
+        lines.push(("backup", text));
     }
-    let network = |it: &NetworkContainerCount| {
+
+    let format_network = |network: &NetworkContainerCount| {
         format!(
             "{} ({})",
-            it.name,
-            format_count_with_noun(it.containers, "container")
+            network.name,
+            format_count_with_noun(network.containers, "container")
         )
     };
-    all.push((
+    lines.push((
         "networks",
-        format_truncated_list(summary.networks.iter().map(network)),
+        format_truncated_list(summary.networks.iter().map(format_network)),
     ));
+
     let mut services = Vec::from_iter(&summary.services);
-    services.sort_by_key(|it| it.healthy == it.backends);
-    let services = services.iter().map(|it| {
-        let name = &it.name;
-        let tenant = &it.tenant;
-        let healthy = it.healthy;
-        format!("{name} in {tenant} ({healthy} of {} healthy)", it.backends)
+    services.sort_by_key(|service| service.healthy == service.backends);
+    let services = services.iter().map(|service| {
+        let name = &service.name;
+        let tenant = &service.tenant;
+        let healthy = service.healthy;
+        format!(
+            "{name} in {tenant} ({healthy} of {} healthy)",
+            service.backends
+        )
     });
-    all.push(("services", format_truncated_list(services)));
-    all
+    lines.push(("services", format_truncated_list(services)));
+    lines
 }
 
-fn format_truncated_list(all: impl ExactSizeIterator<Item = String>) -> String {
-    let count = all.len();
-    let named = Vec::from_iter(all.take(MAX_LISTED_ITEMS)).join(", ");
+fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String {
+    let count = items.len();
+    let listed = Vec::from_iter(items.take(MAX_LISTED_ITEMS)).join(", ");
     match count {
         0 => "none".into(),
-        1..=MAX_LISTED_ITEMS => named,
-        _ => format!("{named}, and {} more", count - MAX_LISTED_ITEMS),
+        1..=MAX_LISTED_ITEMS => listed,
+        _ => format!("{listed}, and {} more", count - MAX_LISTED_ITEMS),
     }
 }
 
-fn format_time_ago(at: Option<u64>) -> String {
-    match at.map(|at| unix_now_secs().saturating_sub(at) / 60) {
+fn format_time_ago(timestamp: Option<u64>) -> String {
+    match timestamp.map(|timestamp| unix_now_secs().saturating_sub(timestamp) / 60) {
         None => "none".into(),
         Some(minutes @ ..120) => {
             format!("{} ago", format_count_with_noun(minutes as usize, "minute"))
@@ -194,11 +207,16 @@ fn format_time_ago(at: Option<u64>) -> String {
     }
 }
 
-fn print_findings(all: &[Finding], word: &str, out: &ConsolePrinter) {
-    for one in all {
-        let host = String::from_iter(one.host.iter().map(|it| escape_and_truncate(it) + ": "));
-        out.print_line(&format!("{word}: {host}{}", one.detail));
-        let fix = one.fix_hint().replace('\n', "\n       ");
+fn print_findings(findings: &[Finding], label: &str, out: &ConsolePrinter) {
+    for finding in findings {
+        let host = String::from_iter(
+            finding
+                .host
+                .iter()
+                .map(|host| escape_and_truncate(host) + ": "),
+        );
+        out.print_line(&format!("{label}: {host}{}", finding.detail));
+        let fix = finding.fix_hint().replace('\n', "\n       ");
         out.print_line(&format!("  fix: {fix}"));
     }
 }

@@ -1,4 +1,4 @@
-//! Hints for command lines without a subcommand.
+//! Suggests a corrected command line after a usage error.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -12,98 +12,109 @@ use netpipe_context::OriginalAttachArgv;
 use netpipe_spec::pipework::{self, PipeworkAction};
 use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
-/// Adds working command lines to the error for a command line in pipework's order, and for an attach
-/// command whose words are in another order.
-pub fn add_corrected_command_hint(words: &[OsString], mut error: clap::Error) -> clap::Error {
+/// Adds a corrected command line to a usage error, if the arguments are in pipework's or Docker's
+/// syntax, or are those of `attach` in the wrong order.
+pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> clap::Error {
     if error.kind() == ErrorKind::ValueValidation
-        && let Some((says, hint)) =
-            attach_argv::scan_positional_args(words).and_then(|typed| diagnose_attach_args(&typed))
+        && let Some((problem, hint)) =
+            attach_argv::scan_positional_args(args).and_then(|argv| diagnose_attach_args(&argv))
     {
-        let text = format!("{says}\nhint: {hint}\n");
+        let text = format!("{problem}\nhint: {hint}\n");
         return clap::Error::raw(ErrorKind::ValueValidation, text);
     }
+
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
     }
-    let lines = pipework_or_docker_syntax_hints(words.get(1..).unwrap_or_default());
-    if !lines.is_empty() {
-        let lines = lines.into_iter().map(StyledStr::from).collect();
+
+    let hints = pipework_or_docker_syntax_hints(args.get(1..).unwrap_or_default());
+    if !hints.is_empty() {
+        let hints = hints.into_iter().map(StyledStr::from).collect();
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(lines));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(hints));
     }
     error
 }
 
 fn parses_as_address_spec_list(word: &str) -> bool {
-    let mut all = word.split(',');
-    all.all(|one| one.parse::<AddressSpec>().is_ok())
+    word.split(',')
+        .all(|item| item.parse::<AddressSpec>().is_ok())
 }
 
-/// Whether a word among the addresses is the name of a link, and no misspelt `dhcp`.
+/// Returns whether an argument in an address position is an interface name, rather than a misspelt
+/// keyword such as `dhcp`.
 fn looks_like_link_name(word: &str) -> bool {
-    let refused = word.parse::<AddressSpec>().err();
+    let parse_error = word.parse::<AddressSpec>().err();
     let is_misspelt = |error: &Error| {
         error
             .hints()
             .iter()
             .any(|hint| hint.contains("did you mean"))
     };
-    word.parse::<IfName>().is_ok() && refused.is_some_and(|error| !is_misspelt(&error))
+    word.parse::<IfName>().is_ok() && parse_error.is_some_and(|error| !is_misspelt(&error))
 }
 
-/// The mistake in the words of an attach command, and the right command line.
-fn diagnose_attach_args(typed: &OriginalAttachArgv) -> Option<(String, String)> {
-    if let Some(found) = diagnose_missing_equals(typed) {
-        return Some(found);
+/// Diagnoses a common mistake in the arguments of `attach`. Returns a description and the corrected
+/// command line.
+fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<(String, String)> {
+    if let Some(diagnosis) = diagnose_missing_equals(argv) {
+        return Some(diagnosis);
     }
+
     let [target, link, third] = [
-        typed.positional_arg(0)?,
-        typed.positional_arg(1)?,
-        typed.positional_arg(2)?,
+        argv.positional_arg(0)?,
+        argv.positional_arg(1)?,
+        argv.positional_arg(2)?,
     ];
     if parses_as_address_spec_list(link)
         && link.contains('/')
         && !parses_as_address_spec_list(third)
     {
-        let line = typed.format_with_replacements(&[(1, third), (2, link)]);
+        let line = argv.format_with_replacements(&[(1, third), (2, link)]);
         return Some((
             format!("`{link}` is an address, but the link must come before the address"),
             line,
         ));
     }
+
     if looks_like_link_name(third)
-        && typed
+        && argv
             .positional_arg(3)
             .is_some_and(parses_as_address_spec_list)
     {
-        let line = typed.format_with_replacements(&[(1, third), (2, "")]);
+        let line = argv.format_with_replacements(&[(1, third), (2, "")]);
         return Some((
             format!("`{third}` is not an address: each command attaches one container to one link"),
             format!("{line}, and the same for `{link}`; `netpipe batch` attaches many at once"),
         ));
     }
-    let mut places = (2..).map_while(|place| Some((place, typed.positional_arg(place)?)));
-    let (place, router) = places.find(|(_, word)| word.parse::<IpAddr>().is_ok())?;
-    let before = typed.positional_arg(place - 1)?;
-    let own: StaticAddress = before.parse().ok()?;
-    let ip: IpAddr = router.parse().ok()?;
-    if own.gateway.is_some() || !own.ip.contains(ip) || own.ip.ip() == ip {
+
+    let mut positionals =
+        (2..).map_while(|position| Some((position, argv.positional_arg(position)?)));
+    let (position, gateway) = positionals.find(|(_, word)| word.parse::<IpAddr>().is_ok())?;
+    let previous = argv.positional_arg(position - 1)?;
+    let address: StaticAddress = previous.parse().ok()?;
+    let ip: IpAddr = gateway.parse().ok()?;
+    if address.gateway.is_some() || !address.ip.contains(ip) || address.ip.ip() == ip {
         return None;
     }
-    let line =
-        typed.format_with_replacements(&[(place - 1, &format!("{before}@{router}")), (place, "")]);
+
+    let line = argv.format_with_replacements(&[
+        (position - 1, &format!("{previous}@{gateway}")),
+        (position, ""),
+    ]);
     Some((
-        format!("`{router}` has no prefix length, so it cannot be an address of `{target}`"),
+        format!("`{gateway}` has no prefix length, so it cannot be an address of `{target}`"),
         format!("if it is the default gateway: {line}"),
     ))
 }
 
-/// An option that takes its value behind an equals sign alone, with one that stands apart.
-fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String)> {
-    let mut places = typed.places.iter().filter(|at| **at > 0);
-    places.find_map(|at| {
-        let option = typed.words[at - 1].as_str();
-        let value = typed.words[*at].as_str();
+/// Diagnoses `--hold VALUE` and `--wait VALUE`, whose values must be joined with `=`.
+fn diagnose_missing_equals(argv: &OriginalAttachArgv) -> Option<(String, String)> {
+    let mut indices = argv.places.iter().filter(|index| **index > 0);
+    indices.find_map(|index| {
+        let option = argv.words[index - 1].as_str();
+        let value = argv.words[*index].as_str();
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
             "--wait" => netpipe_spec::parse_duration_as_seconds(value).is_some(),
@@ -118,22 +129,26 @@ fn diagnose_missing_equals(typed: &OriginalAttachArgv) -> Option<(String, String
     })
 }
 
-fn pipework_or_docker_syntax_hints(words: &[OsString]) -> Vec<String> {
-    let texts: Option<Vec<&str>> = words.iter().map(|word| word.to_str()).collect();
-    let texts = texts.unwrap_or_default();
-    let parsed = pipework::parse_command_line(words.to_vec());
-    let dockers = "write `netpipe attach CONTAINER net:NETWORK`, or `netpipe detach CONTAINER`";
+fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
+    let texts: Vec<&str> = args
+        .iter()
+        .map(|arg| arg.to_str())
+        .collect::<Option<_>>()
+        .unwrap_or_default();
+    let parsed = pipework::parse_command_line(args.to_vec());
+    let docker_hint = "write `netpipe attach CONTAINER net:NETWORK`, or `netpipe detach CONTAINER`";
     match texts.as_slice() {
-        ["network", "connect" | "disconnect", ..] => return vec![dockers.into()],
+        ["network", "connect" | "disconnect", ..] => return vec![docker_hint.into()],
         ["help", _] => return vec!["`netpipe --help` lists the commands and the topics".into()],
         _ if !parsed.is_ok_and(|parsed| matches!(parsed.line, PipeworkAction::Plug(_))) => {
             return Vec::new();
         }
         _ => {}
     }
+
     let is_bridge = |name: &str| name.starts_with("br") || name.starts_with("ovs");
     match texts.as_slice() {
-        // Only `attach` was left out.
+        // The arguments are in netpipe's order, and only the word `attach` is missing.
         [target, link, address] if is_bridge(link) && !is_bridge(target) => {
             vec![format!("write `netpipe attach {target} {link} {address}`")]
         }
@@ -142,7 +157,7 @@ fn pipework_or_docker_syntax_hints(words: &[OsString]) -> Vec<String> {
             format!("as with pipework: `netpipe pipework {link} {target} {address}`"),
         ],
         texts => shlex::try_join(texts.iter().copied())
-            .map(|words| format!("write `netpipe pipework {words}`"))
+            .map(|line| format!("write `netpipe pipework {line}`"))
             .into_iter()
             .collect(),
     }
@@ -171,6 +186,7 @@ mod tests {
             let words: Vec<_> = text.split(' ').map(Into::into).collect();
             assert_eq!(pipework_or_docker_syntax_hints(&words)[0], first);
         }
+
         for text in ["lists", "attch web br0 10.0.0.5/24", "route web show"] {
             let words: Vec<_> = text.split(' ').map(Into::into).collect();
             assert!(pipework_or_docker_syntax_hints(&words).is_empty(), "{text}");

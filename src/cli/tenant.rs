@@ -1,4 +1,4 @@
-//! `netpipe tenant`
+//! The `netpipe tenant` commands, which list, show, change and remove tenants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,33 +72,35 @@ impl TenantSetArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let name = &self.tenant;
         match self.max_connections {
-            Some(ConnectionLimitArg(most)) => tenant::set_connection_limit(ctx, name, most)?,
+            Some(ConnectionLimitArg(limit)) => tenant::set_connection_limit(ctx, name, limit)?,
             None => tenant::set_exit(ctx, name, TenantExitSelector::merge_all(self.exit)?)?,
         }
+
         let tenant = tenant::require_local_overview(ctx, name)?;
-        let most = tenant.max_connections;
+        let limit = tenant.max_connections;
         let change = match (self.max_connections, &tenant.exit) {
-            (Some(_), _) => format!("at most {most} connections"),
+            (Some(_), _) => format!("at most {limit} connections"),
             (None, Some(exit)) => format!("exit {exit}"),
             (None, None) => "no exit".into(),
         };
-        let mut shown = json!({ "name": name, "max_connections": most });
+
+        let mut view = json!({ "name": name, "max_connections": limit });
         if let Some(exit) = &tenant.exit {
-            shown["exit"] = json!(exit);
+            view["exit"] = json!(exit);
         }
-        out.print_json_or_line(&shown, &format!("set: tenant {name}, {change}"));
+        out.print_json_or_line(&view, &format!("set: tenant {name}, {change}"));
         Ok(())
     }
 }
 
-/// None for the default.
+/// The value of `--max-connections`. `None` selects the default limit.
 #[derive(Debug, Clone, Copy)]
 struct ConnectionLimitArg(Option<u32>);
 
 fn parse_connection_limit(text: &str) -> Result<ConnectionLimitArg, String> {
     const MAX_CONNECTION_LIMIT: u32 = 4_000_000;
     match text.parse() {
-        Ok(most @ 1..=MAX_CONNECTION_LIMIT) => Ok(ConnectionLimitArg(Some(most))),
+        Ok(limit @ 1..=MAX_CONNECTION_LIMIT) => Ok(ConnectionLimitArg(Some(limit))),
         _ if text == "default" => Ok(ConnectionLimitArg(None)),
         _ => Err(format!(
             "specify a number from 1 to {MAX_CONNECTION_LIMIT}, or `default`"
@@ -106,7 +108,7 @@ fn parse_connection_limit(text: &str) -> Result<ConnectionLimitArg, String> {
     }
 }
 
-/// A tenant, with its attachments on other hosts.
+/// A tenant's state on this host, together with its attachments on other hosts.
 struct TenantAcrossHosts {
     here: tenant::LocalTenantOverview,
     others: Vec<RemoteHostAttachments>,
@@ -114,38 +116,53 @@ struct TenantAcrossHosts {
 
 impl TenantAcrossHosts {
     fn read(ctx: &Context, tenants: Vec<tenant::LocalTenantOverview>) -> Result<Vec<Self>> {
-        let whole = |here: tenant::LocalTenantOverview| {
-            let others = Vec::new();
-            (here.name.clone(), Self { here, others })
+        let mut by_name: BTreeMap<_, _> = tenants
+            .into_iter()
+            .map(|local| {
+                (
+                    local.name.clone(),
+                    Self {
+                        here: local,
+                        others: Vec::new(),
+                    },
+                )
+            })
+            .collect();
+
+        let is_in_listed_tenant = |record: &AttachmentRecord| {
+            record
+                .tenant
+                .as_ref()
+                .is_some_and(|name| by_name.contains_key(name))
         };
-        let mut all: BTreeMap<_, _> = tenants.into_iter().map(whole).collect();
-        let is_chosen =
-            |it: &AttachmentRecord| it.tenant.as_ref().is_some_and(|it| all.contains_key(it));
-        let hosts = remote_attachments::list_by_host(ctx, is_chosen)?;
+        let hosts = remote_attachments::list_by_host(ctx, is_in_listed_tenant)?;
         remote_attachments::warn_of_missing_agents(ctx, &hosts);
+
         for host in hosts {
-            for (name, part) in host.split_by_tenant() {
-                all.entry(name).and_modify(|it| it.others.push(part));
+            for (name, attachments) in host.split_by_tenant() {
+                by_name
+                    .entry(name)
+                    .and_modify(|tenant| tenant.others.push(attachments));
             }
         }
-        Ok(all.into_values().collect())
+        Ok(by_name.into_values().collect())
     }
 
-    /// Those of all hosts, this host's first.
+    /// Returns the tenant's attachments on all hosts, starting with this host's.
     fn attachments(&self) -> impl Iterator<Item = &AttachmentRecord> {
-        let others = self.others.iter().flat_map(|host| &host.attachments);
-        self.here.attachments.iter().chain(others)
+        let remote = self.others.iter().flat_map(|host| &host.attachments);
+        self.here.attachments.iter().chain(remote)
     }
 }
 
 define_json_view! {
-    TenantView of whole: TenantAcrossHosts where
-        tenant = &whole.here;
+    TenantView of overview: TenantAcrossHosts where
+        tenant = &overview.here;
     {
         name: &'a TenantName = &tenant.name,
-        /// The router's network namespace.
+        /// The name of the router's network namespace.
         router: &'a str = &tenant.router,
-        /// That of the router on this host.
+        /// The state of the tenant's router on this host: `up`, `missing` or `idle`.
         state: &'static str = router_state_label(tenant),
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         max_connections: u32 = tenant.max_connections,
@@ -153,9 +170,9 @@ define_json_view! {
         exit: Option<&'a TenantExitSelector> = tenant.exit.as_ref(),
         networks: Vec<network::NetworkView<'a>> = tenant.networks.iter().map(network::NetworkView::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
-        ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
+        ports: Vec<&'a PortMapping> = tenant.attachments.iter().flat_map(|record| &record.publish).collect(),
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = whole.others.iter().map(RemoteHostAttachmentsView::from).collect(),
+        other_hosts: Vec<RemoteHostAttachmentsView<'a>> = overview.others.iter().map(RemoteHostAttachmentsView::from).collect(),
     }
 }
 
@@ -164,7 +181,7 @@ define_json_view! {
         host: &'a str = &other.name,
         agent: bool = other.has_agent,
         attachments: Vec<AttachmentView<'a>> = other.attachments.iter().map(AttachmentView::from).collect(),
-        ports: Vec<&'a PortMapping> = other.attachments.iter().flat_map(|one| &one.publish).collect(),
+        ports: Vec<&'a PortMapping> = other.attachments.iter().flat_map(|record| &record.publish).collect(),
     }
 }
 
@@ -176,15 +193,19 @@ fn router_state_label(tenant: &tenant::LocalTenantOverview) -> &'static str {
     }
 }
 
-fn format_table_row(whole: &TenantAcrossHosts) -> Vec<String> {
-    let tenant = &whole.here;
-    let ports = whole.attachments().flat_map(|one| &one.publish);
-    let ports: usize = ports.map(|one| usize::from(one.count)).sum();
-    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !whole.others.is_empty();
+fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
+    let tenant = &overview.here;
+    let ports: usize = overview
+        .attachments()
+        .flat_map(|record| &record.publish)
+        .map(|mapping| usize::from(mapping.count))
+        .sum();
+    let is_elsewhere = !tenant.is_up && !tenant.is_needed && !overview.others.is_empty();
+
     vec![
         tenant.name.to_string(),
         comma_list_or_dash(tenant.networks.iter().map(|(name, _)| name)),
-        whole.attachments().count().to_string(),
+        overview.attachments().count().to_string(),
         ports.to_string(),
         comma_list_or_dash(&tenant.uplink),
         tenant.router.clone(),
@@ -197,21 +218,26 @@ fn format_table_row(whole: &TenantAcrossHosts) -> Vec<String> {
     ]
 }
 
-/// A line for each tenant. EXIT is shown if a tenant has one, and HOSTS if another host has an attachment.
-fn print_tenant_table(all: &[TenantAcrossHosts], out: &ConsolePrinter) {
-    let mut head = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
-    let has_others = all.iter().any(|one| !one.others.is_empty());
-    let has_exits = all.iter().any(|one| one.here.exit.is_some());
-    head.extend(has_exits.then_some("EXIT"));
-    head.extend(has_others.then_some("HOSTS"));
-    let rows = all.iter().map(|one| {
-        let hosts: BTreeSet<_> = one.attachments().map(|it| &it.owner.host).collect();
-        let mut row = format_table_row(one);
-        row.extend(has_exits.then(|| comma_list_or_dash(&one.here.exit)));
-        row.extend(has_others.then(|| comma_list_or_dash(hosts)));
+/// Prints a row for each tenant. The EXIT column appears if a tenant has an exit, and HOSTS if
+/// another host has an attachment.
+fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
+    let mut header = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
+    let has_remote_hosts = tenants.iter().any(|tenant| !tenant.others.is_empty());
+    let has_exits = tenants.iter().any(|tenant| tenant.here.exit.is_some());
+    header.extend(has_exits.then_some("EXIT"));
+    header.extend(has_remote_hosts.then_some("HOSTS"));
+
+    let rows = tenants.iter().map(|tenant| {
+        let hosts: BTreeSet<_> = tenant
+            .attachments()
+            .map(|record| &record.owner.host)
+            .collect();
+        let mut row = format_table_row(tenant);
+        row.extend(has_exits.then(|| comma_list_or_dash(&tenant.here.exit)));
+        row.extend(has_remote_hosts.then(|| comma_list_or_dash(hosts)));
         row
     });
-    out.print_table_to_fit(&head, &["ROUTER", "UPLINK"], rows);
+    out.print_table_to_fit(&header, &["ROUTER", "UPLINK"], rows);
 }
 
 impl RunCommand for TenantCommand {
@@ -222,18 +248,18 @@ impl RunCommand for TenantCommand {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         match self {
             Self::List => {
-                let all = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
-                out.print_json(&Vec::from_iter(all.iter().map(TenantView::from)));
-                print_tenant_table(&all, out);
+                let tenants = TenantAcrossHosts::read(ctx, tenant::list_local_overviews(ctx)?)?;
+                out.print_json(&Vec::from_iter(tenants.iter().map(TenantView::from)));
+                print_tenant_table(&tenants, out);
             }
             Self::Show(TenantNameArg { tenant }) => {
-                let found = TenantAcrossHosts::read(
+                let overviews = TenantAcrossHosts::read(
                     ctx,
                     vec![tenant::require_local_overview(ctx, &tenant)?],
                 )?;
-                found
-                    .iter()
-                    .for_each(|whole| print_tenant_details(whole, out));
+                for overview in &overviews {
+                    print_tenant_details(overview, out);
+                }
             }
             Self::Set(set) => set.run(ctx, out)?,
             Self::Del(TenantNameArg { tenant }) => {
@@ -242,6 +268,7 @@ impl RunCommand for TenantCommand {
                 })?;
                 let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, &tenant)?;
                 mirrored_network::sync_changed_networks(ctx, &networks);
+
                 let removed = !networks.is_empty();
                 let line = if removed {
                     format!(
@@ -261,11 +288,12 @@ impl RunCommand for TenantCommand {
     }
 }
 
-fn print_tenant_details(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
-    out.print_json(&TenantView::from(whole));
-    print_tenant_table(std::slice::from_ref(whole), out);
+fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
+    out.print_json(&TenantView::from(overview));
+    print_tenant_table(std::slice::from_ref(overview), out);
     out.print_line("");
-    let rows = whole.here.networks.iter().map(|(name, spec)| {
+
+    let rows = overview.here.networks.iter().map(|(name, spec)| {
         vec![
             name.to_string(),
             spec.bridge
@@ -281,59 +309,62 @@ fn print_tenant_details(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
         &split_column_names("NETWORK LINK VLAN SUBNETS GATEWAYS OUTSIDE"),
         rows,
     );
-    if whole.attachments().next().is_some() {
-        print_tenant_attachment_table(whole, out);
+
+    if overview.attachments().next().is_some() {
+        print_tenant_attachment_table(overview, out);
     }
-    print_access_lists(whole, out);
+    print_access_lists(overview, out);
 }
 
-/// A row for each list of a network or a container. The list comes last, because it has spaces.
-fn print_access_lists(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
-    let networks = whole.here.networks.iter();
-    let defaults = networks.map(|(name, spec)| {
+/// Prints a row for each access list of the tenant's networks and containers. The entries are the
+/// last column, because they contain spaces.
+fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
+    let default_lists = overview.here.networks.iter().map(|(name, spec)| {
         (
             "(default)".to_owned(),
             name.to_string(),
             spec.default_access_lists(),
         )
     });
-    let own = whole.attachments();
-    let own = own.map(|one| {
+    let container_lists = overview.attachments().map(|record| {
         (
-            one.owner.target.to_string(),
-            comma_list_or_dash(&one.network),
-            one.own_access_lists(),
+            record.owner.target.to_string(),
+            comma_list_or_dash(&record.network),
+            record.own_access_lists(),
         )
     });
+
     let mut rows = Vec::new();
-    for (target, network, lists) in defaults.chain(own) {
+    for (target, network, lists) in default_lists.chain(container_lists) {
         for (key, text) in lists.text_by_direction() {
             rows.extend(text.map(|text| vec![target.clone(), network.clone(), key.into(), text]));
         }
     }
+
     if !rows.is_empty() {
         out.print_line("");
         out.print_table(&split_column_names("TARGET NETWORK LIST ENTRIES"), rows);
     }
 }
 
-fn print_tenant_attachment_table(whole: &TenantAcrossHosts, out: &ConsolePrinter) {
+fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
     out.print_line("");
-    let has_others = !whole.others.is_empty();
-    let rows = whole.attachments().map(|one| {
+    let has_remote_hosts = !overview.others.is_empty();
+    let rows = overview.attachments().map(|record| {
         let mut row = vec![
-            one.owner.target.to_string(),
-            one.owner.ifname.to_string(),
-            comma_list_or_dash(&one.network),
-            comma_list_or_dash(one.static_and_leased_addresses()),
-            comma_list_or_dash(&one.publish),
+            record.owner.target.to_string(),
+            record.owner.ifname.to_string(),
+            comma_list_or_dash(&record.network),
+            comma_list_or_dash(record.static_and_leased_addresses()),
+            comma_list_or_dash(&record.publish),
         ];
-        row.extend(has_others.then(|| one.owner.host.clone()));
+        row.extend(has_remote_hosts.then(|| record.owner.host.clone()));
         row
     });
-    let mut head = split_column_names("TARGET IFNAME NETWORK ADDRESSES PORTS");
-    head.extend(has_others.then_some("HOST"));
-    let mut spare = vec!["IFNAME"];
-    spare.extend((whole.here.networks.len() == 1).then_some("NETWORK"));
-    out.print_table_to_fit(&head, &spare, rows);
+
+    let mut header = split_column_names("TARGET IFNAME NETWORK ADDRESSES PORTS");
+    header.extend(has_remote_hosts.then_some("HOST"));
+    let mut hideable = vec!["IFNAME"];
+    hideable.extend((overview.here.networks.len() == 1).then_some("NETWORK"));
+    out.print_table_to_fit(&header, &hideable, rows);
 }

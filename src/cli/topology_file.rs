@@ -1,4 +1,4 @@
-//! The topology file of `netpipe apply` and `netpipe plan`.
+//! Reads the topology file for `netpipe apply` and `netpipe plan`.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ use netpipe_spec::{Topology, TopologyName, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 use netpipe_topology::apply::{self, ApplyOptions, PruneMode, ResolvedTopology};
 
-/// The most bytes a file may have.
+/// The maximum size of a topology file.
 const MAX_TOPOLOGY_FILE_BYTES: u64 = 8 << 20;
 
-/// How long `--wait` waits without a number, in seconds.
+/// How many seconds `--wait` waits if it is given without a value.
 const DEFAULT_WAIT_SECS: &str = "60";
 
 /// The objects that --prune removes.
@@ -66,31 +66,36 @@ impl TopologyApplyArgs {
         }
     }
 
-    /// The contents of the file, for this host. The error lists all of its mistakes.
+    /// Reads the topology file and resolves it for this host. Reports all mistakes in the file, not
+    /// only the first.
     pub fn load_topology(&self, ctx: &Context, out: &ConsolePrinter) -> Result<ResolvedTopology> {
-        let read = Topology::parse(&self.read_file_text()?);
-        let mut topology = read.map_err(|problems| self.report_problems(problems, out))?;
+        let parsed = Topology::parse(&self.read_file_text()?);
+        let mut topology = parsed.map_err(|problems| self.report_problems(problems, out))?;
         if let Some(name) = &self.name {
             topology.name = Some(name.clone());
         }
+
         apply::resolve_and_validate(ctx, topology, &self.to_apply_options())?
             .map_err(|problems| self.report_problems(problems, out))
     }
 
     fn report_problems(&self, problems: FileProblems, out: &ConsolePrinter) -> Error {
-        let shown = self.file_display_name();
+        let file_name = self.file_display_name();
         let count = problems.count();
         let mut errors = problems
             .into_sorted()
             .into_iter()
-            .map(|problem| problem.into_located_error(&shown));
+            .map(|problem| problem.into_located_error(&file_name));
         if count <= 1 {
-            let none = || Error::usage(format!("`{shown}` is not a topology"));
-            return errors.next().unwrap_or_else(none);
+            let generic_error = || Error::usage(format!("`{file_name}` is not a topology"));
+            return errors.next().unwrap_or_else(generic_error);
         }
-        errors.for_each(|error| out.print_error(&error));
+
+        for error in errors {
+            out.print_error(&error);
+        }
         Error::usage(format!(
-            "`{shown}` has {count} mistakes, and nothing was changed"
+            "`{file_name}` has {count} mistakes, and nothing was changed"
         ))
     }
 
@@ -103,14 +108,15 @@ impl TopologyApplyArgs {
 
     fn read_file_text(&self) -> Result<String> {
         let name = self.file_display_name();
-        let cannot = || format!("cannot read `{name}`");
+        let read_failed_message = || format!("cannot read `{name}`");
         let bytes =
             read_file_or_stdin(&self.file, MAX_TOPOLOGY_FILE_BYTES).map_err(|error| match error
                 .kind()
             {
-                ErrorKind::NotFound => Error::not_found(cannot()).with_cause(error),
-                _ => Error::failed(cannot()).with_cause(error),
+                ErrorKind::NotFound => Error::not_found(read_failed_message()).with_cause(error),
+                _ => Error::failed(read_failed_message()).with_cause(error),
             })?;
+
         if bytes.len() as u64 > MAX_TOPOLOGY_FILE_BYTES {
             return Err(Error::usage(format!(
                 "`{name}` is longer than {} MiB",
@@ -118,24 +124,27 @@ impl TopologyApplyArgs {
             ))
             .with_hint("split it into several topologies"));
         }
+
         String::from_utf8(bytes).map_err(|error| {
-            let valid = error.utf8_error().valid_up_to();
-            let before = &error.as_bytes()[..valid];
-            let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+            let valid_len = error.utf8_error().valid_up_to();
+            let valid_bytes = &error.as_bytes()[..valid_len];
+            let line = 1 + valid_bytes.iter().filter(|byte| **byte == b'\n').count();
             Error::usage(format!("{name}:{line}: this is not UTF-8 text"))
                 .with_hint("save the file as UTF-8")
         })
     }
 }
 
-/// The first bytes of a file, or of standard input for `-`: at the most one more than `most`.
-pub fn read_file_or_stdin(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
-    // A Compose hook may name a file of its sidecar, or one of the host.
-    let in_sidecar = path_into_own_container_root(file);
+/// Reads a file, or standard input for `-`. Returns at most `max_bytes + 1` bytes, so that the
+/// caller can detect an oversized file.
+pub fn read_file_or_stdin(file: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>> {
+    // In a Compose hook, the path may refer to a file in the sidecar or on the host. The sidecar's
+    // file takes precedence.
+    let sidecar_path = path_into_own_container_root(file);
     match file.as_os_str().as_encoded_bytes() {
-        b"-" => file::read_stream_truncated(std::io::stdin(), most + 1),
-        _ if in_sidecar.exists() => file::read_first_bytes(&in_sidecar, most + 1),
-        _ => file::read_first_bytes(file, most + 1),
+        b"-" => file::read_stream_truncated(std::io::stdin(), max_bytes + 1),
+        _ if sidecar_path.exists() => file::read_first_bytes(&sidecar_path, max_bytes + 1),
+        _ => file::read_first_bytes(file, max_bytes + 1),
     }
 }
 
@@ -146,7 +155,8 @@ mod tests {
 
     #[test]
     fn every_option_has_its_key() {
-        // Options of the command, not properties of the object.
+        // These options control the command and are no properties of the object, so they have no
+        // key.
         const CLI_ONLY_OPTIONS: [&str; 10] = [
             "help",
             "dry-run",
@@ -159,22 +169,24 @@ mod tests {
             "no-service",
             "no-exit",
         ];
-        for (words, section) in [
+
+        for (path, section) in [
             (&["attach"][..], "attachments"),
             (&["bridge", "add"], "bridges"),
             (&["network", "add"], "networks"),
             (&["tunnel", "add"], "tunnels"),
         ] {
-            let mut found = build_clap_command();
-            found.build();
-            let found = words
+            let mut root = build_clap_command();
+            root.build();
+            let command = path
                 .iter()
-                .fold(&found, |at, word| at.find_subcommand(word).unwrap());
+                .fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
+
             let keys = section_key_names(section);
-            let own = found.get_arguments().filter(|arg| !arg.is_global_set());
-            for option in own.filter_map(|arg| arg.get_long()) {
-                let known = keys.contains(&option) || CLI_ONLY_OPTIONS.contains(&option);
-                assert!(known, "{section} have no key for --{option}");
+            let own_args = command.get_arguments().filter(|arg| !arg.is_global_set());
+            for option in own_args.filter_map(|arg| arg.get_long()) {
+                let has_key = keys.contains(&option) || CLI_ONLY_OPTIONS.contains(&option);
+                assert!(has_key, "{section} have no key for --{option}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `netpipe trace`
+//! The `netpipe trace` command, which finds where packets stop on a path.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -53,26 +53,37 @@ pub struct TracePathCommand {
     named_port: Option<u16>,
 }
 
-/// The readings of a word that may end with a port. It has at least one.
+/// The possible interpretations of a destination that may end with `:PORT`. At least one field is
+/// `Some`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DestinationArg {
+    /// The whole argument parsed as an endpoint, without a port.
     whole: Option<TraceEndpointArg>,
+    /// The argument split at its last colon into an endpoint and a port.
     split: Option<(TraceEndpointArg, u16)>,
 }
 
 impl FromStr for DestinationArg {
     type Err = Error;
 
-    /// An address of IPv6 needs brackets before a port. `pid:80` is a target, and `netns:vrf:80` may be one.
+    /// Parses a destination. An IPv6 address needs brackets before a port. `pid:80` is a target
+    /// without a port, and `netns:vrf:80` can be read both ways.
     fn from_str(text: &str) -> Result<Self> {
         let whole = text.parse::<TraceEndpointArg>();
-        let split = text.rsplit_once(':').and_then(|(before, port)| {
-            let has_kind = before.contains(':') && text.parse::<IpAddr>().is_err();
+        let split = text.rsplit_once(':').and_then(|(prefix, port)| {
+            let has_target_prefix = prefix.contains(':') && text.parse::<IpAddr>().is_err();
             let port = port.parse().ok().filter(|port| *port > 0);
-            let bare = before.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
-            let spot = bare.unwrap_or(before).parse().ok();
-            spot.zip(port).filter(|_| whole.is_err() || has_kind)
+            let unbracketed = prefix
+                .strip_prefix('[')
+                .and_then(|rest| rest.strip_suffix(']'));
+            let endpoint = unbracketed.unwrap_or(prefix).parse().ok();
+            if whole.is_err() || has_target_prefix {
+                endpoint.zip(port)
+            } else {
+                None
+            }
         });
+
         let whole = match split {
             Some(_) => whole.ok(),
             None => Some(whole?),
@@ -86,9 +97,11 @@ impl DestinationArg {
         self,
         exists: impl Fn(&TraceEndpointArg) -> bool,
     ) -> Option<(TraceEndpointArg, Option<u16>)> {
-        let whole = self.whole.filter(|it| self.split.is_none() || exists(it));
-        let split = self.split.map(|(spot, port)| (spot, Some(port)));
-        whole.map(|spot| (spot, None)).or(split)
+        let whole = self
+            .whole
+            .filter(|endpoint| self.split.is_none() || exists(endpoint));
+        let split = self.split.map(|(endpoint, port)| (endpoint, Some(port)));
+        whole.map(|endpoint| (endpoint, None)).or(split)
     }
 }
 
@@ -96,53 +109,73 @@ impl RunCommand for TracePathCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let exists = |spot: &TraceEndpointArg| matches!(spot, TraceEndpointArg::Target(it) if ctx.resolve_target(it, None).is_ok());
-        let chosen = self.to.into_endpoint_and_port(exists);
-        let (to, own) = chosen.ok_or_else(|| Error::usage("no destination is given"))?;
-        let apart = self.port.or(self.named_port);
-        if own.zip(apart).is_some_and(|(own, apart)| own != apart) {
+        let exists = |endpoint: &TraceEndpointArg| matches!(endpoint, TraceEndpointArg::Target(target) if ctx.resolve_target(target, None).is_ok());
+        let destination = self.to.into_endpoint_and_port(exists);
+        let (to, inline_port) =
+            destination.ok_or_else(|| Error::usage("no destination is given"))?;
+
+        let separate_port = self.port.or(self.named_port);
+        if inline_port
+            .zip(separate_port)
+            .is_some_and(|(inline_port, separate_port)| inline_port != separate_port)
+        {
             return Err(Error::usage("two ports are given").with_hint("specify only one port"));
         }
-        let port = own.or(apart);
-        let found = trace::trace_and_probe_path(ctx, &self.from, &to, port)?;
-        out.print_json(&found);
-        let hops = found.way.iter();
-        let rows = hops.map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
-        if !found.way.is_empty() {
+        let port = inline_port.or(separate_port);
+
+        let trace_result = trace::trace_and_probe_path(ctx, &self.from, &to, port)?;
+        out.print_json(&trace_result);
+        if !trace_result.way.is_empty() {
+            let rows = trace_result
+                .way
+                .iter()
+                .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
             out.print_table(&split_column_names("AT LINK DETAIL"), rows);
         }
+
         let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
-        let all: Vec<_> = std::iter::once(&found).chain(&found.others).collect();
-        let hosts = BTreeSet::from_iter(all.iter().filter_map(|one| one.host.as_ref()));
-        for one in &all {
-            let host = one.host.as_deref().filter(|_| hosts.len() > 1);
-            let host = host
-                .map(|it| format!(" on {}", escape_and_truncate(it)))
-                .unwrap_or_default();
-            let ends = format!("{} to {} ({}{port}){host}", one.from, one.to, one.address);
-            print_trace_result(one, &ends, all.len() > 1, out);
+        let results: Vec<_> = std::iter::once(&trace_result)
+            .chain(&trace_result.others)
+            .collect();
+        let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
+        for result in &results {
+            let host = match &result.host {
+                Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
+                _ => String::new(),
+            };
+            let endpoints = format!(
+                "{} to {} ({}{port}){host}",
+                result.from, result.to, result.address
+            );
+            print_trace_result(result, &endpoints, results.len() > 1, out);
         }
-        let backends = found.service.iter().flat_map(|service| &service.backends);
-        for one in backends.filter(|one| !one.is_healthy()) {
-            let state = colourize_backend_state(one.state, out);
+
+        let backends = trace_result
+            .service
+            .iter()
+            .flat_map(|service| &service.backends);
+        for backend in backends.filter(|backend| !backend.is_healthy()) {
+            let state = colourize_backend_state(backend.state, out);
             out.print_line(&format!(
                 "left out: {} on {} is {state}",
-                one.target, one.host
+                backend.target, backend.host
             ));
         }
-        let notes = BTreeSet::from_iter(all.iter().flat_map(|one| &one.notes));
+
+        let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
         for note in notes {
             out.print_line(&format!(
                 "{}: {note}",
                 out.colourize(StatusColour::Warn, "note")
             ));
         }
-        if all.len() > 1 {
-            let reached = all.iter().filter(|one| one.reached).count();
-            let total = all.len();
+
+        if results.len() > 1 {
+            let reached = results.iter().filter(|result| result.reached).count();
+            let total = results.len();
             out.print_line(&format!("reached: {reached} of {total} addresses"));
         }
-        if !found.reached {
+        if !trace_result.reached {
             out.set_exit_status(1);
         }
         Ok(())
@@ -150,26 +183,28 @@ impl RunCommand for TracePathCommand {
 }
 
 fn print_trace_result(
-    found: &trace::TraceResult,
-    ends: &str,
+    result: &trace::TraceResult,
+    endpoints: &str,
     is_one_of_several: bool,
     out: &ConsolePrinter,
 ) {
-    let Some(stop) = &found.stop else {
+    let Some(stop) = &result.stop else {
         return out.print_line(&format!(
-            "{}: {ends}",
+            "{}: {endpoints}",
             out.colourize(StatusColour::Good, "reaches")
         ));
     };
+
     if is_one_of_several {
         out.print_line(&format!(
-            "{}: {ends}",
+            "{}: {endpoints}",
             out.colourize(StatusColour::Bad, "fails")
         ));
     }
+
     let indent = if is_one_of_several { "  " } else { "" };
-    let word = out.colourize(StatusColour::Bad, "ends");
-    out.print_line(&format!("{indent}{word} at {}: {}", stop.at, stop.why));
+    let label = out.colourize(StatusColour::Bad, "ends");
+    out.print_line(&format!("{indent}{label} at {}: {}", stop.at, stop.why));
     if let Some(proof) = &stop.proof {
         out.print_line(&format!("{indent}proof: {proof}"));
     }
@@ -182,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_port_is_told_from_the_colons_of_targets_and_addresses() {
-        for (text, spot, port) in [
+        for (text, endpoint, port) in [
             ("db:5432", "db", Some(5432)),
             ("host:80", "host", Some(80)),
             ("10.0.0.5:80", "10.0.0.5", Some(80)),
@@ -193,12 +228,13 @@ mod tests {
             ("pid:80:81", "pid:80", Some(81)),
             ("netns:blue:80", "netns:blue", Some(80)),
         ] {
-            let found = text
+            let parsed = text
                 .parse::<DestinationArg>()
                 .unwrap()
                 .into_endpoint_and_port(|_| false);
-            assert_eq!(found, Some((spot.parse().unwrap(), port)), "{text}");
+            assert_eq!(parsed, Some((endpoint.parse().unwrap(), port)), "{text}");
         }
+
         for text in ["db:0", "db:65536", "db:", ":80"] {
             assert!(text.parse::<DestinationArg>().is_err(), "{text}");
         }

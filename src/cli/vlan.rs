@@ -1,4 +1,4 @@
-//! `netpipe vlan`
+//! The `netpipe vlan` commands, which manage the VLANs of bridge ports.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -77,19 +77,19 @@ pub struct VlanDelArgs {
 }
 
 define_json_view! {
-    PortVlansView of one: VlanListEntry where
-        vlans = &one.member.vlans,
-        owner = one.attachment.as_ref().map(|record| &record.owner);
+    PortVlansView of entry: VlanListEntry where
+        vlans = &entry.member.vlans,
+        owner = entry.attachment.as_ref().map(|record| &record.owner);
     {
-        bridge: &'a str = &one.bridge.name,
-        filtering: bool = one.bridge.vlan_filtering,
-        port: &'a str = &one.member.name,
-        /// Whether this is the host itself and no port.
-        own: bool = one.member.is_bridge_itself(),
+        bridge: &'a str = &entry.bridge.name,
+        filtering: bool = entry.bridge.vlan_filtering,
+        port: &'a str = &entry.member.name,
+        /// Whether the entry describes the bridge's own interface (the host) rather than a port.
+        own: bool = entry.member.is_bridge_itself(),
         vlans: VlanSet = vlans.all_vlans(),
         pvid: Option<VlanId> = vlans.pvid,
         untagged: &'a VlanSet = &vlans.untagged,
-        /// The attachment whose port it is.
+        /// The target of the attachment that owns the port, or `None` for other ports.
         target: Option<String> = owner.map(|owner| owner.target.to_string()),
         ifname: Option<&'a str> = owner.map(|owner| owner.ifname.as_str()),
     }
@@ -128,10 +128,10 @@ impl RunCommand for VlanCommand {
             }
             Self::Del(del) => change_port_vlans(ctx, out, VlanOp::Del, del.port, del.pvid, false),
             Self::List { bridge } => {
-                let all = vlan::list(ctx, bridge.as_ref())?;
+                let entries = vlan::list(ctx, bridge.as_ref())?;
                 out.print_json_or_table(
                     TABLE_HEADER,
-                    all.iter().map(PortVlansView::from),
+                    entries.iter().map(PortVlansView::from),
                     format_table_row,
                 );
                 Ok(())
@@ -143,12 +143,12 @@ impl RunCommand for VlanCommand {
 fn change_port_vlans(
     ctx: &Context,
     out: &ConsolePrinter,
-    way: VlanOp,
+    op: VlanOp,
     port: PortAndVlanIdsArgs,
     pvid: bool,
     untagged: bool,
 ) -> Result<()> {
-    let wanted = &VlanChangeRequest {
+    let request = &VlanChangeRequest {
         bridge: ctx.canonical_link_name(&port.bridge)?,
         port: ctx.canonical_link_name(&port.port)?,
         vlans: port.vlans,
@@ -156,25 +156,27 @@ fn change_port_vlans(
         untagged,
     };
     if port.dry_run {
-        return out.print_dry_run_commands(vlan::change_port_vlans(ctx, way, wanted, true));
+        return out.print_dry_run_commands(vlan::change_port_vlans(ctx, op, request, true));
     }
-    let changed = !vlan::change_port_vlans(ctx, way, wanted, false)?.is_empty();
-    let bridge = &wanted.bridge;
-    let port = &wanted.port;
-    let vlans = &wanted.vlans;
-    let verb = match (way, changed) {
+
+    let changed = !vlan::change_port_vlans(ctx, op, request, false)?.is_empty();
+
+    let bridge = &request.bridge;
+    let port = &request.port;
+    let vlans = &request.vlans;
+    let verb = match (op, changed) {
         (_, false) => "unchanged",
         (VlanOp::Add, true) => "added",
         (VlanOp::Del, true) => "removed",
     };
     let line = format!("{verb}: {port} of {bridge}, VLANs {vlans}");
-    let shown = json!({ "bridge": bridge, "port": port, "vlans": vlans, "changed": changed });
-    out.print_json_or_line(&shown, &line);
+    let view = json!({ "bridge": bridge, "port": port, "vlans": vlans, "changed": changed });
+    out.print_json_or_line(&view, &line);
     Ok(())
 }
 
 fn format_table_row(view: &PortVlansView<'_>) -> Vec<String> {
-    let set = |vlans: &VlanSet| {
+    let format_set = |vlans: &VlanSet| {
         if vlans.is_empty() {
             "-".to_owned()
         } else {
@@ -184,9 +186,9 @@ fn format_table_row(view: &PortVlansView<'_>) -> Vec<String> {
     vec![
         view.bridge.to_owned(),
         view.port.to_owned(),
-        set(&view.vlans),
+        format_set(&view.vlans),
         comma_list_or_dash(view.pvid),
-        set(view.untagged),
+        format_set(view.untagged),
         comma_list_or_dash(view.target.as_ref()),
         comma_list_or_dash(view.ifname),
     ]

@@ -1,4 +1,4 @@
-//! `netpipe wait`
+//! The `netpipe wait` command, which waits inside a container for an interface.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ pub struct WaitForInterfaceCommand {
 }
 
 impl WaitForInterfaceCommand {
-    /// Waits; says nothing to people, for the output is the container's.
+    /// Waits for the interface. Prints nothing without `--json`, because stdout belongs to the
+    /// container's program.
     pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         let interrupt = Interrupt::install_handlers()?;
         let timeout = self.timeout.map(Duration::from_secs);
@@ -38,6 +39,7 @@ impl WaitForInterfaceCommand {
             Some(name) => vec![name],
             None => vec![IfName::np_numbered(0), IfName::eth_numbered(1)],
         };
+
         let ready = interface_wait::wait_until_any_ready(&names, timeout, &interrupt)?;
         out.print_json(&serde_json::json!({ "ifname": ready, "ready": true }));
         Ok(())

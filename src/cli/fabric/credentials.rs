@@ -1,4 +1,4 @@
-//! `netpipe fabric token` and `netpipe fabric rotate-ca`
+//! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -50,35 +50,38 @@ Examples:
 
 impl JoinTokenCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let admin = |what| {
+        let open_admin = |operation| {
             let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
-            FabricAdminClient::open_for_command(&ctx, what)
+            FabricAdminClient::open_for_command(&ctx, operation)
         };
+
         match self.verb {
             None => {
-                let token = admin("create a token")?.create_token(self.ttl, self.uses)?;
-                let shown = json!({
+                let token = open_admin("create a token")?.create_token(self.ttl, self.uses)?;
+                let view = json!({
                     "token": token.to_string(), "expires": token.expires, "uses": self.uses,
                     "id": token.id().to_string(),
                 });
-                out.print_json_or_line(&shown, &token.to_string());
+                out.print_json_or_line(&view, &token.to_string());
                 Ok(())
             }
             Some(JoinTokenSubcommand::List) => {
-                print_token_ids_expiry_and_uses(&admin("list the tokens")?, out)
+                print_token_ids_expiry_and_uses(&open_admin("list the tokens")?, out)
             }
             Some(JoinTokenSubcommand::Revoke { token, .. }) => {
-                // Not clap's work, because its errors quote the word, which may be a secret.
-                let id: Option<TokenId> = token.map(|word| word.parse()).transpose()?;
-                let admin = admin("revoke a token")?;
+                // Parse the token here and not in clap, whose errors would quote the secret.
+                let id: Option<TokenId> = token.map(|arg| arg.parse()).transpose()?;
+                let admin = open_admin("revoke a token")?;
                 let ids = match id {
                     Some(id) => admin.revoke_token(id).map(|()| vec![id])?,
                     None => admin.revoke_all_tokens()?,
                 };
+
                 let ids = Vec::from_iter(ids.iter().map(ToString::to_string));
                 out.print_json(&json!({ "revoked": ids }));
-                ids.iter()
-                    .for_each(|id| out.print_line(&format!("revoked: token {id}")));
+                for id in &ids {
+                    out.print_line(&format!("revoked: token {id}"));
+                }
                 if ids.is_empty() {
                     out.print_line("unchanged: the fabric has no token");
                 }
@@ -89,17 +92,20 @@ impl JoinTokenCommand {
 }
 
 fn print_token_ids_expiry_and_uses(admin: &FabricAdminClient, out: &ConsolePrinter) -> Result<()> {
-    let all = admin.list_valid_tokens()?;
-    let view = all.iter().map(
+    let tokens = admin.list_valid_tokens()?;
+    let views = tokens.iter().map(
         |(id, token)| json!({ "id": id.to_string(), "expires": token.expires, "uses": token.uses }),
     );
-    out.print_json(&view.collect::<Vec<_>>());
-    let rows = all.iter().map(|(id, token)| {
+    out.print_json(&views.collect::<Vec<_>>());
+
+    let rows = tokens.iter().map(|(id, token)| {
         let minutes = token.expires.saturating_sub(unix_now_secs()).div_ceil(60);
         vec![
             id.to_string(),
             format!("in {}h{:02}m", minutes / 60, minutes % 60),
-            token.uses.map_or("any".into(), |left| left.to_string()),
+            token
+                .uses
+                .map_or("any".into(), |uses_left| uses_left.to_string()),
         ]
     });
     out.print_table(&split_column_names("ID EXPIRES USES"), rows);
@@ -113,7 +119,7 @@ pub fn rotate_ca(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
-/// Prints the outcome for people, and returns it as JSON.
+/// Prints the outcome of a CA rotation as text, and returns it as JSON.
 pub fn print_ca_rotation(
     out: &ConsolePrinter,
     CaRotationOutcome { ca, behind }: &CaRotationOutcome,

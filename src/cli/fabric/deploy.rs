@@ -1,4 +1,5 @@
-//! `netpipe fabric add` and `netpipe fabric upgrade`
+//! The `netpipe fabric add` and `netpipe fabric upgrade` commands, which install netpipe on other
+//! hosts through SSH.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,12 +45,16 @@ pub struct FabricAddArgs {
 
 impl FabricAddArgs {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        let destinations = self.hosts.iter().map(|text| text.parse());
-        let destinations: Vec<SshDestination> = destinations.collect::<Result<_>>()?;
+        let destinations: Vec<SshDestination> = self
+            .hosts
+            .iter()
+            .map(|text| text.parse())
+            .collect::<Result<_>>()?;
         if self.advertise.is_some() && destinations.len() > 1 {
             return Err(Error::usage("--advertise is the address of one host")
                 .with_hint("add each host with a command of its own"));
         }
+
         let add = deploy::FabricAddCommand {
             options: global,
             destinations: &destinations,
@@ -59,29 +64,33 @@ impl FabricAddArgs {
             interrupt: &Interrupt::install_handlers()?,
         };
         let mut report = FabricAddReport::default();
-        let done = add.run(&mut report);
+        let result = add.run(&mut report);
         if report.hosts.is_empty() {
-            return done;
+            return result;
         }
+
         out.print_json(&report);
-        let settings = global.load_settings().ok().filter(|_| report.created);
-        if let Some(own) = settings.and_then(|settings| settings.membership) {
-            let transport = own.fabric.transport;
-            let name = &own.name;
-            let address = own.address;
+        if let Ok(settings) = global.load_settings()
+            && report.created
+            && let Some(membership) = settings.membership
+        {
+            let transport = membership.fabric.transport;
+            let name = &membership.name;
+            let address = membership.address;
             out.print_line(&format!(
                 "created: fabric over {transport}, with {name} at {address}"
             ));
             if systemd::is_init_system() {
-                let places = SetupPaths::for_this_host();
+                let paths = SetupPaths::for_this_host();
                 setup::sync_man_and_completion_files(
-                    setup::render_man_and_completions(&places),
-                    &places,
+                    setup::render_man_and_completions(&paths),
+                    &paths,
                     false,
                     out,
                 );
             }
         }
+
         for host in &report.hosts {
             let name = escape_and_truncate(&host.host);
             out.print_line(&match host.action {
@@ -91,7 +100,7 @@ impl FabricAddArgs {
                 _ => format!("added: {name} at {}", host.address),
             });
         }
-        done
+        result
     }
 }
 
@@ -116,11 +125,12 @@ impl FabricUpgradeArgs {
         let mut destinations = BTreeMap::new();
         for text in &self.ssh {
             let example = "write, for example: --ssh h2=admin@192.0.2.2";
-            let pair = text.rsplit_once('=');
-            let (name, destination) =
-                pair.ok_or_else(|| invalid_value_error(text, "NAME=[USER@]HOST", example))?;
+            let (name, destination) = text
+                .rsplit_once('=')
+                .ok_or_else(|| invalid_value_error(text, "NAME=[USER@]HOST", example))?;
             destinations.insert(name.to_owned(), destination.parse()?);
         }
+
         let upgrade = deploy::FabricUpgradeCommand {
             options: global,
             releases: &AvailableReleases::read(&self.files.from)?,
@@ -130,7 +140,8 @@ impl FabricUpgradeArgs {
             interrupt: &Interrupt::install_handlers()?,
         };
         let mut hosts = Vec::new();
-        let done = upgrade.run(&mut hosts);
+        let result = upgrade.run(&mut hosts);
+
         if !hosts.is_empty() {
             out.print_json(&json!({ "version": VERSION, "hosts": hosts }));
         }
@@ -142,6 +153,6 @@ impl FabricUpgradeArgs {
                 _ => format!("upgraded: {host} from {from} to {VERSION}"),
             });
         }
-        done
+        result
     }
 }

@@ -1,4 +1,4 @@
-//! `netpipe fabric`
+//! The `netpipe fabric` commands, which create and manage a cluster of hosts.
 
 pub(super) mod credentials;
 mod deploy;
@@ -31,7 +31,7 @@ use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// The hosts that a new one probes, and the time that they have to hear of it.
+/// How many hosts a newly joined host probes, and how long it waits for them to learn of the join.
 const JOIN_PROBE_COUNT_AND_TIMEOUT: (usize, Duration) = (16, Duration::from_secs(3));
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
@@ -226,56 +226,71 @@ impl FabricCommand {
             Self::Add(add) => add.run(global, out),
             Self::Upgrade(upgrade) => upgrade.run(global, out),
             Self::Installer => {
-                netpipe_install::deploy::installer::serve_stdin_requests(global, &|it| {
-                    out.write_raw(it.as_bytes());
+                netpipe_install::deploy::installer::serve_stdin_requests(global, &|reply| {
+                    out.write_raw(reply.as_bytes());
                 })
             }
             Self::Init {
-                own,
+                own: underlay,
                 transport,
                 port,
                 control_port,
                 recover,
             } => {
-                let fixed = FabricInitOptions {
+                let init_options = FabricInitOptions {
                     transport,
                     port,
                     control_port,
                     recover,
                 };
-                let changes_mtu = own.mtu.is_some();
-                let entered = enrol_and_install_man_pages(out, |it| {
-                    netpipe_fabric::init(global, fixed, own.into(), it)
+                let changes_mtu = underlay.mtu.is_some();
+                let enrolment = enrol_and_install_man_pages(out, |interrupt| {
+                    netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
                 })?;
-                if entered.is_new {
-                    warn_if_unencrypted_or_firewalled(&entered.ctx);
+                if enrolment.is_new {
+                    warn_if_unencrypted_or_firewalled(&enrolment.ctx);
                 }
-                // `status` suggests `--mtu`, and people paste the output of a remedy into reports.
-                let wants_token = entered.is_new || recover || !changes_mtu || out.is_json();
-                let admin = wants_token
-                    .then(|| FabricAdminClient::open_for_command(&entered.ctx, "create a token"));
-                let admin = admin.and_then(Result::ok);
-                let token = admin
-                    .map(|admin| admin.create_token(SECONDS_PER_DAY, None))
-                    .transpose()?;
+
+                // Create no token for a mere `--mtu` change: `fabric status` suggests that command,
+                // and users paste its output into bug reports.
+                let wants_token = enrolment.is_new || recover || !changes_mtu || out.is_json();
+                let token = if wants_token
+                    && let Ok(admin) =
+                        FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
+                {
+                    Some(admin.create_token(SECONDS_PER_DAY, None)?)
+                } else {
+                    None
+                };
+
                 let verb = if recover { "recovered" } else { "created" };
-                let is_new = entered.is_new || recover;
+                let is_new = enrolment.is_new || recover;
                 probe_and_print_join_result(
                     out,
-                    &EnrolmentOutcome { is_new, ..entered },
+                    &EnrolmentOutcome {
+                        is_new,
+                        ..enrolment
+                    },
                     verb,
                     token.as_ref(),
                 )
             }
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => credentials::rotate_ca(global, out),
-            Self::Join { token, own, port } => {
+            Self::Join {
+                token,
+                own: underlay,
+                port,
+            } => {
                 let token = read_join_token_from_arg_or_stdin(&token)?;
-                let own = UnderlayOptions { port, ..own.into() };
-                let entered = enrol_and_install_man_pages(out, |it| {
-                    netpipe_fabric::join(global, &token, own, it)
+                let underlay = UnderlayOptions {
+                    port,
+                    ..underlay.into()
+                };
+                let enrolment = enrol_and_install_man_pages(out, |interrupt| {
+                    netpipe_fabric::join(global, &token, underlay, interrupt)
                 })?;
-                probe_and_print_join_result(out, &entered, "joined", None)
+                probe_and_print_join_result(out, &enrolment, "joined", None)
             }
             Self::Leave {
                 force,
@@ -285,23 +300,34 @@ impl FabricCommand {
                 if !force && !yes && out.is_interactive() {
                     prompt_before_leaving_fabric(global)?;
                 }
-                let wait = DrainWaitOptions {
+
+                let wait_options = DrainWaitOptions {
                     timeout: timeout.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
                     progress: &ConsolePrinter::print_notice,
                 };
-                let (was_in, warnings) =
-                    netpipe_fabric::leave(global, force, wait, &Interrupt::install_handlers()?)?;
-                warnings.iter().for_each(|text| out.print_warning(text));
-                let line = if was_in {
+                let (was_member, warnings) = netpipe_fabric::leave(
+                    global,
+                    force,
+                    wait_options,
+                    &Interrupt::install_handlers()?,
+                )?;
+                for warning in &warnings {
+                    out.print_warning(warning);
+                }
+
+                let line = if was_member {
                     "left: the fabric"
                 } else {
                     "unchanged: this host is not in a fabric"
                 };
-                out.print_json_or_line(&json!({ "left": was_in }), line);
+                out.print_json_or_line(&json!({ "left": was_member }), line);
                 Ok(())
             }
             Self::Backup { file } => save_backup(global, out, &file),
-            Self::Restore { file, own } => restore_from_backup(global, out, &file, own.into()),
+            Self::Restore {
+                file,
+                own: underlay,
+            } => restore_from_backup(global, out, &file, underlay.into()),
             Self::Status => status::probe_and_print_fabric_status(global, out),
             Self::Controller => {
                 netpipe_sys::heap::tune_malloc_for_low_memory();
@@ -317,21 +343,25 @@ impl FabricCommand {
     }
 }
 
-/// Warns about a new fabric's public address, and about a firewall that keeps the hosts out which are yet to join.
+/// Warns if a new fabric sends unencrypted traffic from a public address, or if the firewall would
+/// block the hosts that join later.
 fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
-    let Some(own) = &ctx.membership else { return };
-    if let Some(why) = own
+    let Some(membership) = &ctx.membership else {
+        return;
+    };
+    if let Some(warning) = membership
         .fabric
         .transport
-        .unencrypted_traffic_warning(&[own.address])
+        .unencrypted_traffic_warning(&[membership.address])
     {
         ctx.warn(format!(
-            "{why}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
+            "{warning}; to encrypt it, run `netpipe fabric leave`, and pass --transport wireguard"
         ));
     }
-    let anybody = firewall_check::sample_external_address(own.address.is_ipv6());
-    let rules = FabricPreflightConfig::from_membership(own)
-        .check_firewall(ctx, &[anybody])
+
+    let sample_address = firewall_check::sample_external_address(membership.address.is_ipv6());
+    let rules = FabricPreflightConfig::from_membership(membership)
+        .check_firewall(ctx, &[sample_address])
         .rules;
     if !rules.is_empty() {
         let rules = rules.join("\n  ");
@@ -341,20 +371,25 @@ fn warn_if_unencrypted_or_firewalled(ctx: &Context) {
     }
 }
 
-/// Enters a fabric. The manual that `setup` brings is made meanwhile.
+/// Runs `enrol`, which creates, joins or restores a fabric. Renders the manual pages in a thread
+/// meanwhile, and installs them if the systemd units were installed.
 fn enrol_and_install_man_pages(
     out: &ConsolePrinter,
-    work: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
+    enrol: impl FnOnce(&Interrupt) -> Result<EnrolmentOutcome>,
 ) -> Result<EnrolmentOutcome> {
     let interrupt = Interrupt::install_handlers()?;
-    let host = SetupPaths::for_this_host;
-    let manual = systemd::is_init_system()
-        .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host())));
-    let entered = work(&interrupt)?;
-    if let Some(Ok(manual)) = manual.filter(|_| entered.has_units).map(JoinHandle::join) {
-        setup::sync_man_and_completion_files(manual, &host(), false, out);
+    let host_paths = SetupPaths::for_this_host;
+    let render_thread = systemd::is_init_system()
+        .then(|| std::thread::spawn(move || setup::render_man_and_completions(&host_paths())));
+
+    let enrolment = enrol(&interrupt)?;
+    if enrolment.has_units
+        && let Some(render_thread) = render_thread
+        && let Ok(manual) = JoinHandle::join(render_thread)
+    {
+        setup::sync_man_and_completion_files(manual, &host_paths(), false, out);
     }
-    Ok(entered)
+    Ok(enrolment)
 }
 
 fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Result<()> {
@@ -363,11 +398,13 @@ fn save_backup(global: &GlobalOptions, out: &ConsolePrinter, file: &Path) -> Res
             Error::usage("a backup cannot be written to stdout").with_hint("specify a file name")
         );
     }
+
     let ctx = global.build_context(StoreAccessMode::Read, Interrupt::default())?;
     let saved = netpipe_fabric::backup::write_and_record_backup(&ctx, file)?;
-    ctx.take_warnings()
-        .iter()
-        .for_each(|text| out.print_warning(text));
+    for warning in ctx.take_warnings() {
+        out.print_warning(&warning);
+    }
+
     let line = format!(
         "saved: {}, with the CA and {} keys of the store",
         file.display(),
@@ -381,30 +418,32 @@ fn restore_from_backup(
     global: &GlobalOptions,
     out: &ConsolePrinter,
     file: &Path,
-    asked: UnderlayOptions,
+    underlay: UnderlayOptions,
 ) -> Result<()> {
     let mut backup_at = 0;
-    let mut missing = Vec::new();
+    let mut missing_hosts = Vec::new();
     let EnrolmentOutcome { ctx, has_units, .. } = enrol_and_install_man_pages(out, |interrupt| {
-        let restored = netpipe_fabric::backup::restore(global, file, asked, interrupt)?;
-        (backup_at, missing) = (restored.backup_at, restored.missing);
+        let restored = netpipe_fabric::backup::restore(global, file, underlay, interrupt)?;
+        (backup_at, missing_hosts) = (restored.backup_at, restored.missing);
         Ok(restored.entered)
     })?;
-    let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    ctx.take_warnings()
-        .iter()
-        .for_each(|text| out.print_warning(text));
+
+    let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+    for warning in ctx.take_warnings() {
+        out.print_warning(&warning);
+    }
     out.print_json_or_line(
-        &json!({ "host": own.name, "address": own.address, "backup_at": backup_at, "missing": missing }),
-        &format!("restored: the fabric, with {} at {} as its manager", own.name, own.address),
+        &json!({ "host": membership.name, "address": membership.address, "backup_at": backup_at, "missing": missing_hosts }),
+        &format!("restored: the fabric, with {} at {} as its manager", membership.name, membership.address),
     );
-    if !missing.is_empty() {
+
+    if !missing_hosts.is_empty() {
         out.print_warning(&format!(
             "these hosts have not reconnected yet: {}. A host reconnects automatically when its \
              agent is running; a host that is behind NAT or has a new address may need `netpipe \
              fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
              HOST`",
-            join_with_commas(&missing)
+            join_with_commas(&missing_hosts)
         ));
     }
     if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
@@ -413,9 +452,9 @@ fn restore_from_backup(
     Ok(())
 }
 
-/// Asks whether containers are to lose the other hosts, if there are both.
+/// Asks for confirmation if containers on this host would lose their connection to other hosts.
 fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
-    // Whatever fails here is for the command itself to report.
+    // Ignore errors here: the leave operation itself will report them.
     let count = netpipe_fabric::count_connected_containers(global).unwrap_or(0);
     let question = format!(
         "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
@@ -427,81 +466,86 @@ fn prompt_before_leaving_fabric(global: &GlobalOptions) -> Result<()> {
         .with_hint("pass --yes to leave without confirmation"))
 }
 
-fn read_join_token_from_arg_or_stdin(word: &str) -> Result<JoinToken> {
+fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
     let mut text = String::new();
-    if word == "-" {
-        let read = std::io::stdin().take(4096).read_to_string(&mut text);
-        read.or_fail_with(|| "cannot read the token".into())?;
+    if arg == "-" {
+        let result = std::io::stdin().take(4096).read_to_string(&mut text);
+        result.or_fail_with(|| "cannot read the token".into())?;
     }
-    if word == "-" { &text } else { word }.parse()
+    if arg == "-" { &text } else { arg }.parse()
 }
 
 fn probe_and_print_join_result(
     out: &ConsolePrinter,
-    entered: &EnrolmentOutcome,
+    enrolment: &EnrolmentOutcome,
     verb: &str,
     token: Option<&JoinToken>,
 ) -> Result<()> {
     let EnrolmentOutcome {
         ctx,
         is_new,
-        brought,
+        brought: imported,
         has_units,
-    } = entered;
-    let own = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
-    // It has joined, whatever the probes find.
-    let probed = fabric_view::probe_hosts_and_collect_status(
+    } = enrolment;
+    let membership = ctx.membership.as_ref().ok_or_else(not_in_fabric_error)?;
+
+    // The host has already joined, so a failed probe is no error.
+    let probe_result = fabric_view::probe_hosts_and_collect_status(
         ctx,
-        own,
+        membership,
         Some(JOIN_PROBE_COUNT_AND_TIMEOUT.0),
         JOIN_PROBE_COUNT_AND_TIMEOUT.1,
     );
-    let mut faults = probed.map(|it| it.faults).unwrap_or_default();
-    faults.retain(|it| it.host.as_ref() != Some(&own.name));
-    ctx.take_warnings()
-        .iter()
-        .for_each(|text| out.print_warning(text));
-    for it in &faults {
+    let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
+    faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
+
+    for warning in ctx.take_warnings() {
+        out.print_warning(&warning);
+    }
+    for fault in &faults {
         out.print_warning(&format!(
             "{}; {}",
-            it.detail_with_remote_host(&own.name),
-            it.fix_hint()
+            fault.detail_with_remote_host(&membership.name),
+            fault.fix_hint()
         ));
     }
+
     let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
-    let transport = own.fabric.transport;
-    let mtu = own.overlay_config().inner_mtu();
+    let transport = membership.fabric.transport;
+    let mtu = membership.overlay_config().inner_mtu();
     out.print_json(&json!({
-        "host": own.name, "address": own.address, "transport": transport, "port": own.overlay_config().port, "mtu": mtu,
-        "changed": is_new, "brought": brought, "token": token.map(JoinToken::to_string), "faults": faults,
+        "host": membership.name, "address": membership.address, "transport": transport, "port": membership.overlay_config().port, "mtu": mtu,
+        "changed": is_new, "brought": imported, "token": token.map(JoinToken::to_string), "faults": faults,
     }));
+
     let verb = if *is_new { verb } else { "there already" };
     out.print_line(&format!(
         "{verb}: fabric over {transport}, with {} at {} and MTU {mtu}",
-        own.name, own.address
+        membership.name, membership.address
     ));
-    if let Some(port) = own.fixed.port {
+    if let Some(port) = membership.fixed.port {
         out.print_line(&format!(
             "port: this host has UDP port {port} for WireGuard"
         ));
     }
-    if *brought > 0 {
+    if *imported > 0 {
         out.print_line(&format!(
-            "imported: {brought} of this host's networks and attachments"
+            "imported: {imported} of this host's networks and attachments"
         ));
     }
+
     if !has_units && agent::running_pid(&ctx.state_dir).is_none() {
         out.print_line("next: keep `netpipe agent` running on this host");
     }
     if let Some(token) = token {
-        let hosts = if verb == "recovered" {
+        let instruction = if verb == "recovered" {
             "next: the other hosts reconnect automatically; remove a lost host with `netpipe host del HOST`\n\
              on a host that has a new address"
         } else {
             "on each other host"
         };
         out.print_line(&format!(
-            "{hosts}, within 24 hours:\nnetpipe fabric join {token}"
+            "{instruction}, within 24 hours:\nnetpipe fabric join {token}"
         ));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `netpipe fabric status`
+//! The `netpipe fabric status` command, which probes the fabric's hosts and prints the result.
 
 use netpipe_base::{Error, Result};
 use netpipe_console::GlobalOptions;
@@ -13,28 +13,35 @@ use netpipe_sys::signal::Interrupt;
 
 pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let mut ctx = global.build_context(StoreAccessMode::Report, Interrupt::default())?;
-    let own = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
-    let found = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
+    let membership = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
+
+    let result = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
         .and_then(|health| {
-            let mut others = health.root_causes();
+            let mut other_problems = health.root_causes();
             let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;
-            others.retain(|one| one.is_problem() && !status.faults.contains(one));
-            for mut one in others {
-                one.detail = one.detail_with_remote_host(&own.name);
-                status.warnings.push(one.with_default_host(&own.name));
+            other_problems
+                .retain(|problem| problem.is_problem() && !status.faults.contains(problem));
+            for mut problem in other_problems {
+                problem.detail = problem.detail_with_remote_host(&membership.name);
+                status
+                    .warnings
+                    .push(problem.with_default_host(&membership.name));
             }
             Ok(status)
         });
-    let status = found.map_err(|error| {
-        netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, own).unwrap_or(error)
+    let status = result.map_err(|error| {
+        netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, membership).unwrap_or(error)
     })?;
-    // The store closes the connections of a removed host, which looks like an outage.
-    if let Some(removal) = (!status.store_answers)
-        .then(|| netpipe_fabric::sync_ca_and_detect_own_removal(&ctx.state_dir, own))
-        .flatten()
+
+    // The store closes the connections of a removed host, so check whether an apparent outage is
+    // really this host's removal.
+    if !status.store_answers
+        && let Some(removal) =
+            netpipe_fabric::sync_ca_and_detect_own_removal(&ctx.state_dir, membership)
     {
         return Err(removal);
     }
+
     out.print_json(&status);
     let FabricStatus {
         transport,
@@ -51,15 +58,21 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     out.print_line(&format!(
         "fabric over {transport}{port}, MTU {mtu}; store: {store}"
     ));
-    let head = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
-    out.print_table(&head, hosts.iter().map(|host| format_host_row(out, host)));
-    for it in faults {
-        let host = escape_and_truncate(it.host.as_ref().unwrap_or(&own.name));
-        out.print_line(&format!("{host}: {}\n  hint: {}", it.detail, it.fix_hint()));
+    let header = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
+    out.print_table(&header, hosts.iter().map(|host| format_host_row(out, host)));
+
+    for finding in faults {
+        let host = escape_and_truncate(finding.host.as_ref().unwrap_or(&membership.name));
+        out.print_line(&format!(
+            "{host}: {}\n  hint: {}",
+            finding.detail,
+            finding.fix_hint()
+        ));
     }
-    for it in &status.warnings {
-        out.print_warning(&format!("{}; {}", it.detail, it.fix_hint()));
+    for finding in &status.warnings {
+        out.print_warning(&format!("{}; {}", finding.detail, finding.fix_hint()));
     }
+
     match faults.len() {
         0 => Ok(()),
         1 => Err(Error::failed("the fabric has a fault")),
@@ -68,15 +81,16 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
 }
 
 fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String> {
-    let told = |is: Option<bool>, yes, no| match is {
+    let format_flag = |flag: Option<bool>, yes, no| match flag {
         Some(true) => out.colourize(StatusColour::Good, yes),
         Some(false) => out.colourize(StatusColour::Bad, no),
         None => "-".into(),
     };
-    let passed = |part: fn(fabric_view::HostTunnelProbeResult) -> bool| {
-        told(host.probe.map(part), "ok", "lost")
+    let format_probe = |select: fn(fabric_view::HostTunnelProbeResult) -> bool| {
+        format_flag(host.probe.map(select), "ok", "lost")
     };
-    let time = host.probe.and_then(|it| it.round_trip_ms);
+    let round_trip_ms = host.probe.and_then(|probe| probe.round_trip_ms);
+
     vec![
         escape_and_truncate(&host.name),
         format!(
@@ -96,11 +110,11 @@ fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String>
         } else {
             host.role.as_str().into()
         },
-        told(host.agent, "running", "none"),
-        passed(|it| it.small),
-        passed(|it| it.full),
-        passed(|it| it.tcp),
-        time.map_or(if host.this_host { "here" } else { "-" }.into(), |ms| {
+        format_flag(host.agent, "running", "none"),
+        format_probe(|probe| probe.small),
+        format_probe(|probe| probe.full),
+        format_probe(|probe| probe.tcp),
+        round_trip_ms.map_or(if host.this_host { "here" } else { "-" }.into(), |ms| {
             format!("{ms:.2} ms")
         }),
         host.mtu.to_string(),

@@ -1,6 +1,7 @@
-//! A colour for each network, the same one in every format.
+//! Assigns each network a colour, which is the same in every output format.
 
-/// Strong ones that differ for most people (Okabe and Ito's, and some between).
+/// Saturated colours that most people can tell apart: Okabe and Ito's palette, plus some
+/// intermediate colours.
 const BASE_PALETTE: [&str; 10] = [
     "#0072b2", "#d55e00", "#009e73", "#aa4499", "#8a6d00", "#332288", "#117733", "#882255",
     "#0f8b8d", "#666666",
@@ -20,12 +21,12 @@ impl<'a> NetworkPalette<'a> {
     }
 
     pub fn colour_for(&self, network: Option<&str>) -> String {
-        let at = network.and_then(|name| self.0.iter().position(|known| *known == name));
-        match at {
+        let index = network.and_then(|name| self.0.iter().position(|candidate| *candidate == name));
+        match index {
             None => NEUTRAL_GREY.to_owned(),
-            Some(at) => match BASE_PALETTE.get(at) {
+            Some(index) => match BASE_PALETTE.get(index) {
                 Some(colour) => (*colour).to_owned(),
-                None => generate_distinct_colour(at),
+                None => generate_distinct_colour(index),
             },
         }
     }
@@ -35,15 +36,21 @@ impl<'a> NetworkPalette<'a> {
     }
 }
 
-/// A colour away from those before: each a golden angle further round.
-fn generate_distinct_colour(at: usize) -> String {
-    let angle = (at % 997) as f64 * 137.508 % 360.0;
-    let part = |offset: f64| {
-        let turn = (offset + angle / 30.0) % 12.0;
-        let light = 0.36 - 0.22 * (turn - 3.0).min(9.0 - turn).clamp(-1.0, 1.0);
-        (light * 255.0).round().clamp(0.0, 255.0) as u8
+/// Generates a colour beyond the base palette. Each index advances the hue by the golden angle,
+/// which keeps the colours apart.
+fn generate_distinct_colour(index: usize) -> String {
+    let angle = (index % 997) as f64 * 137.508 % 360.0;
+    let channel = |offset: f64| {
+        let sector = (offset + angle / 30.0) % 12.0;
+        let intensity = 0.36 - 0.22 * (sector - 3.0).min(9.0 - sector).clamp(-1.0, 1.0);
+        (intensity * 255.0).round().clamp(0.0, 255.0) as u8
     };
-    format!("#{:02x}{:02x}{:02x}", part(0.0), part(8.0), part(4.0))
+    format!(
+        "#{:02x}{:02x}{:02x}",
+        channel(0.0),
+        channel(8.0),
+        channel(4.0)
+    )
 }
 
 #[cfg(test)]
@@ -58,6 +65,7 @@ mod tests {
             .iter()
             .map(|name| palette.colour_for(Some(name)))
             .collect();
+
         assert!(colours.iter().all(|colour| colour.len() == 7));
         colours.sort();
         colours.dedup();

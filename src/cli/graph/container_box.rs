@@ -19,9 +19,10 @@ struct InterfaceTextRow {
 pub(super) struct ContainerBox<'g> {
     pub(super) node: &'g GraphNode,
     rows: Vec<InterfaceTextRow>,
-    /// For each edge, the row at which it starts, and whether that is the far end.
+    /// For each edge: the index of its first text row, the edge, and whether this container is the
+    /// edge's peer end.
     pub(super) starts: Vec<(usize, &'g GraphEdge, bool)>,
-    /// The first parent.
+    /// The ID of the node (such as a bridge) to which the container's first attachment leads.
     pub(super) on: Option<&'g str>,
 }
 
@@ -29,7 +30,7 @@ pub(super) fn build_container_boxes<'g>(
     graph: &'g NetworkGraph,
     host: &'g str,
 ) -> Vec<ContainerBox<'g>> {
-    let mut cards: Vec<ContainerBox<'g>> = graph
+    let mut boxes: Vec<ContainerBox<'g>> = graph
         .nodes_on_host(host, NodeKind::Container)
         .map(|node| ContainerBox {
             node,
@@ -38,33 +39,43 @@ pub(super) fn build_container_boxes<'g>(
             on: None,
         })
         .collect();
-    let ids = cards.iter().map(|card| card.node.id.as_str());
-    let at: HashMap<&str, usize> = ids.zip(0..).collect();
+
+    let ids = boxes
+        .iter()
+        .map(|container_box| container_box.node.id.as_str());
+    let index_by_id: HashMap<&str, usize> = ids.zip(0..).collect();
     for edge in &graph.edges {
         if !matches!(edge.kind, EdgeKind::Attachment | EdgeKind::Wire) {
             continue;
         }
-        if let Some(at) = at.get(edge.from.as_str()) {
-            cards[*at].add_interface_rows(edge, false);
+        if let Some(index) = index_by_id.get(edge.from.as_str()) {
+            boxes[*index].add_interface_rows(edge, false);
         }
-        let far = edge.to.as_deref().filter(|_| edge.kind == EdgeKind::Wire);
-        if let Some(at) = far.and_then(|far| at.get(far)) {
-            cards[*at].add_interface_rows(edge, true);
+        if edge.kind == EdgeKind::Wire
+            && let Some(peer_id) = edge.to.as_deref()
+            && let Some(index) = index_by_id.get(peer_id)
+        {
+            boxes[*index].add_interface_rows(edge, true);
         }
     }
-    cards.sort_by(|one, other| compare_natural_order(&one.node.name, &other.node.name));
-    cards
+
+    boxes.sort_by(|a, b| compare_natural_order(&a.node.name, &b.node.name));
+    boxes
 }
 
 impl<'g> ContainerBox<'g> {
-    fn add_interface_rows(&mut self, edge: &'g GraphEdge, far: bool) {
-        let (ifname, addresses) = edge_ifname_and_addresses(edge, far);
-        self.starts.push((self.rows.len(), edge, far));
+    fn add_interface_rows(&mut self, edge: &'g GraphEdge, is_peer_end: bool) {
+        let (ifname, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
+        self.starts.push((self.rows.len(), edge, is_peer_end));
         if edge.kind == EdgeKind::Attachment && self.on.is_none() {
             self.on = edge.to.as_deref();
         }
-        let shown = addresses.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
-        let mut texts: Vec<(String, bool)> = shown.map(|ip| (ip.clone(), false)).collect();
+
+        let mut texts: Vec<(String, bool)> = addresses
+            .iter()
+            .take(MAX_ADDRESSES_OR_PORTS_SHOWN)
+            .map(|ip| (ip.clone(), false))
+            .collect();
         if addresses.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
             texts.push((
                 format!(
@@ -74,30 +85,45 @@ impl<'g> ContainerBox<'g> {
                 true,
             ));
         }
-        let ports = if far { &[][..] } else { &edge.publish };
-        let shown = ports.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN);
-        texts.extend(shown.map(|port| (format!("port {port}"), true)));
+
+        let ports = if is_peer_end { &[][..] } else { &edge.publish };
+        texts.extend(
+            ports
+                .iter()
+                .take(MAX_ADDRESSES_OR_PORTS_SHOWN)
+                .map(|port| (format!("port {port}"), true)),
+        );
         if ports.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
             texts.push((
                 format!("and {} more", ports.len() - MAX_ADDRESSES_OR_PORTS_SHOWN),
                 true,
             ));
         }
+
         let notes = [
             edge.vlan
                 .as_deref()
                 .filter(|vlan| vlan.starts_with("trunk:"))
                 .map(str::to_owned),
             (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
-            edge.shape.clone().filter(|_| !far),
+            if is_peer_end {
+                None
+            } else {
+                edge.shape.clone()
+            },
             edge.format_backend_state(),
         ];
         texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
         if texts.is_empty() {
             texts.push(("no address".into(), true));
         }
-        for (nth, (text, faint)) in texts.into_iter().enumerate() {
-            let ifname = ifname.filter(|_| nth == 0).unwrap_or_default().to_owned();
+
+        for (index, (text, faint)) in texts.into_iter().enumerate() {
+            let ifname = if index == 0 {
+                ifname.unwrap_or_default().to_owned()
+            } else {
+                String::new()
+            };
             self.rows.push(InterfaceTextRow {
                 ifname,
                 text,
@@ -111,8 +137,7 @@ impl<'g> ContainerBox<'g> {
     }
 
     fn address_column_offset(&self) -> i32 {
-        let rows = self.rows.iter();
-        let widths = rows.map(|row| {
+        let widths = self.rows.iter().map(|row| {
             FontStyle::Code
                 .text_width(&row.ifname)
                 .min(MAX_IFNAME_WIDTH_PX)
@@ -121,10 +146,10 @@ impl<'g> ContainerBox<'g> {
     }
 
     pub(super) fn width(&self) -> i32 {
-        let rows = self.rows.iter();
-        let texts =
-            rows.map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text));
-        let widest = texts
+        let widest = self
+            .rows
+            .iter()
+            .map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text))
             .chain([10 + FontStyle::Name.text_width(&self.node.name)])
             .max();
         (widest.unwrap_or(0) + 12).clamp(150, 330)
@@ -132,10 +157,10 @@ impl<'g> ContainerBox<'g> {
 }
 
 pub(super) fn build_container_box_text_labels(
-    card: &ContainerBox<'_>,
+    container_box: &ContainerBox<'_>,
     area: Rect,
 ) -> Vec<TextLabel> {
-    let name = FontStyle::Name.truncate_to_width(&card.node.name, area.w - 18);
+    let name = FontStyle::Name.truncate_to_width(&container_box.node.name, area.w - 18);
     let mut labels = vec![new_text_label(
         area.x + 10,
         area.y + 17,
@@ -143,9 +168,10 @@ pub(super) fn build_container_box_text_labels(
         name,
         false,
     )];
-    let indent = card.address_column_offset();
-    for (nth, row) in card.rows.iter().enumerate() {
-        let y = area.y + 33 + ROW_HEIGHT_PX * i32::try_from(nth).unwrap_or(0);
+
+    let indent = container_box.address_column_offset();
+    for (index, row) in container_box.rows.iter().enumerate() {
+        let y = area.y + 33 + ROW_HEIGHT_PX * i32::try_from(index).unwrap_or(0);
         if !row.ifname.is_empty() {
             let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
             labels.push(new_text_label(
@@ -168,9 +194,12 @@ pub(super) fn build_container_box_text_labels(
     labels
 }
 
-/// The interface and the addresses at one end of an edge.
-pub(super) fn edge_ifname_and_addresses(edge: &GraphEdge, far: bool) -> (Option<&str>, &[String]) {
-    if far {
+/// Returns the interface name and the addresses at one end of an edge.
+pub(super) fn edge_ifname_and_addresses(
+    edge: &GraphEdge,
+    is_peer_end: bool,
+) -> (Option<&str>, &[String]) {
+    if is_peer_end {
         (edge.peer_ifname.as_deref(), &edge.peer_addresses)
     } else {
         (edge.ifname.as_deref(), &edge.addresses)

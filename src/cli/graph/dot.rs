@@ -1,4 +1,4 @@
-//! A graph in the language of Graphviz (dot(1)).
+//! Renders the network graph in the Graphviz language (dot(1)).
 
 use std::fmt::Write as _;
 
@@ -16,17 +16,20 @@ pub fn render(graph: &NetworkGraph) -> String {
         "graph netpipe {\n  rankdir=LR;\n  node [shape=box, style=rounded, fontname=\"sans-serif\", fontsize=11];\n  \
          edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
-    for (nth, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
+
+    for (index, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
         let name = quote_string(&host.name);
-        let _ = writeln!(out, "  subgraph cluster_{nth} {{\n    label={name};");
+        let _ = writeln!(out, "  subgraph cluster_{index} {{\n    label={name};");
         for node in nodes_on_host(graph, host) {
             let _ = writeln!(out, "    {}", format_node(node, &palette));
         }
         out.push_str("  }\n");
     }
+
     for node in graph.nodes.iter().filter(|node| node.host.is_none()) {
         let _ = writeln!(out, "  {}", format_node(node, &palette));
     }
+
     for node in &graph.nodes {
         if let Some(parent) = &node.parent {
             let id = quote_string(&node.id);
@@ -34,8 +37,9 @@ pub fn render(graph: &NetworkGraph) -> String {
             let _ = writeln!(out, "  {id} -- {parent} [style=bold];");
         }
     }
-    for (nth, edge) in graph.edges.iter().enumerate() {
-        out.push_str(&format_edge(nth, edge, graph, &palette));
+
+    for (index, edge) in graph.edges.iter().enumerate() {
+        out.push_str(&format_edge(index, edge, graph, &palette));
     }
     out += "}\n";
     out
@@ -52,10 +56,11 @@ fn format_node(node: &GraphNode, palette: &NetworkPalette<'_>) -> String {
         NodeKind::Peer => "ellipse",
         NodeKind::Service => "trapezium",
     };
-    let look = format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
+
+    let style = format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
     let id = quote_string(&node.id);
     let text = quote_string(&format_node_label(node));
-    format!("{id} [label={text}, shape={shape}, {look}];")
+    format!("{id} [label={text}, shape={shape}, {style}];")
 }
 
 fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
@@ -67,29 +72,31 @@ fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
 }
 
 fn format_edge(
-    nth: usize,
+    index: usize,
     edge: &GraphEdge,
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
 ) -> String {
-    let mut look = format_style_for_state(
+    let mut style = format_style_for_state(
         &palette.colour_for(edge_network_name(graph, edge)),
         edge.state,
     );
     if edge.kind == EdgeKind::Tunnel {
-        look += ", penwidth=3";
+        style += ", penwidth=3";
     }
+
     let from = quote_string(&edge.from);
     let label = quote_string(&format_edge_label(edge));
     match edge.to.as_deref().map(quote_string) {
-        Some(to) => format!("  {from} -- {to} [label={label}, {look}];\n"),
+        Some(to) => format!("  {from} -- {to} [label={label}, {style}];\n"),
         None => format!(
-            "  nowhere{nth} [shape=point];\n  {from} -- nowhere{nth} [label={label}, {look}];\n"
+            "  nowhere{index} [shape=point];\n  {from} -- nowhere{index} [label={label}, {style}];\n"
         ),
     }
 }
 
-/// A text in quotes. A backslash would begin an escape of labels, and a NUL ends the file.
+/// Quotes text for Graphviz. Backslashes are escaped because they start label escapes, and control
+/// characters are dropped because a NUL ends the file.
 pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
@@ -97,7 +104,7 @@ pub(super) fn quote_string(text: &str) -> String {
             '"' => out.push_str("\\\""),
             '\\' => out.push_str("\\\\"),
             '\n' => out.push_str("\\n"),
-            // In labels it would begin an entity of HTML.
+            // In a label, `&` would start an HTML entity.
             '&' => out.push_str("&amp;"),
             character if character.is_control() => {}
             character => out.push(character),

@@ -1,5 +1,5 @@
-//! Where everything is: hosts in two columns whose inner edges face each other, tunnels in the
-//! lane between, a head and the key to the colours above.
+//! Lays out the whole diagram: hosts in two columns whose inner edges face each other, tunnels in
+//! the lane between the columns, and the title and legend at the top.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -19,133 +19,170 @@ const MARGIN_PX: i32 = 20;
 const TUNNEL_LANE_WIDTH_PX: i32 = 150;
 const HOST_ROW_GAP_PX: i32 = 24;
 
-/// The drawings of all hosts, by name.
+/// Draws all hosts, sorted by name.
 fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDrawing> {
-    let names = nodes_of_kind(graph, NodeKind::Host).map(|node| node.name.as_str());
-    let mut names: Vec<&str> = names.collect();
-    names.sort_by(|one, other| compare_natural_order(one, other));
-    let draw = |name: &&str| host_layout::draw_host(graph, palette, name);
-    names.iter().map(draw).collect()
+    let mut names: Vec<&str> = nodes_of_kind(graph, NodeKind::Host)
+        .map(|node| node.name.as_str())
+        .collect();
+    names.sort_by(|a, b| compare_natural_order(a, b));
+    names
+        .iter()
+        .map(|name| host_layout::draw_host(graph, palette, name))
+        .collect()
 }
 
 pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Diagram {
     let hosts = draw_hosts(graph, palette);
     let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
-    let lane = tunnel_lane_width(graph, hosts.len(), &peers);
-    let column = |side: usize| {
-        let hosts = hosts.iter().skip(side).step_by(2);
-        hosts.map(|host| host.picture.width).max().unwrap_or(0)
+    let lane_width = tunnel_lane_width(graph, hosts.len(), &peers);
+    let column_width = |side: usize| {
+        hosts
+            .iter()
+            .skip(side)
+            .step_by(2)
+            .map(|host| host.picture.width)
+            .max()
+            .unwrap_or(0)
     };
-    let left = column(0);
-    let right = column(1);
-    let width = (left + lane + right + 2 * MARGIN_PX).max(460);
-    let mut picture = draw_title_and_legend(graph, palette, width);
-    let mut y = picture.height;
-    let mut doors = HashMap::new();
+    let left_width = column_width(0);
+    let right_width = column_width(1);
+    let width = (left_width + lane_width + right_width + 2 * MARGIN_PX).max(460);
+
+    let mut diagram = draw_title_and_legend(graph, palette, width);
+    let mut y = diagram.height;
+    let mut anchors = HashMap::new();
     let mut row_height = 0;
-    for (nth, mut host) in hosts.into_iter().enumerate() {
-        let x = match nth % 2 {
-            0 => MARGIN_PX + left - host.picture.width,
+    for (index, mut host) in hosts.into_iter().enumerate() {
+        let x = match index % 2 {
+            0 => MARGIN_PX + left_width - host.picture.width,
             _ => {
                 host_layout::mirror_horizontally(&mut host);
-                MARGIN_PX + left + lane
+                MARGIN_PX + left_width + lane_width
             }
         };
+
         host.picture.shift_by(x, y);
-        let moved = |(id, at): (_, (i32, i32))| (id, (at.0 + x, at.1 + y, nth % 2 == 0));
-        doors.extend(host.doors.into_iter().map(moved));
+        let shift_anchor =
+            |(id, point): (_, (i32, i32))| (id, (point.0 + x, point.1 + y, index % 2 == 0));
+        anchors.extend(host.doors.into_iter().map(shift_anchor));
         row_height = row_height.max(host.picture.height);
-        picture.blocks.extend(host.picture.blocks);
-        picture.lines.extend(host.picture.lines);
-        if nth % 2 == 1 {
+        diagram.blocks.extend(host.picture.blocks);
+        diagram.lines.extend(host.picture.lines);
+
+        if index % 2 == 1 {
             y += row_height + HOST_ROW_GAP_PX;
             row_height = 0;
         }
     }
+
     let bottom = y + if row_height > 0 {
         row_height
     } else {
         -HOST_ROW_GAP_PX
     };
-    let left = MARGIN_PX + left;
-    let lowest = draw_tunnels_and_peers(graph, palette, &mut picture, &doors, &peers, left, lane);
-    picture.width = width;
-    picture.height = bottom.max(lowest).max(picture.height) + MARGIN_PX;
-    picture
+    let lane_x = MARGIN_PX + left_width;
+    let tunnels_bottom = draw_tunnels_and_peers(
+        graph,
+        palette,
+        &mut diagram,
+        &anchors,
+        &peers,
+        lane_x,
+        lane_width,
+    );
+
+    diagram.width = width;
+    diagram.height = bottom.max(tunnels_bottom).max(diagram.height) + MARGIN_PX;
+    diagram
 }
 
-fn tunnel_lane_width(graph: &NetworkGraph, hosts: usize, peers: &[&GraphNode]) -> i32 {
+fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNode]) -> i32 {
     let widest = peers.iter().map(|peer| peer_box_width(peer)).max();
-    let crossed = graph.edges.iter().any(|edge| edge.kind == EdgeKind::Tunnel);
-    match (widest, hosts) {
+    let has_tunnels = graph.edges.iter().any(|edge| edge.kind == EdgeKind::Tunnel);
+    match (widest, host_count) {
         (Some(widest), 1) => widest + 60,
         (Some(widest), _) => (widest + 120).max(TUNNEL_LANE_WIDTH_PX),
         (None, 0 | 1) => 0,
-        (None, _) if crossed => TUNNEL_LANE_WIDTH_PX,
+        (None, _) if has_tunnels => TUNNEL_LANE_WIDTH_PX,
         (None, _) => 40,
     }
 }
 
 fn peer_box_width(peer: &GraphNode) -> i32 {
-    let kind = FontStyle::Small.text_width(remote_tunnel_endpoint_caption(peer));
-    kind.max(FontStyle::Code.text_width(&peer.name)) + 24
+    let caption_width = FontStyle::Small.text_width(remote_tunnel_endpoint_caption(peer));
+    caption_width.max(FontStyle::Code.text_width(&peer.name)) + 24
 }
 
 fn remote_tunnel_endpoint_caption(peer: &GraphNode) -> &str {
     peer.about.as_deref().unwrap_or("another host")
 }
 
-/// Where the doors are, and whether they open to the right.
+/// For each tunnel's node ID: the x and y at which its line starts, and whether the line leaves to
+/// the right.
 type TunnelAnchorPoints = HashMap<String, (i32, i32, bool)>;
 
-/// Tunnels and what they lead to; gives where it ends below.
+/// Draws the tunnel lines and the boxes of remote endpoints. Returns the y coordinate of the
+/// bottom.
 fn draw_tunnels_and_peers<'g>(
     graph: &'g NetworkGraph,
     palette: &NetworkPalette<'_>,
-    picture: &mut Diagram,
-    doors: &TunnelAnchorPoints,
+    diagram: &mut Diagram,
+    anchors: &TunnelAnchorPoints,
     peers: &[&'g GraphNode],
-    left: i32,
-    lane: i32,
+    lane_x: i32,
+    lane_width: i32,
 ) -> i32 {
-    let beside = |peer: &&'g GraphNode| (mean_tunnel_anchor_y(graph, peer, doors), *peer);
-    let mut wishes: Vec<(i32, &GraphNode)> = peers.iter().map(beside).collect();
-    wishes.sort_by(compare_by_y_then_name);
-    let mut places: BTreeMap<&str, Rect> = BTreeMap::new();
-    let mut y = picture.height;
-    for (wish, peer) in wishes {
+    let with_preferred_y =
+        |peer: &&'g GraphNode| (mean_tunnel_anchor_y(graph, peer, anchors), *peer);
+    let mut sorted_peers: Vec<(i32, &GraphNode)> = peers.iter().map(with_preferred_y).collect();
+    sorted_peers.sort_by(compare_by_y_then_name);
+
+    let mut peer_areas: BTreeMap<&str, Rect> = BTreeMap::new();
+    let mut y = diagram.height;
+    for (preferred_y, peer) in sorted_peers {
         let w = peer_box_width(peer);
-        let alone = doors.values().all(|door| door.2);
-        let x = left + if alone { lane - w } else { (lane - w) / 2 };
-        let place = Rect::new(x, y.max(wish - 19), w, 38);
-        y = place.bottom() + 10;
-        places.insert(&peer.id, place);
+        let has_one_column = anchors.values().all(|anchor| anchor.2);
+        let x = lane_x
+            + if has_one_column {
+                lane_width - w
+            } else {
+                (lane_width - w) / 2
+            };
+        let area = Rect::new(x, y.max(preferred_y - 19), w, 38);
+        y = area.bottom() + 10;
+        peer_areas.insert(&peer.id, area);
     }
+
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
-        let line = build_tunnel_line(graph, palette, edge, doors, &places);
-        picture.lines.extend(line);
+        let line = build_tunnel_line(graph, palette, edge, anchors, &peer_areas);
+        diagram.lines.extend(line);
     }
     for peer in peers {
-        if let Some(place) = places.get(peer.id.as_str()) {
-            picture.blocks.push(build_peer_box(peer, *place, palette));
+        if let Some(area) = peer_areas.get(peer.id.as_str()) {
+            diagram.blocks.push(build_peer_box(peer, *area, palette));
         }
     }
     y
 }
 
-/// How far down the tunnels to a peer begin, on average.
-fn mean_tunnel_anchor_y(graph: &NetworkGraph, peer: &GraphNode, doors: &TunnelAnchorPoints) -> i32 {
-    let tunnels = edges_of_kind(graph, EdgeKind::Tunnel);
-    let to_it = tunnels.filter(|edge| edge.to.as_ref() == Some(&peer.id));
-    let begin = to_it.filter_map(|edge| doors.get(&edge.from));
-    let ys: Vec<i32> = begin.map(|door| door.1).collect();
+/// Returns the mean y coordinate at which the tunnels to a remote endpoint start.
+fn mean_tunnel_anchor_y(
+    graph: &NetworkGraph,
+    peer: &GraphNode,
+    anchors: &TunnelAnchorPoints,
+) -> i32 {
+    let ys: Vec<i32> = edges_of_kind(graph, EdgeKind::Tunnel)
+        .filter(|edge| edge.to.as_ref() == Some(&peer.id))
+        .filter_map(|edge| anchors.get(&edge.from))
+        .map(|anchor| anchor.1)
+        .collect();
     let count = i32::try_from(ys.len()).unwrap_or(1).max(1);
     ys.iter().sum::<i32>() / count
 }
 
 fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) -> DiagramBox {
-    let text = |face: FontStyle, y: i32, text: &str, faint| {
-        new_text_label(area.x + 12, area.y + y, face, text.to_owned(), faint)
+    let label = |font: FontStyle, y: i32, label: &str, faint| {
+        new_text_label(area.x + 12, area.y + y, font, label.to_owned(), faint)
     };
     DiagramBox {
         look: DiagramBoxKind::Peer,
@@ -154,8 +191,8 @@ fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) ->
         state: GraphElementState::Recorded,
         title: format!("{} {}", remote_tunnel_endpoint_caption(peer), peer.name),
         labels: vec![
-            text(FontStyle::Code, 16, &peer.name, false),
-            text(
+            label(FontStyle::Code, 16, &peer.name, false),
+            label(
                 FontStyle::Small,
                 30,
                 remote_tunnel_endpoint_caption(peer),
@@ -169,30 +206,31 @@ fn build_tunnel_line(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
     edge: &GraphEdge,
-    doors: &TunnelAnchorPoints,
-    places: &BTreeMap<&str, Rect>,
+    anchors: &TunnelAnchorPoints,
+    peer_areas: &BTreeMap<&str, Rect>,
 ) -> Option<ConnectorLine> {
-    let (x, y, right) = *doors.get(&edge.from)?;
-    let out = |right: bool| if right { 60 } else { -60 };
+    let (x, y, opens_right) = *anchors.get(&edge.from)?;
+    let swing_for = |opens_right: bool| if opens_right { 60 } else { -60 };
     let to = edge.to.as_deref()?;
-    let (to, swing) = match (doors.get(to), places.get(to)) {
-        (Some((x, y, right)), _) => ((*x, *y), out(*right)),
-        (None, Some(place)) if right => ((place.x, place.center_y()), -30),
-        (None, Some(place)) => ((place.right(), place.center_y()), 30),
+    let (to, swing) = match (anchors.get(to), peer_areas.get(to)) {
+        (Some((x, y, opens_right)), _) => ((*x, *y), swing_for(*opens_right)),
+        (None, Some(area)) if opens_right => ((area.x, area.center_y()), -30),
+        (None, Some(area)) => ((area.right(), area.center_y()), 30),
         (None, None) => return None,
     };
+
     let node = graph.find_node(&edge.from)?;
     let about = node.about.as_deref().unwrap_or_default();
-    let other = edge.to.as_deref().and_then(|to| graph.find_node(to));
-    let other = other.map_or("", |other| other.name.as_str());
+    let remote = edge.to.as_deref().and_then(|to| graph.find_node(to));
+    let remote = remote.map_or("", |remote| remote.name.as_str());
     Some(ConnectorLine {
         from: (x, y),
         to,
-        swing: (out(right), swing),
+        swing: (swing_for(opens_right), swing),
         thick: true,
         colour: palette.colour_for(node.network.as_deref()),
         state: edge.state,
-        title: format!("{about}\n{} to {other}", node.name),
+        title: format!("{about}\n{} to {remote}", node.name),
     })
 }
 
@@ -211,52 +249,55 @@ fn format_object_counts(graph: &NetworkGraph, networks: usize) -> String {
     .join(" · ")
 }
 
-/// The first lines: what it is, and the key to its colours. The picture is as high as they are.
+/// Draws the title and the colour legend. The returned diagram's height is the height of both.
 fn draw_title_and_legend(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
     width: i32,
 ) -> Diagram {
-    let what = format_object_counts(graph, palette.networks().len());
-    let mut picture = Diagram::default();
-    let mut put = |area: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
-        picture.blocks.push(DiagramBox {
-            look: DiagramBoxKind::Key,
-            place: area,
-            colour,
-            state,
-            title: String::new(),
-            labels,
-        });
-    };
+    let counts = format_object_counts(graph, palette.networks().len());
+    let mut diagram = Diagram::default();
+    let mut add_box =
+        |area: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
+            diagram.blocks.push(DiagramBox {
+                look: DiagramBoxKind::Key,
+                place: area,
+                colour,
+                state,
+                title: String::new(),
+                labels,
+            });
+        };
+
     let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
-    let place = Rect::new(MARGIN_PX, 16, 0, 0);
+    let area = Rect::new(MARGIN_PX, 16, 0, 0);
     let labels = vec![
         new_text_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
-        new_text_label(x, 30, FontStyle::Plain, what, true),
+        new_text_label(x, 30, FontStyle::Plain, counts, true),
     ];
-    put(
-        place,
+    add_box(
+        area,
         labels,
         palette.colour_for(None),
         GraphElementState::Recorded,
     );
-    let keys = legend_entries(graph, palette, width);
+
+    let entries = legend_entries(graph, palette, width);
     let mut x = MARGIN_PX;
     let mut y = 42;
-    for (text, colour, state) in keys {
+    for (text, colour, state) in entries {
         let w = 26 + FontStyle::Plain.text_width(&text);
         if x + w > width - MARGIN_PX && x > MARGIN_PX {
             x = MARGIN_PX;
             y += 22;
         }
-        let place = Rect::new(x, y + 3, 16, 11);
+        let area = Rect::new(x, y + 3, 16, 11);
         let text = new_text_label(x + 22, y + 13, FontStyle::Plain, text, false);
-        put(place, vec![text], colour, state);
+        add_box(area, vec![text], colour, state);
         x += w + 16;
     }
-    picture.height = y + 30;
-    picture
+    diagram.height = y + 30;
+    diagram
 }
 
 fn legend_entries(
@@ -264,23 +305,24 @@ fn legend_entries(
     palette: &NetworkPalette<'_>,
     width: i32,
 ) -> Vec<(String, String, GraphElementState)> {
-    let mut keys: Vec<(String, String, GraphElementState)> = Vec::new();
+    let mut entries: Vec<(String, String, GraphElementState)> = Vec::new();
     for name in palette.networks() {
         let colour = palette.colour_for(Some(name));
         let name = FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - 30);
-        keys.push((name, colour, GraphElementState::Recorded));
+        entries.push((name, colour, GraphElementState::Recorded));
     }
+
     for (state, text) in [
         (GraphElementState::Missing, "recorded, and missing"),
         (GraphElementState::Down, "down"),
     ] {
-        let has = graph.nodes.iter().any(|node| node.state == state)
+        let is_used = graph.nodes.iter().any(|node| node.state == state)
             || graph.edges.iter().any(|edge| edge.state == state);
-        if has {
-            keys.push((text.to_owned(), palette.colour_for(None), state));
+        if is_used {
+            entries.push((text.to_owned(), palette.colour_for(None), state));
         }
     }
-    keys
+    entries
 }
 
 #[cfg(test)]

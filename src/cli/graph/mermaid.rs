@@ -1,4 +1,5 @@
-//! A graph as a flowchart of Mermaid, which forges draw where it stands in a text.
+//! Renders the network graph as a Mermaid flowchart, which GitHub and similar sites display inside
+//! Markdown.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -13,50 +14,54 @@ use netpipe_observe::graph::model::{
 
 pub fn render(graph: &NetworkGraph) -> String {
     let palette = NetworkPalette::new(graph.network_names());
-    // Names of nodes are words there, whatever the things are named.
+    // Mermaid's node IDs must be plain words, so number the nodes instead of using their names.
     let ids: HashMap<&str, String> = graph
         .nodes
         .iter()
         .enumerate()
-        .map(|(nth, node)| (node.id.as_str(), format!("n{nth}")))
+        .map(|(index, node)| (node.id.as_str(), format!("n{index}")))
         .collect();
+
     let mut out = String::from("flowchart LR\n") + &format_all_nodes(graph, &ids);
-    let mut drawn = 0;
+    let mut link_count = 0;
     let mut styles = String::new();
     for node in &graph.nodes {
         let parent = node.parent.as_deref().and_then(|parent| ids.get(parent));
         if let Some(parent) = parent {
             let _ = writeln!(out, "  {} --- {parent}", ids[node.id.as_str()]);
-            drawn += 1;
+            link_count += 1;
         }
         if node.kind != NodeKind::Host {
-            let look =
+            let style =
                 format_style_for_state(&palette.colour_for(node.network.as_deref()), node.state);
-            let _ = writeln!(styles, "  style {} {look}", ids[node.id.as_str()]);
+            let _ = writeln!(styles, "  style {} {style}", ids[node.id.as_str()]);
         }
     }
-    for (nth, edge) in graph.edges.iter().enumerate() {
-        let Some(line) = format_edge(nth, edge, &ids) else {
+
+    for (index, edge) in graph.edges.iter().enumerate() {
+        let Some(line) = format_edge(index, edge, &ids) else {
             continue;
         };
         let _ = writeln!(out, "  {line}");
-        let look = format_style_for_state(
+        let style = format_style_for_state(
             &palette.colour_for(edge_network_name(graph, edge)),
             edge.state,
         );
-        let _ = writeln!(styles, "  linkStyle {drawn} {look}");
-        drawn += 1;
+        let _ = writeln!(styles, "  linkStyle {link_count} {style}");
+        link_count += 1;
     }
     out + &styles
 }
 
-/// The line of an edge, if it has both ends, or leads nowhere.
-fn format_edge(nth: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> Option<String> {
+/// Formats an edge as a line of Mermaid. An edge without a destination leads to an empty node.
+/// Returns `None` if an end names an unknown node.
+fn format_edge(index: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> Option<String> {
     let from = ids.get(edge.from.as_str())?;
     let to = match &edge.to {
         Some(to) => ids.get(to.as_str())?.clone(),
-        None => format!("nowhere{nth}((\" \"))"),
+        None => format!("nowhere{index}((\" \"))"),
     };
+
     let line = match edge.kind {
         EdgeKind::Tunnel => "===",
         _ => "---",
@@ -67,7 +72,7 @@ fn format_edge(nth: usize, edge: &GraphEdge, ids: &HashMap<&str, String>) -> Opt
     })
 }
 
-/// The lines of all nodes, those of a host within it.
+/// Formats all nodes, grouping each host's nodes in a subgraph.
 fn format_all_nodes(graph: &NetworkGraph, ids: &HashMap<&str, String>) -> String {
     let mut out = String::new();
     for host in nodes_of_kind(graph, NodeKind::Host) {
@@ -79,6 +84,7 @@ fn format_all_nodes(graph: &NetworkGraph, ids: &HashMap<&str, String>) -> String
         }
         out.push_str("  end\n");
     }
+
     for node in graph.nodes.iter().filter(|node| node.host.is_none()) {
         let _ = writeln!(out, "  {}", format_node(node, ids));
     }
@@ -96,6 +102,7 @@ fn format_node(node: &GraphNode, ids: &HashMap<&str, String>) -> String {
         NodeKind::Peer => ("([", "])"),
         NodeKind::Service => ("(", ")"),
     };
+
     let id = &ids[node.id.as_str()];
     let text = quote_string(&format_node_label(node));
     format!("{id}{open}{text}{close}")
@@ -109,8 +116,8 @@ fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
     }
 }
 
-/// A text in quotes, in which only letters, digits and some signs stand for themselves: Mermaid
-/// reads entities of HTML written with `#`, and its renderers read HTML and Markdown besides.
+/// Quotes text for Mermaid, encoding all but letters, digits and safe punctuation as `#N;`
+/// entities. Mermaid's renderers would otherwise interpret HTML and Markdown.
 pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {

@@ -1,4 +1,4 @@
-//! `netpipe graph`
+//! The `netpipe graph` command, which draws the network as SVG, Graphviz or Mermaid.
 
 mod access;
 mod colour;
@@ -28,7 +28,8 @@ use netpipe_observe::graph;
 use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph, NodeKind};
 use netpipe_spec::TenantName;
 
-/// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
+/// The maximum number of arrows for one tenant in an SVG image. More would be unreadable and slow
+/// to lay out.
 const MAX_SVG_ARROWS_PER_TENANT: usize = 300;
 
 /// Draw a diagram of hosts, bridges, VLANs, tunnels, routers, services and containers
@@ -84,51 +85,53 @@ impl RunCommand for GraphCommand {
         if self.access {
             return self.print_access_graph(ctx, out);
         }
-        let model = graph::build_network_graph(ctx)?;
+
+        let network_graph = graph::build_network_graph(ctx)?;
         if out.is_json() {
-            out.print_json(&model);
+            out.print_json(&network_graph);
             return Ok(());
         }
-        let draw: fn(&NetworkGraph) -> String = match self.format {
+
+        let render: fn(&NetworkGraph) -> String = match self.format {
             OutputFormat::Svg => svg::render,
             OutputFormat::Dot => dot::render,
             OutputFormat::Mermaid => mermaid::render,
         };
-        out.write_raw(draw(&model).as_bytes());
+        out.write_raw(render(&network_graph).as_bytes());
         Ok(())
     }
 }
 
 impl GraphCommand {
     fn print_access_graph(&self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let survey = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
-        let all = survey.build_access_graphs(self.tenant.as_ref())?;
+        let deny_logs = CollectedDenyLogs::collect_from_all_hosts(ctx)?;
+        let graphs = deny_logs.build_access_graphs(self.tenant.as_ref())?;
         if out.is_json() {
-            out.print_json(&serde_json::json!({ "tenants": all, "gaps": survey.gaps }));
+            out.print_json(&serde_json::json!({ "tenants": graphs, "gaps": deny_logs.gaps }));
             return Ok(());
         }
-        let crowded = all
+
+        let oversized = graphs
             .iter()
-            .find(|paths| paths.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
-        let drawing = match (self.format, crowded) {
-            (OutputFormat::Svg, Some(paths)) => {
-                let tenant = &paths.tenant;
-                let count = paths.edges.len();
+            .find(|graph| graph.edges.len() > MAX_SVG_ARROWS_PER_TENANT);
+        let drawing = match (self.format, oversized) {
+            (OutputFormat::Svg, Some(graph)) => {
+                let tenant = &graph.tenant;
+                let count = graph.edges.len();
                 return Err(Error::failed(format!(
                     "tenant `{tenant}` has {count} paths, and an image has room for {MAX_SVG_ARROWS_PER_TENANT}"
                 ))
                 .with_hint("pass --format dot for Graphviz, or choose another tenant with --tenant"));
             }
-            (OutputFormat::Svg, None) => access::render_svg(&all),
-            (OutputFormat::Dot, _) => access::render_dot(&all),
-            (OutputFormat::Mermaid, _) => access::render_mermaid(&all),
+            (OutputFormat::Svg, None) => access::render_svg(&graphs),
+            (OutputFormat::Dot, _) => access::render_dot(&graphs),
+            (OutputFormat::Mermaid, _) => access::render_mermaid(&graphs),
         };
         out.write_raw(drawing.as_bytes());
         Ok(())
     }
 }
 
-/// The things of a kind.
 fn nodes_of_kind(graph: &NetworkGraph, kind: NodeKind) -> impl Iterator<Item = &GraphNode> {
     graph.nodes.iter().filter(move |node| node.kind == kind)
 }
@@ -137,30 +140,32 @@ fn edges_of_kind(graph: &NetworkGraph, kind: EdgeKind) -> impl Iterator<Item = &
     graph.edges.iter().filter(move |edge| edge.kind == kind)
 }
 
-/// The things of a host, without itself.
+/// Returns the nodes on a host, excluding the host's own node.
 fn nodes_on_host<'g>(
     graph: &'g NetworkGraph,
     host: &'g GraphNode,
 ) -> impl Iterator<Item = &'g GraphNode> {
-    let nodes = graph.nodes.iter();
-    nodes.filter(|node| node.host == host.host && node.id != host.id)
+    graph
+        .nodes
+        .iter()
+        .filter(|node| node.host == host.host && node.id != host.id)
 }
 
-/// A node's name, with its kind where the name alone could be a container's or a number.
+/// Returns a node's title: its name, prefixed with its kind if the name alone would be ambiguous.
 fn format_node_title(node: &GraphNode) -> String {
     match node.kind {
         NodeKind::Vlan => format!("VLAN {}", node.name),
         NodeKind::Service => format!("service {}", node.name),
-        // The name of a tenant's link is netpipe's own.
+        // A tenant's uplink has a generated name, which means nothing to the user.
         NodeKind::Uplink if node.network.is_none() => "outside".into(),
         _ => node.name.clone(),
     }
 }
 
-/// The text in a node of Graphviz or Mermaid.
+/// Returns a node's label for Graphviz or Mermaid.
 fn format_node_label(node: &GraphNode) -> String {
     let is_vlan = node.kind == NodeKind::Vlan;
-    let network = node.network.clone().filter(|_| is_vlan);
+    let network = if is_vlan { node.network.clone() } else { None };
     let lines = [Some(format_node_title(node)), node.about.clone(), network];
     lines
         .into_iter()
@@ -170,7 +175,7 @@ fn format_node_label(node: &GraphNode) -> String {
         .join("\n")
 }
 
-/// The text at an edge of Graphviz or Mermaid.
+/// Returns an edge's label for Graphviz or Mermaid.
 fn format_edge_label(edge: &GraphEdge) -> String {
     let mut lines: Vec<&str> = edge.ifname.as_deref().into_iter().collect();
     lines.extend(edge.addresses.iter().map(String::as_str));
@@ -179,6 +184,7 @@ fn format_edge_label(edge: &GraphEdge) -> String {
         lines.extend(edge.peer_ifname.as_deref());
         lines.extend(edge.peer_addresses.iter().map(String::as_str));
     }
+
     lines.extend(edge.publish.iter().map(String::as_str));
     lines.extend(edge.shape.as_deref());
     let backend = edge.format_backend_state();
@@ -186,14 +192,16 @@ fn format_edge_label(edge: &GraphEdge) -> String {
     lines.join("\n")
 }
 
-/// The network that gives an edge its colour.
+/// Returns the network that determines an edge's colour: the edge's network, or else that of its
+/// source node.
 fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option<&'g str> {
-    let own = edge.network.as_deref();
-    own.or_else(|| graph.find_node(&edge.from)?.network.as_deref())
+    edge.network
+        .as_deref()
+        .or_else(|| graph.find_node(&edge.from)?.network.as_deref())
 }
 
-/// The order of things that want to be at a height: by that, then by name.
-fn compare_by_y_then_name(one: &(i32, &GraphNode), other: &(i32, &GraphNode)) -> Ordering {
-    let by_name = || text_metrics::compare_natural_order(&one.1.name, &other.1.name);
-    one.0.cmp(&other.0).then_with(by_name)
+/// Orders nodes by their preferred y coordinate, and then by name.
+fn compare_by_y_then_name(a: &(i32, &GraphNode), b: &(i32, &GraphNode)) -> Ordering {
+    let by_name = || text_metrics::compare_natural_order(&a.1.name, &b.1.name);
+    a.0.cmp(&b.0).then_with(by_name)
 }

@@ -44,11 +44,11 @@ pub enum DiagramBoxKind {
 #[derive(Debug, Clone)]
 pub struct TextLabel {
     pub x: i32,
-    /// Its base line.
+    /// The y coordinate of the text's baseline.
     pub y: i32,
     pub face: FontStyle,
     pub text: String,
-    /// Whether it is drawn faintly.
+    /// Whether the text is drawn in grey.
     pub faint: bool,
 }
 
@@ -66,9 +66,10 @@ pub struct DiagramBox {
 pub struct ConnectorLine {
     pub from: (i32, i32),
     pub to: (i32, i32),
-    /// How far it curves to the right at each end; negative for the left.
+    /// How far the line curves to the right at each end, in pixels. Negative values curve to the
+    /// left.
     pub swing: (i32, i32),
-    /// Whether it is a tunnel.
+    /// Whether the line is drawn thick, as tunnels are.
     pub thick: bool,
     pub colour: String,
     pub state: GraphElementState,
@@ -77,7 +78,7 @@ pub struct ConnectorLine {
 
 #[derive(Debug, Clone, Default)]
 pub struct Diagram {
-    /// The boxes, those that are in others behind them.
+    /// The boxes in drawing order: an enclosing box comes before the boxes inside it.
     pub blocks: Vec<DiagramBox>,
     pub lines: Vec<ConnectorLine>,
     pub width: i32,
@@ -101,11 +102,11 @@ impl Diagram {
     }
 }
 
-pub fn new_text_label(x: i32, y: i32, face: FontStyle, text: String, faint: bool) -> TextLabel {
+pub fn new_text_label(x: i32, y: i32, font: FontStyle, text: String, faint: bool) -> TextLabel {
     TextLabel {
         x,
         y,
-        face,
+        face: font,
         text,
         faint,
     }

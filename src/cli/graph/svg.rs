@@ -1,5 +1,5 @@
-//! A picture as SVG 1.1, with text as text and a title behind everything. It names no file,
-//! font or script, so that it looks the same wherever it is shown.
+//! Renders a diagram as SVG 1.1, with real text and a tooltip on each box and line. The image
+//! references no external file, font or script, so it looks the same everywhere.
 
 use std::fmt::Write as _;
 
@@ -17,11 +17,11 @@ text{font-family:system-ui,'Segoe UI',Helvetica,Arial,'DejaVu Sans',sans-serif;f
 
 pub fn render(graph: &NetworkGraph) -> String {
     let palette = NetworkPalette::new(graph.network_names());
-    let picture = lay_out_hosts_and_tunnels(graph, &palette);
-    diagram_to_svg(&picture)
+    let diagram = lay_out_hosts_and_tunnels(graph, &palette);
+    diagram_to_svg(&diagram)
 }
 
-/// A white image of this size with these elements.
+/// Wraps SVG elements in a document of the given size with a white background.
 pub(super) fn wrap_in_svg_document((w, h): (i32, i32), body: &str) -> String {
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{w}\" height=\"{h}\" \
@@ -30,25 +30,29 @@ pub(super) fn wrap_in_svg_document((w, h): (i32, i32), body: &str) -> String {
     )
 }
 
-fn diagram_to_svg(picture: &Diagram) -> String {
+fn diagram_to_svg(diagram: &Diagram) -> String {
     let mut out = String::new();
-    // Hosts and bridges are behind the lines, all else is before them, and their ends are
-    // before everything.
+    // Draw back to front: hosts and parent devices, then lines, then the other boxes, and last the
+    // dots at the ends of the lines.
     let is_behind =
         |block: &&DiagramBox| matches!(block.look, DiagramBoxKind::Host | DiagramBoxKind::Parent);
-    let (behind, before): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
-        picture.blocks.iter().partition(is_behind);
-    behind.into_iter().for_each(|one| draw_box(&mut out, one));
-    picture
-        .lines
-        .iter()
-        .for_each(|one| draw_line(&mut out, one));
-    before.into_iter().for_each(|one| draw_box(&mut out, one));
-    picture
-        .lines
-        .iter()
-        .for_each(|one| draw_line_end_dots(&mut out, one));
-    wrap_in_svg_document((picture.width, picture.height), &out)
+    let (behind, in_front): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
+        diagram.blocks.iter().partition(is_behind);
+
+    for block in behind {
+        draw_box(&mut out, block);
+    }
+    for line in &diagram.lines {
+        draw_line(&mut out, line);
+    }
+    for block in in_front {
+        draw_box(&mut out, block);
+    }
+    for line in &diagram.lines {
+        draw_line_end_dots(&mut out, line);
+    }
+
+    wrap_in_svg_document((diagram.width, diagram.height), &out)
 }
 
 fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> String {
@@ -60,33 +64,36 @@ fn format_stroke_for_link_state(colour: &str, state: GraphElementState) -> Strin
 }
 
 fn draw_box(out: &mut String, block: &DiagramBox) {
-    let look = block.look;
-    let place = block.place;
+    let kind = block.look;
+    let area = block.place;
     let colour = &block.colour;
-    let (radius, fill, opacity, width) = match look {
+    let (radius, fill, opacity, width) = match kind {
         DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
         DiagramBoxKind::Parent | DiagramBoxKind::Port => (6, "#ffffff", "1", "1.5"),
         DiagramBoxKind::Segment | DiagramBoxKind::Key => (4, colour.as_str(), "0.16", "1"),
         DiagramBoxKind::Container => (6, "#ffffff", "1", "1.25"),
         DiagramBoxKind::Peer => (19, "#ffffff", "1", "1.5"),
     };
+
     out.push_str("<g>");
     if !block.title.is_empty() {
         let _ = write!(out, "<title>{}</title>", escape_xml(&block.title));
     }
-    let stroke = match look {
+    let stroke = match kind {
         DiagramBoxKind::Host => "stroke=\"#d1d9e0\"".to_owned(),
         _ => format_stroke_for_link_state(colour, block.state),
     };
-    if place.w > 0 {
+    if area.w > 0 {
         let _ = write!(
             out,
             "<rect x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" rx=\"{radius}\" fill=\"{fill}\" \
              fill-opacity=\"{opacity}\" {stroke} stroke-width=\"{width}\"/>",
-            place.x, place.y, place.w, place.h
+            area.x, area.y, area.w, area.h
         );
     }
-    block.labels.iter().for_each(|one| draw_label(out, one));
+    for label in &block.labels {
+        draw_label(out, label);
+    }
     out.push_str("</g>\n");
 }
 
@@ -101,6 +108,7 @@ fn draw_label(out: &mut String, label: &TextLabel) {
     let x = label.x;
     let y = label.y;
     let text = escape_xml(&label.text);
+
     let _ = write!(
         out,
         "<text x=\"{x}\" y=\"{y}\" class=\"{class}{faint}\">{text}</text>"
@@ -110,13 +118,14 @@ fn draw_label(out: &mut String, label: &TextLabel) {
 fn draw_line(out: &mut String, line: &ConnectorLine) {
     let (x1, y1) = line.from;
     let (x2, y2) = line.to;
-    let out1 = x1 + line.swing.0;
-    let out2 = x2 + line.swing.1;
+    let control_x1 = x1 + line.swing.0;
+    let control_x2 = x2 + line.swing.1;
     let width = if line.thick { "2.5" } else { "1.5" };
     let stroke = format_stroke_for_link_state(&line.colour, line.state);
+
     let _ = writeln!(
         out,
-        "<path d=\"M{x1} {y1}C{out1} {y1} {out2} {y2} {x2} {y2}\" fill=\"none\" {stroke} \
+        "<path d=\"M{x1} {y1}C{control_x1} {y1} {control_x2} {y2} {x2} {y2}\" fill=\"none\" {stroke} \
          stroke-width=\"{width}\"><title>{}</title></path>",
         escape_xml(&line.title),
     );
@@ -137,7 +146,7 @@ fn draw_line_end_dots(out: &mut String, line: &ConnectorLine) {
     }
 }
 
-/// A text as XML has it. Characters that XML cannot write (XML 1.0, section 2.2) are left out.
+/// Escapes text for XML. Characters that XML cannot represent (XML 1.0, section 2.2) are dropped.
 pub(super) fn escape_xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {

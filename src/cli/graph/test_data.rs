@@ -1,4 +1,4 @@
-//! A network to draw: two hosts, three tenants, twenty containers.
+//! A sample graph for tests: two hosts, three tenants, twenty containers.
 
 use netpipe_observe::graph::model::{
     EdgeKind, GraphEdge, GraphElementState, GraphNode, NetworkGraph, NodeKind,
@@ -58,6 +58,7 @@ pub fn sample_graph() -> NetworkGraph {
         let edge = GraphEdge::new(EdgeKind::Tunnel, &from, &to, GraphElementState::Up);
         graph.edges.push(edge);
     }
+
     let [from, to] = ["container:osaka/db1", "container:osaka/cache1"];
     let mut wire = sample_attachment_edge(from, Some(to), "sync0", &["10.255.0.1/30"]);
     wire.kind = EdgeKind::Wire;
@@ -72,10 +73,11 @@ fn add_node(graph: &mut NetworkGraph, node: GraphNode) -> String {
     node.id
 }
 
-fn add_host(graph: &mut NetworkGraph, nth: usize, host: &str, state: GraphElementState) {
+fn add_host(graph: &mut NetworkGraph, host_index: usize, host: &str, state: GraphElementState) {
     add_node(graph, sample_node(NodeKind::Host, host, host, state));
     let bridge = add_node(graph, sample_node(NodeKind::Bridge, host, "br0", state));
-    let card = add_node(graph, sample_node(NodeKind::Nic, host, "eth1", state));
+    let nic = add_node(graph, sample_node(NodeKind::Nic, host, "eth1", state));
+
     for (tenant, (network, vlan, _)) in SAMPLE_TENANTS.into_iter().enumerate() {
         let segment = GraphNode {
             id: format!("vlan:{host}/br0/{vlan}"),
@@ -84,8 +86,9 @@ fn add_host(graph: &mut NetworkGraph, nth: usize, host: &str, state: GraphElemen
             ..sample_node(NodeKind::Vlan, host, vlan, state)
         };
         let id = add_node(graph, segment);
-        let local = nth + 1;
-        let remote = 2 - nth;
+
+        let local = host_index + 1;
+        let remote = 2 - host_index;
         let about = format!("vxlan VNI {vlan} from 192.0.2.{local} to 192.0.2.{remote}");
         let tunnel = GraphNode {
             about: Some(about),
@@ -96,11 +99,12 @@ fn add_host(graph: &mut NetworkGraph, nth: usize, host: &str, state: GraphElemen
         let mut port = GraphEdge::new(EdgeKind::Port, &tunnel, &id, state);
         port.vlan = Some(vlan.to_owned());
         graph.edges.push(port);
+
         for number in 0..CONTAINER_NAMES[tenant].len() {
-            let container = add_container(graph, (nth, host, state), (tenant, number), &id);
+            let container = add_container(graph, (host_index, host, state), (tenant, number), &id);
             if number == 0 {
-                let address = format!("192.0.2.{}/24", 100 + tenant * 10 + nth);
-                let mut edge = sample_attachment_edge(&container, Some(&card), "lan0", &[&address]);
+                let address = format!("192.0.2.{}/24", 100 + tenant * 10 + host_index);
+                let mut edge = sample_attachment_edge(&container, Some(&nic), "lan0", &[&address]);
                 edge.link = Some("macvlan");
                 edge.state = state;
                 edge.network = Some("eth1".into());
@@ -108,36 +112,40 @@ fn add_host(graph: &mut NetworkGraph, nth: usize, host: &str, state: GraphElemen
             }
         }
     }
-    if let Some(node) = graph.nodes.iter_mut().find(|node| node.id == card) {
+
+    if let Some(node) = graph.nodes.iter_mut().find(|node| node.id == nic) {
         node.network = Some("eth1".into());
     }
 }
 
-/// Adds a container of a tenant, on his VLAN of the host.
+/// Adds a tenant's container to a host, attached to the tenant's VLAN.
 fn add_container(
     graph: &mut NetworkGraph,
-    (nth, host, state): (usize, &str, GraphElementState),
+    (host_index, host, state): (usize, &str, GraphElementState),
     (tenant, number): (usize, usize),
-    on: &str,
+    segment_id: &str,
 ) -> String {
     let (network, vlan, subnet) = SAMPLE_TENANTS[tenant];
-    let name = format!("{}{}", CONTAINER_NAMES[tenant][number], nth + 1);
+    let name = format!("{}{}", CONTAINER_NAMES[tenant][number], host_index + 1);
     let container = add_node(graph, sample_node(NodeKind::Container, host, &name, state));
-    let last = number * 2 + nth + 5;
-    let v4 = format!("10.{subnet}.0.{last}/24");
-    let v6 = format!("fd00:{subnet}::{last}/64");
+
+    let host_part = number * 2 + host_index + 5;
+    let v4 = format!("10.{subnet}.0.{host_part}/24");
+    let v6 = format!("fd00:{subnet}::{host_part}/64");
     let addresses = [v4.as_str(), v6.as_str()];
     let addresses = &addresses[..1 + usize::from(number == 0)];
-    let mut edge = sample_attachment_edge(&container, Some(on), "eth1", addresses);
+    let mut edge = sample_attachment_edge(&container, Some(segment_id), "eth1", addresses);
     edge.state = state;
     edge.vlan = Some(vlan.to_owned());
     edge.network = Some(network.to_owned());
+
     match name.as_str() {
         "queue2" => edge.shape = Some("rate 10mbit, delay 40ms".into()),
         "wiki1" => {
             edge.state = GraphElementState::Missing;
-            let last = graph.nodes.last_mut().into_iter();
-            last.for_each(|node| node.state = GraphElementState::Missing);
+            if let Some(node) = graph.nodes.last_mut() {
+                node.state = GraphElementState::Missing;
+            }
         }
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! A drawing has all things, and none overlaps another.
+//! Tests that a drawing contains every node, and that no boxes overlap.
 
 use std::path::Path;
 
@@ -15,56 +15,63 @@ fn lay_out_graph(graph: &NetworkGraph) -> Diagram {
     lay_out_hosts_and_tunnels(graph, &NetworkPalette::new(graph.network_names()))
 }
 
-fn are_disjoint(one: Rect, other: Rect) -> bool {
-    one.right() <= other.x
-        || other.right() <= one.x
-        || one.bottom() <= other.y
-        || other.bottom() <= one.y
+fn are_disjoint(a: Rect, b: Rect) -> bool {
+    a.right() <= b.x || b.right() <= a.x || a.bottom() <= b.y || b.bottom() <= a.y
 }
 
-fn is_inside(one: Rect, outer: Rect) -> bool {
-    one.x >= outer.x
-        && one.y >= outer.y
-        && one.right() <= outer.right()
-        && one.bottom() <= outer.bottom()
+fn is_inside(inner: Rect, outer: Rect) -> bool {
+    inner.x >= outer.x
+        && inner.y >= outer.y
+        && inner.right() <= outer.right()
+        && inner.bottom() <= outer.bottom()
 }
 
 fn assert_no_overlaps(graph: &NetworkGraph) {
-    let picture = lay_out_graph(graph);
-    let whole = Rect::new(0, 0, picture.width, picture.height);
-    let all = picture.blocks.iter();
-    let (keys, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) =
-        all.partition(|one| one.look == DiagramBoxKind::Key);
-    for (nth, one) in blocks.iter().enumerate() {
-        assert!(is_inside(one.place, whole), "{one:?}");
-        for other in &blocks[nth + 1..] {
-            let holds = |outer: &DiagramBox, inner: &DiagramBox| match (outer.look, inner.look) {
-                (DiagramBoxKind::Host, look) => {
-                    !matches!(look, DiagramBoxKind::Host | DiagramBoxKind::Peer)
-                }
-                (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
-                _ => false,
-            };
-            let nested = holds(one, other) && is_inside(other.place, one.place)
-                || holds(other, one) && is_inside(one.place, other.place);
-            let tidy = nested || are_disjoint(one.place, other.place);
-            assert!(tidy, "{one:?}\n{other:?}");
+    let diagram = lay_out_graph(graph);
+    let canvas = Rect::new(0, 0, diagram.width, diagram.height);
+    let (legend, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) = diagram
+        .blocks
+        .iter()
+        .partition(|block| block.look == DiagramBoxKind::Key);
+
+    for (index, block) in blocks.iter().enumerate() {
+        assert!(is_inside(block.place, canvas), "{block:?}");
+        for other in &blocks[index + 1..] {
+            let may_contain =
+                |outer: &DiagramBox, inner: &DiagramBox| match (outer.look, inner.look) {
+                    (DiagramBoxKind::Host, look) => {
+                        !matches!(look, DiagramBoxKind::Host | DiagramBoxKind::Peer)
+                    }
+                    (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
+                    _ => false,
+                };
+            let nested = may_contain(block, other) && is_inside(other.place, block.place)
+                || may_contain(other, block) && is_inside(block.place, other.place);
+            let is_tidy = nested || are_disjoint(block.place, other.place);
+            assert!(is_tidy, "{block:?}\n{other:?}");
         }
-        for label in &one.labels {
+
+        for label in &block.labels {
             let w = label.face.text_width(&label.text);
             let h = label.face.size_px();
             let text = Rect::new(label.x, label.y - h, w, h);
-            assert!(is_inside(text, one.place), "{label:?} in {:?}", one.place);
+            assert!(
+                is_inside(text, block.place),
+                "{label:?} in {:?}",
+                block.place
+            );
         }
     }
-    for label in keys.iter().flat_map(|block| &block.labels) {
+
+    for label in legend.iter().flat_map(|block| &block.labels) {
         let end = label.x + label.face.text_width(&label.text);
-        assert!(end <= picture.width, "{label:?}");
+        assert!(end <= diagram.width, "{label:?}");
     }
-    for line in &picture.lines {
+
+    for line in &diagram.lines {
         for (x, y) in [line.from, line.to] {
-            let within = (0..picture.width).contains(&x) && (0..picture.height).contains(&y);
-            assert!(within, "{line:?}");
+            let is_on_canvas = (0..diagram.width).contains(&x) && (0..diagram.height).contains(&y);
+            assert!(is_on_canvas, "{line:?}");
         }
     }
 }
@@ -73,10 +80,10 @@ fn extract_svg_texts(graph: &NetworkGraph) -> Vec<String> {
     let text = svg::render(graph);
     let document =
         roxmltree::Document::parse(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
-    let all = document
+    document
         .descendants()
-        .filter(|node| node.has_tag_name("text") || node.has_tag_name("title"));
-    all.filter_map(|node| node.text().map(str::to_owned))
+        .filter(|node| node.has_tag_name("text") || node.has_tag_name("title"))
+        .filter_map(|node| node.text().map(str::to_owned))
         .collect()
 }
 
@@ -86,23 +93,25 @@ fn everything_is_in_it() {
     assert_no_overlaps(&graph);
     let texts = extract_svg_texts(&graph);
     assert_eq!(nodes_of_kind(&graph, NodeKind::Container).count(), 20);
+
     let names = graph
         .nodes
         .iter()
         .filter(|node| node.kind != NodeKind::Vlan);
-    let mut wanted: Vec<&str> = names.map(|node| node.name.as_str()).collect();
+    let mut expected_texts: Vec<&str> = names.map(|node| node.name.as_str()).collect();
     for edge in &graph.edges {
         let addresses = edge.addresses.iter().chain(&edge.peer_addresses);
-        wanted.extend(addresses.map(String::as_str));
+        expected_texts.extend(addresses.map(String::as_str));
     }
-    wanted.extend(["VLAN 10", "VLAN 20", "VLAN 30", "acme", "globex", "initech"]);
-    wanted.push("2 hosts · 20 containers · 4 networks");
-    for wanted in wanted {
-        assert!(texts.iter().any(|text| text == wanted), "{wanted}");
+    expected_texts.extend(["VLAN 10", "VLAN 20", "VLAN 30", "acme", "globex", "initech"]);
+    expected_texts.push("2 hosts · 20 containers · 4 networks");
+    for expected in expected_texts {
+        assert!(texts.iter().any(|text| text == expected), "{expected}");
     }
-    // Each interface that leads somewhere has its line, and each tunnel.
-    let joined = graph.edges.iter().filter(|edge| edge.to.is_some()).count();
-    assert_eq!(lay_out_graph(&graph).lines.len(), joined);
+
+    // Each edge with a destination, whether an interface or a tunnel, is drawn as one line.
+    let connected_edges = graph.edges.iter().filter(|edge| edge.to.is_some()).count();
+    assert_eq!(lay_out_graph(&graph).lines.len(), connected_edges);
 }
 
 const HOSTILE_NAMES: [&str; 7] = [
@@ -118,8 +127,8 @@ const HOSTILE_NAMES: [&str; 7] = [
 fn graph_with_hostile_names() -> NetworkGraph {
     let mut graph = NetworkGraph::default();
     for host in HOSTILE_NAMES {
-        let one = sample_node(NodeKind::Host, host, host, GraphElementState::Recorded);
-        graph.nodes.push(one);
+        let host_node = sample_node(NodeKind::Host, host, host, GraphElementState::Recorded);
+        graph.nodes.push(host_node);
         for name in HOSTILE_NAMES {
             let bridge = sample_node(NodeKind::Bridge, host, name, GraphElementState::Down);
             let container =
@@ -129,8 +138,9 @@ fn graph_with_hostile_names() -> NetworkGraph {
             edge.network = Some(name.to_owned());
             edge.shape = Some(name.to_owned());
             graph.edges.push(edge);
-            let lost = sample_attachment_edge(&container.id, None, "lost0", &[]);
-            graph.edges.push(lost);
+            let dangling = sample_attachment_edge(&container.id, None, "lost0", &[]);
+            graph.edges.push(dangling);
+
             let mut tunnel = sample_node(NodeKind::Tunnel, host, name, GraphElementState::Missing);
             tunnel.about = Some(name.to_owned());
             let peer = sample_node(NodeKind::Peer, "", name, GraphElementState::Recorded);
@@ -139,7 +149,7 @@ fn graph_with_hostile_names() -> NetworkGraph {
                 graph.edges.push(edge);
             }
             graph.nodes.extend([bridge, container, tunnel]);
-            if !graph.nodes.iter().any(|known| known.id == peer.id) {
+            if !graph.nodes.iter().any(|node| node.id == peer.id) {
                 graph.nodes.push(peer);
             }
         }
@@ -153,25 +163,27 @@ fn hostile_names_stay_text() {
     assert_no_overlaps(&graph);
     let texts = extract_svg_texts(&graph);
     assert!(texts.iter().any(|text| text.starts_with("</text>")));
-    let drawn = svg::render(&graph);
-    assert!(!drawn.contains("<script"), "{drawn}");
-    let mut controls = drawn.chars().filter(|c| c.is_control());
+
+    let svg_text = svg::render(&graph);
+    assert!(!svg_text.contains("<script"), "{svg_text}");
+    let mut controls = svg_text.chars().filter(|c| c.is_control());
     assert!(controls.all(|c| c == '\n'));
+
     let lines = |text: String| text.lines().map(str::to_owned).collect::<Vec<_>>();
     for line in lines(dot::render(&graph)) {
         assert!(!line.chars().any(char::is_control), "{line:?}");
     }
     for line in lines(mermaid::render(&graph)) {
-        let tame = !line.contains("<script") && !line.chars().any(char::is_control);
-        assert!(tame, "{line:?}");
+        let is_safe = !line.contains("<script") && !line.chars().any(char::is_control);
+        assert!(is_safe, "{line:?}");
     }
 }
 
-/// Adds a host that has all that one of the sample has.
+/// Adds a copy of the sample's host `osaka` under another name.
 fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host: &str) {
     let rename = |text: &str| text.replace("osaka", host);
-    let of_osaka = |node: &&GraphNode| node.host.as_deref() == Some("osaka");
-    for node in sample.nodes.iter().filter(of_osaka) {
+    let is_on_osaka = |node: &&GraphNode| node.host.as_deref() == Some("osaka");
+    for node in sample.nodes.iter().filter(is_on_osaka) {
         let mut node = node.clone();
         node.id = rename(&node.id);
         node.name = rename(&node.name);
@@ -179,8 +191,12 @@ fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host
         node.parent = node.parent.as_deref().map(rename);
         graph.nodes.push(node);
     }
-    let edges = sample.edges.iter();
-    for edge in edges.filter(|edge| edge.from.contains("osaka")) {
+
+    for edge in sample
+        .edges
+        .iter()
+        .filter(|edge| edge.from.contains("osaka"))
+    {
         let mut edge = edge.clone();
         edge.from = rename(&edge.from);
         let to = edge.to.as_deref().map(rename);
@@ -192,17 +208,19 @@ fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host
 #[test]
 fn any_size_is_tidy() {
     assert_no_overlaps(&NetworkGraph::default());
+
     let mut graph = NetworkGraph::default();
-    let one = sample_node(NodeKind::Host, "h1", "h1", GraphElementState::Up);
-    graph.nodes.push(one);
+    let host_node = sample_node(NodeKind::Host, "h1", "h1", GraphElementState::Up);
+    graph.nodes.push(host_node);
     assert_no_overlaps(&graph);
-    let many = sample_graph();
+
+    let sample = sample_graph();
     for hosts in [1, 2, 3, 5, 8] {
         let mut graph = NetworkGraph::default();
-        for nth in 0..hosts {
-            let host = format!("host{nth}");
-            add_copy_of_sample_host(&mut graph, &many, &host);
-            for number in 0..nth {
+        for host_index in 0..hosts {
+            let host = format!("host{host_index}");
+            add_copy_of_sample_host(&mut graph, &sample, &host);
+            for number in 0..host_index {
                 let mut tunnel = sample_node(
                     NodeKind::Tunnel,
                     &host,
@@ -210,7 +228,7 @@ fn any_size_is_tidy() {
                     GraphElementState::Up,
                 );
                 tunnel.about = Some("gre key 7 from 2001:db8::1 to 2001:db8::2".into());
-                let name = format!("2001:db8:1234:5678:9abc:def0:1234:{nth}{number}");
+                let name = format!("2001:db8:1234:5678:9abc:def0:1234:{host_index}{number}");
                 let peer = sample_node(NodeKind::Peer, "", &name, GraphElementState::Recorded);
                 let edge = GraphEdge::new(
                     EdgeKind::Tunnel,
@@ -237,12 +255,13 @@ fn mermaid_is_a_flowchart() {
         let text = mermaid::render(&graph);
         let mut lines = text.lines();
         assert_eq!(lines.next(), Some("flowchart LR"));
-        let mut open = 0;
+
+        let mut depth = 0;
         for line in lines.map(str::trim) {
             let is_id = |text: &str| {
                 text.starts_with('n') && text.chars().all(|c| c.is_ascii_alphanumeric())
             };
-            let quoted = |text: &str| {
+            let is_quoted = |text: &str| {
                 let inner = text
                     .strip_prefix('"')
                     .and_then(|text| text.strip_suffix('"'));
@@ -250,13 +269,13 @@ fn mermaid_is_a_flowchart() {
             };
             let word = line.split([' ', '[', '{', '>', '(']).next().unwrap();
             match word {
-                "subgraph" => open += 1,
-                "end" => open -= 1,
+                "subgraph" => depth += 1,
+                "end" => depth -= 1,
                 "style" | "linkStyle" => assert!(line.contains(" stroke:#"), "{line}"),
                 id if is_id(id) && (line.contains(" --- ") || line.contains(" === ")) => {}
                 id if is_id(id) && (line.contains(" ---|") || line.contains(" ===|")) => {
                     let label = line.split('|').nth(1).unwrap();
-                    assert!(quoted(label), "{line}");
+                    assert!(is_quoted(label), "{line}");
                     assert_eq!(line.matches('|').count(), 2, "{line}");
                 }
                 id if is_id(id) => {
@@ -264,25 +283,26 @@ fn mermaid_is_a_flowchart() {
                     let inner = rest
                         .trim_start_matches(['[', '{', '>', '(', '/'])
                         .trim_end_matches([']', '}', ')', '/']);
-                    assert!(quoted(inner), "{line}");
+                    assert!(is_quoted(inner), "{line}");
                 }
                 _ => panic!("{line}"),
             }
         }
-        assert_eq!(open, 0);
+        assert_eq!(depth, 0);
     }
 }
 
 #[test]
 fn the_example_is_this_drawing() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/graph.svg");
-    let drawn = svg::render(&sample_graph());
+    let rendered = svg::render(&sample_graph());
     if std::env::var_os("NETPIPE_DRAW_EXAMPLE").is_some() {
-        std::fs::write(&path, &drawn).unwrap();
+        std::fs::write(&path, &rendered).unwrap();
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+
+    let committed = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        kept == drawn,
+        committed == rendered,
         "it is old: NETPIPE_DRAW_EXAMPLE=1 cargo test --lib the_example_is"
     );
 }
@@ -300,22 +320,23 @@ fn dot_names_everything() {
 #[test]
 fn a_router_has_its_networks_leg_and_way_out() {
     let mut graph = sample_graph();
-    let new = |kind, name| sample_node(kind, "osaka", name, GraphElementState::Up);
-    let router = new(NodeKind::Router, "acme");
-    let uplink = new(NodeKind::Uplink, "npr1");
+    let new_node = |kind, name| sample_node(kind, "osaka", name, GraphElementState::Up);
+    let router = new_node(NodeKind::Router, "acme");
+    let uplink = new_node(NodeKind::Uplink, "npr1");
     let network = |name| GraphNode {
         parent: Some(router.id.clone()),
         about: Some("internal, 10.1.0.0/24, fd12:3456:789a:bcde::/64".into()),
-        ..new(NodeKind::Network, name)
+        ..new_node(NodeKind::Network, name)
     };
     let shop = network("shop");
     let old = network("old");
-    let web = new(NodeKind::Container, "www");
+    let web = new_node(NodeKind::Container, "www");
     let api = GraphNode {
         about: Some("1 of 2 healthy".into()),
         addresses: vec!["10.1.0.254".into()],
-        ..new(NodeKind::Service, "front")
+        ..new_node(NodeKind::Service, "front")
     };
+
     graph.edges.extend([
         GraphEdge::new(EdgeKind::Port, &api.id, &shop.id, GraphElementState::Up),
         GraphEdge {
@@ -338,18 +359,19 @@ fn a_router_has_its_networks_leg_and_way_out() {
         ),
     ]);
     graph.nodes.extend([router, uplink, shop, old, web, api]);
+
     assert_no_overlaps(&graph);
     assert_eq!(lay_out_graph(&graph).lines.len(), graph.edges.len());
     let texts = extract_svg_texts(&graph);
-    let of_service = [
+    let service_texts = [
         "service front",
         "10.1.0.254, 1 of 2 healthy",
         "service front: healthy",
     ];
-    for wanted in ["shop", "outside", "port 8080:80/tcp", "and 2 more"]
+    for expected in ["shop", "outside", "port 8080:80/tcp", "and 2 more"]
         .into_iter()
-        .chain(of_service)
+        .chain(service_texts)
     {
-        assert!(texts.iter().any(|text| text == wanted), "{wanted}");
+        assert!(texts.iter().any(|text| text == expected), "{expected}");
     }
 }

@@ -1,4 +1,4 @@
-//! How wide text is, at most, without asking a font; and in which order people expect names.
+//! Estimates the width of text without a font, and sorts names in natural order.
 
 use std::cmp::Ordering;
 
@@ -19,7 +19,7 @@ impl FontStyle {
         }
     }
 
-    /// The width of a character, in hundredths of the height: no usual font has wider ones.
+    /// Returns an upper bound of a character's width in common fonts, in percent of the font size.
     fn relative_char_width(self, character: char) -> i32 {
         match (self, character) {
             (_, character) if !character.is_ascii() => 110,
@@ -32,7 +32,7 @@ impl FontStyle {
         }
     }
 
-    /// How wide a text is at most, in pixels.
+    /// Returns an upper bound of a text's width, in pixels.
     pub fn text_width(self, text: &str) -> i32 {
         let hundredths: i32 = text
             .chars()
@@ -41,49 +41,51 @@ impl FontStyle {
         hundredths * self.size_px() / 100 + 1
     }
 
-    /// As much of a text as fits, with dots if that is not all.
-    pub fn truncate_to_width(self, text: &str, most: i32) -> String {
-        if self.text_width(text) <= most {
+    /// Truncates text to `max_width` pixels, ending it with an ellipsis if anything was cut.
+    pub fn truncate_to_width(self, text: &str, max_width: i32) -> String {
+        if self.text_width(text) <= max_width {
             return text.to_owned();
         }
-        let mut kept = String::new();
+
+        let mut truncated = String::new();
         for character in text.chars() {
-            kept.push(character);
-            if self.text_width(&kept) + self.text_width("…") > most {
-                kept.pop();
+            truncated.push(character);
+            if self.text_width(&truncated) + self.text_width("…") > max_width {
+                truncated.pop();
                 break;
             }
         }
-        kept + "…"
+        truncated + "…"
     }
 }
 
 /// Compares names so that `web2` comes before `web10`.
-pub fn compare_natural_order(one: &str, other: &str) -> Ordering {
-    let mut left = one;
-    let mut right = other;
+pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
+    let mut left = left_name;
+    let mut right = right_name;
     loop {
-        let (digits, rest) = split_leading_digits(left);
-        let (digits2, rest2) = split_leading_digits(right);
-        let same = match (digits.is_empty(), digits2.is_empty()) {
+        let (left_digits, left_rest) = split_leading_digits(left);
+        let (right_digits, right_rest) = split_leading_digits(right);
+        let number_order = match (left_digits.is_empty(), right_digits.is_empty()) {
             (false, false) => {
-                let a = digits.trim_start_matches('0');
-                let b = digits2.trim_start_matches('0');
+                let a = left_digits.trim_start_matches('0');
+                let b = right_digits.trim_start_matches('0');
                 a.len().cmp(&b.len()).then(a.cmp(b))
             }
             (true, true) => Ordering::Equal,
-            // A digit beside a letter, or the end of one of them.
+            // Only one name has a digit here; the other name has a letter or has ended.
             _ => left.chars().next().cmp(&right.chars().next()),
         };
-        let mut rest = rest.chars();
-        let mut rest2 = rest2.chars();
-        match (same, rest.next(), rest2.next()) {
+
+        let mut left_rest = left_rest.chars();
+        let mut right_rest = right_rest.chars();
+        match (number_order, left_rest.next(), right_rest.next()) {
             (Ordering::Equal, Some(a), Some(b)) if a == b => {}
-            (Ordering::Equal, None, None) => return one.cmp(other),
+            (Ordering::Equal, None, None) => return left_name.cmp(right_name),
             (Ordering::Equal, a, b) => return a.cmp(&b),
-            (different, ..) => return different,
+            (order, ..) => return order,
         }
-        (left, right) = (rest.as_str(), rest2.as_str());
+        (left, right) = (left_rest.as_str(), right_rest.as_str());
     }
 }
 
@@ -99,7 +101,7 @@ mod tests {
     #[test]
     fn numbers_count() {
         let mut names = ["web10", "web2", "web", "web02", "a", "web2b", "10", "9"];
-        names.sort_by(|one, other| compare_natural_order(one, other));
+        names.sort_by(|a, b| compare_natural_order(a, b));
         assert_eq!(
             names,
             ["9", "10", "a", "web", "web02", "web2", "web2b", "web10"]
@@ -109,9 +111,10 @@ mod tests {
     #[test]
     fn what_is_cut_fits() {
         let long = "a-very-long-name-with-many-words-in-it";
-        for most in [20, 50, 100, 300, 1000] {
+        for max_width in [20, 50, 100, 300, 1000] {
             assert!(
-                FontStyle::Name.text_width(&FontStyle::Name.truncate_to_width(long, most)) <= most
+                FontStyle::Name.text_width(&FontStyle::Name.truncate_to_width(long, max_width))
+                    <= max_width
             );
         }
         assert_eq!(FontStyle::Code.truncate_to_width("eth1", 100), "eth1");

@@ -1,4 +1,4 @@
-//! Draws the screen, as wide as the terminal is.
+//! Draws the screen of `netpipe top`, adapting the columns to the terminal's width.
 
 use indicatif::HumanBytes;
 use ratatui::Frame;
@@ -16,7 +16,7 @@ use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, 
 const TENANT_COLUMN: &str = "TENANT";
 const SERVICE_COLUMN: &str = "SERVICE";
 
-/// The least width for a column, its head, and how wide it is.
+/// For each column: the minimum terminal width at which it is shown, its header, and its width.
 const TABLE_COLUMNS: [(u16, &str, Constraint); 13] = [
     (0, "CONTAINER", Constraint::Fill(2)),
     (50, "ADDRESS", Constraint::Length(15)),
@@ -37,33 +37,34 @@ pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
     let health = screen
         .health
         .as_deref()
-        .map(|it| Text::raw(it.replace(char::is_control, " ")));
+        .map(|text| Text::raw(text.replace(char::is_control, " ")));
     let services = format_healthy_backend_counts(screen);
     let areas = Layout::vertical([
         Constraint::Length(2 + u16::from(health.is_some()) + u16::from(services.is_some())),
         Constraint::Min(3),
         Constraint::Length(1),
     ]);
-    let [head, body, foot] = areas.areas(frame.area());
+    let [header, body, footer] = areas.areas(frame.area());
+
     if let Some(host) = screen.stats.as_ref().and_then(|stats| stats.host.as_ref()) {
         let mut lines = format_host_summary(host, screen.warning.as_deref());
         lines.extend(health.into_iter().chain(services));
-        frame.render_widget(Paragraph::new(lines), head);
+        frame.render_widget(Paragraph::new(lines), header);
     }
     draw_container_table(screen, frame, body);
-    frame.render_widget(Paragraph::new(format_shortcut_footer(screen)), foot);
-    if let Some(note) = &screen.note {
-        draw_trace_popup(note, frame, body);
+    frame.render_widget(Paragraph::new(format_shortcut_footer(screen)), footer);
+    if let Some(popup) = &screen.note {
+        draw_trace_popup(popup, frame, body);
     }
 }
 
 fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'static>> {
     let memory = &host.memory;
     let used = memory.total_bytes.saturating_sub(memory.available_bytes);
-    let [one, five, fifteen] = host.load;
+    let [load_1, load_5, load_15] = host.load;
     vec![
         Text::raw(format!(
-            "{}  cpu {:.0}% of {} processors  load {one:.2} {five:.2} {fifteen:.2}",
+            "{}  cpu {:.0}% of {} processors  load {load_1:.2} {load_5:.2} {load_15:.2}",
             host.host,
             host.cpu_percent / host.processors.max(1) as f64,
             host.processors
@@ -77,26 +78,37 @@ fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'sta
     ]
 }
 
-/// The healthy backends of each service. Services that lack some come first, since the line may be cut.
+/// Formats the number of healthy backends of each service. Degraded services come first, because
+/// the line may be truncated.
 fn format_healthy_backend_counts(screen: &ScreenState) -> Option<Text<'static>> {
-    let mut all = Vec::from_iter(
+    let mut services = Vec::from_iter(
         screen
             .services
             .iter()
-            .map(|it| (it.healthy_backends().count(), it)),
+            .map(|service| (service.healthy_backends().count(), service)),
     );
-    all.sort_by_key(|(healthy, it)| (*healthy > 0, *healthy == it.backends.len()));
-    let texts = all
+    services.sort_by_key(|(healthy, service)| (*healthy > 0, *healthy == service.backends.len()));
+
+    let texts = services
         .iter()
-        .map(|(healthy, it)| format!("{}.{} {healthy}/{}", it.name, it.tenant, it.backends.len()));
-    let texts = Vec::from_iter(texts).join(", ");
-    (!all.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
+        .map(|(healthy, service)| {
+            format!(
+                "{}.{} {healthy}/{}",
+                service.name,
+                service.tenant,
+                service.backends.len()
+            )
+        })
+        .collect::<Vec<_>>()
+        .join(", ");
+    (!services.is_empty()).then(|| Text::raw(format!("healthy backends: {texts}")))
 }
 
 fn format_shortcut_footer(screen: &ScreenState) -> String {
     if screen.types {
         return format!("show names with: {}_", screen.filter);
     }
+
     let sort = match screen.sort {
         ContainerSortKey::Processor => "cpu",
         ContainerSortKey::Memory => "memory",
@@ -111,13 +123,13 @@ fn format_shortcut_footer(screen: &ScreenState) -> String {
 }
 
 fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect) {
-    let (lines, chosen) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
+    let (lines, selected) = screen.visible_rows(usize::from(area.height.saturating_sub(1)));
     let has_tenants = screen
         .containers()
         .iter()
-        .any(|one| !container_tenant_names(one).is_empty());
-    let is_shown = |least: u16, head: &str| match head {
-        _ if area.width < least => false,
+        .any(|container| !container_tenant_names(container).is_empty());
+    let is_shown = |min_width: u16, header: &str| match header {
+        _ if area.width < min_width => false,
         TENANT_COLUMN => has_tenants,
         SERVICE_COLUMN => !screen.backends.is_empty(),
         _ => true,
@@ -128,26 +140,29 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
             .enumerate()
             .filter(|(_, column)| is_shown(column.0, column.1))
     };
+
     let rows = lines.iter().map(|line| match line {
         NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
-        NetworkHeadingOrContainerRow::Container(nth) => {
-            let one = &screen.containers()[*nth];
-            let cells = format_container_row(screen, one);
-            let row = Row::new(columns().map(|(nth, _)| cells[nth].clone()));
-            row.style(match one.state.as_str() {
+        NetworkHeadingOrContainerRow::Container(index) => {
+            let container = &screen.containers()[*index];
+            let cells = format_container_row(screen, container);
+            let row = Row::new(columns().map(|(index, _)| cells[index].clone()));
+            row.style(match container.state.as_str() {
                 "running" => Style::new(),
                 _ => Style::new().add_modifier(Modifier::DIM),
             })
         }
     });
-    let head = Row::new(columns().map(|(_, column)| column.1));
+
+    let header = Row::new(columns().map(|(_, column)| column.1));
     let widths = columns().map(|(_, column)| column.2);
     let table = Table::new(rows, widths)
-        .header(head.style(Style::new().add_modifier(Modifier::BOLD)))
+        .header(header.style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
-    let mut state = TableState::new().with_selected(chosen);
+    let mut state = TableState::new().with_selected(selected);
     frame.render_stateful_widget(table, area, &mut state);
-    // The name of a group has the whole line.
+
+    // Draw the group headings separately, because each spans the whole line.
     for (line, row) in lines.iter().zip(area.rows().skip(1)) {
         if let NetworkHeadingOrContainerRow::Group(name, count) = line {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
@@ -164,100 +179,113 @@ fn colour_style_if_enabled(screen: &ScreenState, colour: Color) -> Style {
     }
 }
 
-/// All cells of a container, also of columns that are not shown.
-fn format_container_row(screen: &ScreenState, one: &ContainerStats) -> [String; 13] {
-    let load = one.usage.as_ref();
-    let of =
-        |value: &dyn Fn(&ContainerResourceUsage) -> String| load.map(value).unwrap_or_default();
-    let sum = |of: fn(&InterfaceStats) -> f64| one.interfaces.iter().map(of).sum::<f64>();
+/// Returns the cells of all columns for a container, including hidden columns.
+fn format_container_row(screen: &ScreenState, container: &ContainerStats) -> [String; 13] {
+    let usage = container.usage.as_ref();
+    let usage_cell =
+        |format: &dyn Fn(&ContainerResourceUsage) -> String| usage.map(format).unwrap_or_default();
+    let sum = |rate: fn(&InterfaceStats) -> f64| container.interfaces.iter().map(rate).sum::<f64>();
     let name = if screen.grouped {
-        format!("  {}", one.target)
+        format!("  {}", container.target)
     } else {
-        one.target.clone()
+        container.target.clone()
     };
-    let quiet = total_traffic_rate(one) <= 0.0;
-    let flow = |value: f64| {
-        if quiet {
+    let is_idle = total_traffic_rate(container) <= 0.0;
+    let format_rate = |rate: f64| {
+        if is_idle {
             String::new()
         } else {
-            format!("{}/s", format_bytes(value as u64))
+            format!("{}/s", format_bytes(rate as u64))
         }
     };
+
     [
         name,
-        format_primary_address(one),
-        container_tenant_names(one).join(" "),
+        format_primary_address(container),
+        container_tenant_names(container).join(" "),
         screen
             .backends
-            .get(&one.target)
-            .map(|all| all.join(" "))
+            .get(&container.target)
+            .map(|services| services.join(" "))
             .unwrap_or_default(),
-        of(&|load| format!("{:.1}%", load.cpu_percent)),
-        format_cpu_sparkline(screen.cpu_history(&one.target)),
-        of(&|load| format_bytes(load.memory_bytes)),
-        flow(sum(|one| one.received.bytes_per_second)),
-        flow(sum(|one| one.sent.bytes_per_second)),
-        of(&|load| match load.disk_bytes_per_second as u64 {
+        usage_cell(&|usage| format!("{:.1}%", usage.cpu_percent)),
+        format_cpu_sparkline(screen.cpu_history(&container.target)),
+        usage_cell(&|usage| format_bytes(usage.memory_bytes)),
+        format_rate(sum(|interface| interface.received.bytes_per_second)),
+        format_rate(sum(|interface| interface.sent.bytes_per_second)),
+        usage_cell(&|usage| match usage.disk_bytes_per_second as u64 {
             0 => String::new(),
             bytes => format!("{}/s", format_bytes(bytes)),
         }),
-        one.state.clone(),
-        one.image.clone(),
-        container_network_labels(one).join(" "),
+        container.state.clone(),
+        container.image.clone(),
+        container_network_labels(container).join(" "),
     ]
 }
 
-/// One of IPv4, if it has any.
-fn format_primary_address(one: &ContainerStats) -> String {
-    let all = one.interfaces.iter().flat_map(|one| &one.addresses);
-    let first = all.min_by_key(|ip| ip.is_ipv6());
-    first.map(ToString::to_string).unwrap_or_default()
+/// Returns a container's first IPv4 address, or else its first IPv6 address.
+fn format_primary_address(container: &ContainerStats) -> String {
+    container
+        .interfaces
+        .iter()
+        .flat_map(|interface| &interface.addresses)
+        .min_by_key(|ip| ip.is_ipv6())
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
-fn container_tenant_names(one: &ContainerStats) -> Vec<&str> {
-    let all = one.interfaces.iter();
-    let mut names: Vec<_> = all.filter_map(|one| one.tenant.as_deref()).collect();
+fn container_tenant_names(container: &ContainerStats) -> Vec<&str> {
+    let mut names: Vec<_> = container
+        .interfaces
+        .iter()
+        .filter_map(|interface| interface.tenant.as_deref())
+        .collect();
     names.sort_unstable();
     names.dedup();
     names
 }
 
-/// The looks that a bar of the graph stands for.
+/// The number of CPU samples that one bar of the sparkline covers.
 const SAMPLES_PER_BAR: usize = CPU_HISTORY_SAMPLES / 12;
 
-/// The last looks as bars, each as high as a whole processor was used at most.
+/// Formats the CPU history as a sparkline. Each bar shows the peak of its samples; a full bar is
+/// 100%, or the highest sample if that is more.
 fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
     const SPARKLINE_CHARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-    let all: Vec<f64> = history.collect();
-    let most = all.iter().copied().fold(100.0, f64::max);
-    let highest = |looks: &[f64]| looks.iter().copied().fold(0.0, f64::max);
-    let mut bars: Vec<char> = all
+
+    let samples: Vec<f64> = history.collect();
+    let full_scale = samples.iter().copied().fold(100.0, f64::max);
+    let peak = |chunk: &[f64]| chunk.iter().copied().fold(0.0, f64::max);
+
+    let mut bars: Vec<char> = samples
         .rchunks(SAMPLES_PER_BAR)
-        .map(|looks| SPARKLINE_CHARS[((highest(looks) / most * 8.0).ceil() as usize).min(8)])
+        .map(|chunk| SPARKLINE_CHARS[((peak(chunk) / full_scale * 8.0).ceil() as usize).min(8)])
         .collect();
     bars.reverse();
     bars.into_iter().collect()
 }
 
-/// Lines in a box over the others.
-fn draw_trace_popup(note: &[String], frame: &mut Frame<'_>, area: Rect) {
-    let height = u16::try_from(note.len() + 4)
+/// Draws the result of a trace in a bordered box on top of the table.
+fn draw_trace_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
+    let height = u16::try_from(lines.len() + 4)
         .unwrap_or(u16::MAX)
         .min(area.height);
     let box_area = Rect { height, ..area };
     frame.render_widget(Clear, box_area);
-    let text = Paragraph::new(note.join("\n")).wrap(Wrap { trim: false });
+    let text = Paragraph::new(lines.join("\n")).wrap(Wrap { trim: false });
     frame.render_widget(
         text.block(Block::bordered().title("path; any key")),
         box_area,
     );
 }
 
-/// In at most eight characters.
+/// Formats a byte count in at most eight characters.
 fn format_bytes(bytes: u64) -> String {
     let text = HumanBytes(bytes).to_string();
     match text.split_once('.').zip(text.split_once(' ')) {
-        Some(((whole, _), (_, unit))) if whole.len() > 1 => format!("{whole} {unit}"),
+        Some(((integer_part, _), (_, unit))) if integer_part.len() > 1 => {
+            format!("{integer_part} {unit}")
+        }
         _ => text,
     }
 }
@@ -322,12 +350,15 @@ mod tests {
 
     #[test]
     fn a_network_has_one_name() {
-        let mut one = sample_container("web", 0.0, "10");
-        one.engine_networks = vec!["lan".into()];
-        assert_eq!(super::container_network_labels(&one), ["acme/lab VLAN 10"]);
-        one.other_networks = vec!["bridge".into()];
+        let mut container = sample_container("web", 0.0, "10");
+        container.engine_networks = vec!["lan".into()];
         assert_eq!(
-            super::container_network_labels(&one),
+            super::container_network_labels(&container),
+            ["acme/lab VLAN 10"]
+        );
+        container.other_networks = vec!["bridge".into()];
+        assert_eq!(
+            super::container_network_labels(&container),
             ["acme/lab VLAN 10", "bridge"]
         );
     }
@@ -357,6 +388,7 @@ mod tests {
     fn the_choice_stays_on_its_container() {
         let mut screen = sample_screen();
         screen.handle_key(KeyEvent::from(KeyCode::Down));
+
         let containers = vec![
             sample_container("aaa", 90.0, "10"),
             sample_container("db", 95.0, "20"),
@@ -368,8 +400,9 @@ mod tests {
             images: Vec::new(),
             containers,
         });
-        let path = screen.handle_key(KeyEvent::from(KeyCode::Enter));
-        assert_eq!(path, KeyPressAction::Trace("db".into()));
+
+        let action = screen.handle_key(KeyEvent::from(KeyCode::Enter));
+        assert_eq!(action, KeyPressAction::Trace("db".into()));
     }
 
     #[test]
@@ -384,6 +417,7 @@ mod tests {
             "{narrow}"
         );
         assert!(narrow.contains("192.168.100.200 acme"), "{narrow}");
+
         assert!(render_to_string(&mut screen, 200).contains("local/busybox"));
         assert!(!render_to_string(&mut screen, 200).contains("SERVICE"));
         screen.backends = [("db".into(), vec!["sql (paused)".into()])].into();
@@ -403,14 +437,15 @@ mod tests {
             }
             (last, render_to_string(&mut screen, 80))
         };
-        // The busiest is chosen, and stays it.
+
+        // The busiest container is selected at first, and stays selected after sorting by name.
         assert_eq!(press("np").0, KeyPressAction::Trace("web\u{1b}[2J".into()));
         let (_, by_name) = press("n");
         assert!(by_name.find("db") < by_name.find("web"), "{by_name}");
         let (_, grouped) = press("t");
         assert!(grouped.contains("lab VLAN 10 (1)"), "{grouped}");
-        let (_, found) = press("/db");
-        assert!(!found.contains("web"), "{found}");
+        let (_, filtered) = press("/db");
+        assert!(!filtered.contains("web"), "{filtered}");
         screen.handle_key(KeyEvent::from(KeyCode::Enter));
         assert_eq!(
             screen.handle_key(KeyEvent::from(KeyCode::Enter)),
@@ -424,11 +459,11 @@ mod tests {
 
     #[test]
     fn the_graph_is_as_high_as_the_use() {
-        let of = |looks: &[f64]| {
-            format_cpu_sparkline(looks.iter().flat_map(|value| [*value; SAMPLES_PER_BAR]))
+        let sparkline_of = |bars: &[f64]| {
+            format_cpu_sparkline(bars.iter().flat_map(|value| [*value; SAMPLES_PER_BAR]))
         };
-        assert_eq!(of(&[0.0, 50.0, 100.0]), " ▄█");
-        assert_eq!(of(&[100.0, 200.0]), "▄█");
+        assert_eq!(sparkline_of(&[0.0, 50.0, 100.0]), " ▄█");
+        assert_eq!(sparkline_of(&[100.0, 200.0]), "▄█");
         assert_eq!(
             format_cpu_sparkline([0.0; CPU_HISTORY_SAMPLES].into_iter()).len(),
             12

@@ -1,4 +1,4 @@
-//! `netpipe top`
+//! The `netpipe top` command, a live terminal view of containers.
 
 mod draw;
 mod screen_state;
@@ -23,7 +23,8 @@ use netpipe_observe::stats::StatsSampler;
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
 use screen_state::{KeyPressAction, ScreenState};
 
-/// Each judgement has all hosts examine themselves.
+/// The pause between health checks, which is long because each check makes all hosts examine
+/// themselves.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const SIGHUP_EXIT_CODE: i32 = 128 + libc::SIGHUP;
@@ -62,48 +63,56 @@ impl RunCommand for TopCommand {
             let error = Error::usage("`netpipe top` needs a terminal");
             return Err(error.with_hint("in a script, use: netpipe stats --watch --json"));
         }
+
         let sampler = StatsSampler::with_inventory_cache(ctx)?;
         let mut terminal =
             ratatui::try_init().or_fail_with(|| "cannot draw on this terminal".into())?;
         std::thread::spawn(exit_on_terminal_hangup);
-        let mut warned = BTreeSet::new();
-        let outcome = self.run_event_loop(ctx, sampler, &mut terminal, &mut warned);
+
+        let mut seen_warnings = BTreeSet::new();
+        let outcome = self.run_event_loop(ctx, sampler, &mut terminal, &mut seen_warnings);
         if ratatui::try_restore().is_err() {
-            // The terminal is gone, and ratatui would panic in saying so.
+            // The terminal has hung up. Exit now, because ratatui would panic when it prints the
+            // error.
             std::process::exit(SIGHUP_EXIT_CODE);
         }
-        warned.into_iter().for_each(|warning| ctx.warn(warning));
+
+        for warning in seen_warnings {
+            ctx.warn(warning);
+        }
         out.set_status_if_interrupted(outcome)
     }
 }
 
-/// Ends the program as SIGHUP would when its terminal goes, as with an ssh session: crossterm would read
-/// from that one for ever.
+/// Exits with SIGHUP's status when the terminal hangs up, as when an SSH session ends. Otherwise
+/// crossterm would read from the dead terminal forever.
 fn exit_on_terminal_hangup() {
     if ConsolePrinter::wait_for_hang_up() {
         std::process::exit(SIGHUP_EXIT_CODE);
     }
 }
 
-/// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
+/// Starts a thread that periodically checks the health of all hosts and sends a summary line. A
+/// dead host makes the check too slow for the drawing loop.
 fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
     let settings = ctx.settings.clone();
-    let (tell, verdicts) = mpsc::channel();
+    let (sender, health_receiver) = mpsc::channel();
     let host = ctx.host.clone();
+
     std::thread::spawn(move || {
         loop {
             let mut problems =
                 HealthReport::collect_confirmed_findings(&settings, HealthCheckScope::Full);
-            problems.retain(|it| it.is_problem());
+            problems.retain(|finding| finding.is_problem());
             let count = format_count_with_noun(problems.len(), "problem");
-            let _ = tell.send(match problems.first() {
+            let _ = sender.send(match problems.first() {
                 Some(first) => format!("status: {count}: {}", first.detail_with_remote_host(&host)),
                 None => "status: no problems".into(),
             });
             std::thread::sleep(HEALTH_CHECK_INTERVAL);
         }
     });
-    verdicts
+    health_receiver
 }
 
 impl TopCommand {
@@ -112,41 +121,49 @@ impl TopCommand {
         ctx: &Context,
         mut sampler: StatsSampler<'_>,
         terminal: &mut DefaultTerminal,
-        warned: &mut BTreeSet<String>,
+        seen_warnings: &mut BTreeSet<String>,
     ) -> Result<()> {
-        let cannot = || "cannot draw on this terminal".to_owned();
+        let draw_failed_message = || "cannot draw on this terminal".to_owned();
         let mut screen =
             ScreenState::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
-        let verdicts = spawn_all_hosts_health_poller(ctx);
+        let health_receiver = spawn_all_hosts_health_poller(ctx);
+
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.set_detailed_containers(screen.containers_near_selection(height));
             screen.update_stats(sampler.sample()?);
-            screen.health = verdicts.try_iter().last().or(screen.health.take());
-            // A change of health is no event of a link.
+            screen.health = health_receiver.try_iter().last().or(screen.health.take());
+
+            // Reread the services on every sample, because a change in a backend's health causes no
+            // link event.
             if sampler.has_queried_engines() || !screen.services.is_empty() {
                 screen.set_services(
                     AllServicesStatus::read(ctx).unwrap_or_default().all,
                     &ctx.host,
                 );
             }
+
             let warnings = ctx.take_warnings();
             if sampler.has_queried_engines() || !warnings.is_empty() {
                 screen.warning = warnings.first().cloned();
             }
-            warned.extend(warnings);
-            let next = Instant::now() + Duration::from_secs(self.interval.into());
+            seen_warnings.extend(warnings);
+
+            let next_sample_at = Instant::now() + Duration::from_secs(self.interval.into());
             loop {
                 ctx.interrupt.fail_if_interrupted()?;
                 terminal
                     .draw(|frame| draw::draw_screen(&mut screen, frame))
-                    .or_fail_with(cannot)?;
-                let left = next.saturating_duration_since(Instant::now());
-                if left.is_zero() || !event::poll(left).or_fail_with(cannot)? {
+                    .or_fail_with(draw_failed_message)?;
+
+                let remaining = next_sample_at.saturating_duration_since(Instant::now());
+                if remaining.is_zero()
+                    || !event::poll(remaining).or_fail_with(draw_failed_message)?
+                {
                     break;
                 }
-                // Any other event is a change of the size, and only has all drawn again.
-                let Event::Key(key) = event::read().or_fail_with(cannot)? else {
+                // Any event other than a key is a resize, which only needs a redraw.
+                let Event::Key(key) = event::read().or_fail_with(draw_failed_message)? else {
                     continue;
                 };
                 if key.kind == KeyEventKind::Release {
@@ -164,27 +181,32 @@ impl TopCommand {
     }
 }
 
-/// How a container is connected, and the way from this host to it, in lines.
+/// Returns the lines of the trace popup: the container's interfaces, and the path from this host to
+/// the container.
 fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
-    let mut all = screen.containers().iter();
-    let found = all.find(|one| one.target == target);
-    let wires = found
+    let container = screen
+        .containers()
+        .iter()
+        .find(|container| container.target == target);
+    let mut lines: Vec<String> = container
         .into_iter()
-        .flat_map(|one| &one.interfaces)
-        .map(|one| {
-            let parts = [
-                ("on ", &one.link),
-                ("in VLAN ", &one.vlan),
-                ("in network ", &one.network),
-                ("of tenant ", &one.tenant),
-            ];
-            let parts = parts
-                .iter()
-                .filter_map(|(word, value)| Some(format!("{word}{}", value.as_ref()?)));
-            format!("{} {}", one.ifname, parts.collect::<Vec<_>>().join(", "))
-        });
-    let mut lines: Vec<String> = wires.collect();
-    let found = target.parse().and_then(|target| {
+        .flat_map(|container| &container.interfaces)
+        .map(|interface| {
+            let details = [
+                ("on ", &interface.link),
+                ("in VLAN ", &interface.vlan),
+                ("in network ", &interface.network),
+                ("of tenant ", &interface.tenant),
+            ]
+            .iter()
+            .filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)))
+            .collect::<Vec<_>>()
+            .join(", ");
+            format!("{} {details}", interface.ifname)
+        })
+        .collect();
+
+    let result = target.parse().and_then(|target| {
         trace::trace_and_probe_path(
             ctx,
             &TraceEndpointArg::Host,
@@ -192,23 +214,27 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
             None,
         )
     });
-    match found {
-        Ok(found) => {
-            let hops = found.way.iter();
-            lines.extend(hops.map(|hop| format!("{} {} {}", hop.at, hop.link, hop.detail)));
-            lines.extend(format_trace_result(&found));
+    match result {
+        Ok(trace_result) => {
+            lines.extend(
+                trace_result
+                    .way
+                    .iter()
+                    .map(|hop| format!("{} {} {}", hop.at, hop.link, hop.detail)),
+            );
+            lines.extend(format_trace_result(&trace_result));
         }
         Err(error) => lines.push(error.to_string()),
     }
     lines
 }
 
-fn format_trace_result(found: &TraceResult) -> Vec<String> {
-    let Some(stop) = &found.stop else {
-        return vec![format!("reaches {}", found.address)];
+fn format_trace_result(result: &TraceResult) -> Vec<String> {
+    let Some(stop) = &result.stop else {
+        return vec![format!("reaches {}", result.address)];
     };
-    let why = format!("ends at {}: {}", stop.at, stop.why);
+    let reason = format!("ends at {}: {}", stop.at, stop.why);
     let proof = stop.proof.as_ref().map(|proof| format!("proof: {proof}"));
     let hint = format!("hint: {}", stop.hint);
-    std::iter::once(why).chain(proof).chain([hint]).collect()
+    std::iter::once(reason).chain(proof).chain([hint]).collect()
 }

@@ -1,4 +1,4 @@
-//! What the screen shows, and what keys do to it. Nothing here draws.
+//! The state of the `netpipe top` screen, and how keys change it. Drawing is in `draw`.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -7,7 +7,7 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use netpipe_observe::service::ServiceView;
 use netpipe_observe::stats::{ContainerStats, StatsReport};
 
-/// How many looks back the graph of a container goes.
+/// The number of CPU samples kept for each container's sparkline.
 pub(super) const CPU_HISTORY_SAMPLES: usize = 60;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -19,15 +19,15 @@ pub(super) enum ContainerSortKey {
     Name,
 }
 
-/// The lines above and below the containers.
+/// The number of screen lines above and below the container rows.
 const HEADER_AND_FOOTER_LINES: usize = 4;
 
-/// What is to be done after a key.
+/// What the event loop must do after a key press.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyPressAction {
     Nothing,
     Leave,
-    /// Look for the way to a target.
+    /// Trace the path from this host to the named container.
     Trace(String),
 }
 
@@ -35,38 +35,40 @@ pub(super) enum KeyPressAction {
 pub(super) struct ScreenState {
     pub colours: bool,
     pub stats: Option<StatsReport>,
-    /// The verdict of `netpipe status`, once there is one.
+    /// The summary line of the latest health check, or `None` until the first check has finished.
     pub health: Option<String>,
     pub services: Vec<ServiceView>,
-    /// The services of each backend of this host, with its state unless it is healthy.
+    /// The names of the services of each local backend, by target. An unhealthy backend's state
+    /// follows the name.
     pub backends: HashMap<String, Vec<String>>,
     pub sort: ContainerSortKey,
     pub grouped: bool,
     pub filter: String,
-    /// Whether keys are letters of the filter.
+    /// Whether the user is typing the filter text.
     pub types: bool,
-    /// The chosen line of those with a container.
+    /// The index of the selected row, counting only container rows.
     pub chosen: usize,
-    /// What was missing at the last look.
+    /// The first warning of the latest sample, such as an unresponsive engine.
     pub warning: Option<String>,
-    /// Lines over the others, until the next key.
+    /// The lines of the trace popup, which is shown until the next key press.
     pub note: Option<Vec<String>>,
     history: HashMap<String, VecDeque<f64>>,
 }
 
-/// A line of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum NetworkHeadingOrContainerRow {
-    /// A network, with how many containers are in it.
+    /// A heading: the network's label and its number of containers.
     Group(String, usize),
-    /// A container, by its place in the list.
+    /// A container, as an index into `ScreenState::containers`.
     Container(usize),
 }
 
-/// Bytes per second, both ways.
-pub(super) fn total_traffic_rate(one: &ContainerStats) -> f64 {
-    let all = one.interfaces.iter();
-    all.map(|one| one.received.bytes_per_second + one.sent.bytes_per_second)
+/// Returns a container's received plus sent bytes per second.
+pub(super) fn total_traffic_rate(container: &ContainerStats) -> f64 {
+    container
+        .interfaces
+        .iter()
+        .map(|interface| interface.received.bytes_per_second + interface.sent.bytes_per_second)
         .sum()
 }
 
@@ -79,23 +81,36 @@ impl ScreenState {
     }
 
     pub fn update_stats(&mut self, stats: StatsReport) {
-        let known: HashSet<&String> = stats.containers.iter().map(|one| &one.target).collect();
-        self.history.retain(|target, _| known.contains(target));
-        for one in &stats.containers {
-            let Some(load) = &one.usage else { continue };
-            let past = self.history.entry(one.target.clone()).or_default();
-            past.push_back(load.cpu_percent);
-            if past.len() > CPU_HISTORY_SAMPLES {
-                past.pop_front();
+        let current_targets: HashSet<&String> = stats
+            .containers
+            .iter()
+            .map(|container| &container.target)
+            .collect();
+        self.history
+            .retain(|target, _| current_targets.contains(target));
+
+        for container in &stats.containers {
+            let Some(usage) = &container.usage else {
+                continue;
+            };
+            let history = self.history.entry(container.target.clone()).or_default();
+            history.push_back(usage.cpu_percent);
+            if history.len() > CPU_HISTORY_SAMPLES {
+                history.pop_front();
             }
         }
+
         self.update_keeping_selection(|screen| screen.stats = Some(stats));
     }
 
-    pub fn set_services(&mut self, all: Vec<ServiceView>, host: &str) {
+    pub fn set_services(&mut self, services: Vec<ServiceView>, host: &str) {
         self.backends.clear();
-        for service in &all {
-            for backend in service.backends.iter().filter(|one| one.host == host) {
+        for service in &services {
+            for backend in service
+                .backends
+                .iter()
+                .filter(|backend| backend.host == host)
+            {
                 let text = if backend.is_healthy() {
                     service.name.to_string()
                 } else {
@@ -107,19 +122,26 @@ impl ScreenState {
                     .push(text);
             }
         }
-        self.services = all;
+        self.services = services;
     }
 
-    /// Changes the lines; the chosen container stays chosen wherever it is then.
+    /// Applies a change that may reorder the rows, and moves the selection so that it stays on the
+    /// same container.
     fn update_keeping_selection(&mut self, change: impl FnOnce(&mut Self)) {
-        let chosen = self.selected_container().map(|one| one.target.clone());
+        let selected_target = self
+            .selected_container()
+            .map(|container| container.target.clone());
         change(self);
-        let target = |nth: usize| Some(&self.containers()[nth].target);
-        // One that is in several groups has several lines.
-        let shown = self.listed_container_indices().enumerate();
-        let its = shown.filter(|(_, nth)| target(*nth) == chosen.as_ref());
-        let now = its.min_by_key(|(at, _)| at.abs_diff(self.chosen));
-        self.chosen = now.map_or(self.chosen, |(at, _)| at);
+
+        let target_of = |index: usize| Some(&self.containers()[index].target);
+        // A container in several groups has several rows, so pick the row nearest to the old
+        // selection.
+        let nearest = self
+            .listed_container_indices()
+            .enumerate()
+            .filter(|(_, index)| target_of(*index) == selected_target.as_ref())
+            .min_by_key(|(row, _)| row.abs_diff(self.chosen));
+        self.chosen = nearest.map_or(self.chosen, |(row, _)| row);
     }
 
     pub fn cpu_history(&self, target: &str) -> impl Iterator<Item = f64> {
@@ -130,60 +152,77 @@ impl ScreenState {
         self.stats.as_ref().map_or(&[], |stats| &stats.containers)
     }
 
-    /// The lines in their order, without those that the filter leaves out.
+    /// Returns the table's rows, filtered, sorted and, if requested, grouped by network.
     pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
-        let all = self.containers();
-        let is_shown = |nth: &usize| {
-            let one = &all[*nth];
-            let tenants = one.interfaces.iter().filter_map(|it| it.tenant.as_ref());
-            let mut names = tenants.chain(self.backends.get(&one.target).into_iter().flatten());
-            one.target.contains(&self.filter) || names.any(|name| name.contains(&self.filter))
+        let containers = self.containers();
+        let is_shown = |index: &usize| {
+            let container = &containers[*index];
+            let tenants = container
+                .interfaces
+                .iter()
+                .filter_map(|interface| interface.tenant.as_ref());
+            let mut names =
+                tenants.chain(self.backends.get(&container.target).into_iter().flatten());
+            container.target.contains(&self.filter) || names.any(|name| name.contains(&self.filter))
         };
-        let mut shown: Vec<usize> = (0..all.len()).filter(is_shown).collect();
-        let weight = |one: &ContainerStats| match self.sort {
-            ContainerSortKey::Processor => one.usage.map_or(-1.0, |load| load.cpu_percent),
-            ContainerSortKey::Memory => one.usage.map_or(-1.0, |load| load.memory_bytes as f64),
-            ContainerSortKey::Traffic => total_traffic_rate(one),
+        let mut shown: Vec<usize> = (0..containers.len()).filter(is_shown).collect();
+
+        let sort_value = |container: &ContainerStats| match self.sort {
+            ContainerSortKey::Processor => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
+            ContainerSortKey::Memory => container
+                .usage
+                .map_or(-1.0, |usage| usage.memory_bytes as f64),
+            ContainerSortKey::Traffic => total_traffic_rate(container),
             ContainerSortKey::Name => 0.0,
         };
-        // Those that are alike stay in the order of their names.
-        shown.sort_by(|one, other| weight(&all[*other]).total_cmp(&weight(&all[*one])));
+        // The sort is stable, so containers with equal values stay in name order.
+        shown.sort_by(|a, b| sort_value(&containers[*b]).total_cmp(&sort_value(&containers[*a])));
+
         if !self.grouped {
             return shown
                 .into_iter()
                 .map(NetworkHeadingOrContainerRow::Container)
                 .collect();
         }
+
         let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-        for nth in shown {
-            for name in container_network_labels(&all[nth]) {
-                groups.entry(name).or_default().push(nth);
+        for index in shown {
+            for name in container_network_labels(&containers[index]) {
+                groups.entry(name).or_default().push(index);
             }
         }
-        let lines = groups.into_iter().flat_map(|(name, members)| {
-            let head = NetworkHeadingOrContainerRow::Group(name, members.len());
-            std::iter::once(head).chain(
+
+        let rows = groups.into_iter().flat_map(|(name, members)| {
+            let heading = NetworkHeadingOrContainerRow::Group(name, members.len());
+            std::iter::once(heading).chain(
                 members
                     .into_iter()
                     .map(NetworkHeadingOrContainerRow::Container),
             )
         });
-        lines.collect()
+        rows.collect()
     }
 
-    /// The lines that fit into so many rows with the chosen one, and where that is among them.
-    pub fn visible_rows(&self, rows: usize) -> (Vec<NetworkHeadingOrContainerRow>, Option<usize>) {
-        let lines = self.table_rows();
-        let mut places = (0..lines.len())
-            .filter(|at| matches!(lines[*at], NetworkHeadingOrContainerRow::Container(_)));
-        let chosen = places.nth(self.chosen);
-        let first = chosen.unwrap_or(0).saturating_sub(rows.saturating_sub(1));
-        let shown = lines.into_iter().skip(first).take(rows);
-        (shown.collect(), chosen.map(|at| at - first))
+    /// Returns at most `max_rows` rows, scrolled to include the selection, and the selection's
+    /// index among them.
+    pub fn visible_rows(
+        &self,
+        max_rows: usize,
+    ) -> (Vec<NetworkHeadingOrContainerRow>, Option<usize>) {
+        let rows = self.table_rows();
+        let mut container_rows = (0..rows.len())
+            .filter(|index| matches!(rows[*index], NetworkHeadingOrContainerRow::Container(_)));
+        let selected = container_rows.nth(self.chosen);
+        let first = selected
+            .unwrap_or(0)
+            .saturating_sub(max_rows.saturating_sub(1));
+        let shown = rows.into_iter().skip(first).take(max_rows);
+        (shown.collect(), selected.map(|index| index - first))
     }
 
-    /// The containers that a screen of so many lines may show; none if all are compared by more than their
-    /// processor time.
+    /// Returns the names of the containers that a screen of `height` lines may show. Returns `None`
+    /// if all containers need detailed statistics: before the first sample, and when sorting by
+    /// memory or traffic.
     pub fn containers_near_selection(&self, height: usize) -> Option<HashSet<String>> {
         if self.stats.is_none()
             || matches!(
@@ -193,26 +232,26 @@ impl ScreenState {
         {
             return None;
         }
-        // Those before and behind the chosen one, whichever of them the table shows with it.
+
+        // Take a screenful before and after the selection, because the table may scroll either way.
         let rows = height.saturating_sub(HEADER_AND_FOOTER_LINES);
-        let around = self
+        let names = self
             .listed_container_indices()
-            .skip(self.chosen.saturating_sub(rows));
-        let names = around
+            .skip(self.chosen.saturating_sub(rows))
             .take(self.chosen.min(rows) + rows)
-            .map(|nth| self.containers()[nth].target.clone());
-        Some(names.collect())
+            .map(|index| self.containers()[index].target.clone())
+            .collect();
+        Some(names)
     }
 
-    /// The places of the containers in their order.
+    /// Returns the indices of the listed containers, in table order.
     fn listed_container_indices(&self) -> impl Iterator<Item = usize> {
         self.table_rows().into_iter().filter_map(|line| match line {
-            NetworkHeadingOrContainerRow::Container(nth) => Some(nth),
+            NetworkHeadingOrContainerRow::Container(index) => Some(index),
             NetworkHeadingOrContainerRow::Group(..) => None,
         })
     }
 
-    /// The container that is chosen.
     fn selected_container(&self) -> Option<&ContainerStats> {
         self.containers()
             .get(self.listed_container_indices().nth(self.chosen)?)
@@ -229,13 +268,14 @@ impl ScreenState {
             self.handle_filter_key(key.code);
             return KeyPressAction::Nothing;
         }
+
         match key.code {
             KeyCode::Char('q') => return KeyPressAction::Leave,
             KeyCode::Char('p') | KeyCode::Enter => {
                 return self
                     .selected_container()
-                    .map_or(KeyPressAction::Nothing, |one| {
-                        KeyPressAction::Trace(one.target.clone())
+                    .map_or(KeyPressAction::Nothing, |container| {
+                        KeyPressAction::Trace(container.target.clone())
                     });
             }
             KeyCode::Char('c') => {
@@ -259,6 +299,7 @@ impl ScreenState {
             KeyCode::Down => self.chosen += 1,
             _ => {}
         }
+
         self.chosen = self
             .chosen
             .min(self.listed_container_indices().count().saturating_sub(1));
@@ -280,11 +321,11 @@ impl ScreenState {
     }
 }
 
-/// The networks that a container is in, with their tenants and VLANs.
-pub(super) fn container_network_labels(one: &ContainerStats) -> Vec<String> {
-    let all = one.interfaces.iter().filter_map(|interface| {
+/// Returns a label for each network of a container, with the network's tenant and VLAN.
+pub(super) fn container_network_labels(container: &ContainerStats) -> Vec<String> {
+    let interface_labels = container.interfaces.iter().filter_map(|interface| {
         let name = interface.network.as_ref().or(interface.link.as_ref())?;
-        // The tenant comes first, so that its networks stand together.
+        // The tenant comes first, so that a tenant's networks sort next to each other.
         let name = match &interface.tenant {
             Some(tenant) => format!("{tenant}/{name}"),
             None => name.clone(),
@@ -294,11 +335,14 @@ pub(super) fn container_network_labels(one: &ContainerStats) -> Vec<String> {
             None => name,
         })
     });
-    let mut all: Vec<String> = all.chain(one.other_networks.clone()).collect();
-    all.sort();
-    all.dedup();
-    if all.is_empty() {
-        all.push("no network".into());
+
+    let mut labels: Vec<String> = interface_labels
+        .chain(container.other_networks.clone())
+        .collect();
+    labels.sort();
+    labels.dedup();
+    if labels.is_empty() {
+        labels.push("no network".into());
     }
-    all
+    labels
 }

@@ -1,4 +1,4 @@
-//! The drawings of `netpipe graph --access`: services, with arrows for the allowed and the denied paths.
+//! Renders `netpipe graph --access`: services, with arrows for allowed and denied traffic.
 
 mod layered_layout;
 mod svg;
@@ -16,10 +16,10 @@ use netpipe_observe::access::access_graph::{
     AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
 };
 
-/// The most ports that are written at an arrow.
+/// The maximum number of ports in an arrow's label.
 const MAX_PORTS_PER_LABEL: usize = 4;
 
-/// The most hosts that are named in a box.
+/// The maximum number of hosts that a service's box lists by name.
 const MAX_HOSTS_PER_LABEL: usize = 3;
 
 fn edge_colour_for_verdict(state: AccessVerdict) -> &'static str {
@@ -30,7 +30,8 @@ fn edge_colour_for_verdict(state: AccessVerdict) -> &'static str {
     }
 }
 
-/// The lengths of dashes and gaps, which tell the states apart without colour.
+/// Returns the SVG dash pattern for a verdict, so that verdicts can be distinguished without
+/// colour.
 fn edge_dash_pattern(state: AccessVerdict) -> Option<&'static str> {
     match state {
         AccessVerdict::Allowed => None,
@@ -54,29 +55,41 @@ fn format_edge_label(edge: &AllowedOrDeniedEdge) -> String {
     }
 }
 
-/// The lines below a service's name: where it runs, and what its lists mean that no arrow shows.
+/// Returns the lines below a service's name: its hosts, and those properties of its access lists
+/// that no arrow shows.
 fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     if node.kind != AccessNodeKind::Service {
         return Vec::new();
     }
+
     let hosts = match node.hosts.len() {
         ..=MAX_HOSTS_PER_LABEL => Vec::from_iter(node.hosts.iter().cloned()).join(", "),
         count => format!("{count} hosts"),
     };
-    let place = match node.containers {
+    let location = match node.containers {
         1 => format!("on {hosts}"),
         count => format!("{count} on {hosts}"),
     };
-    let summary = |(word, list): (&str, &Option<String>)| match list.as_deref() {
-        None => Some(format!("{word}: any")),
-        Some("none") => Some(format!("{word}: none")),
-        Some(list) => (list.rsplit(", ").next() == Some("watch")).then(|| format!("{word}: watch")),
+
+    let summarise = |(direction, list): (&str, &Option<String>)| match list.as_deref() {
+        None => Some(format!("{direction}: any")),
+        Some("none") => Some(format!("{direction}: none")),
+        Some(list) => {
+            (list.rsplit(", ").next() == Some("watch")).then(|| format!("{direction}: watch"))
+        }
     };
-    let lists = [("in", &node.inbound), ("out", &node.outbound)].into_iter();
-    let lists = Vec::from_iter(lists.filter_map(summary)).join(", ");
-    let services = node.services.iter().map(|name| format!("service {name}"));
-    let lines = services.chain([place, lists]);
-    lines.filter(|line| !line.is_empty()).collect()
+    let lists = [("in", &node.inbound), ("out", &node.outbound)]
+        .into_iter()
+        .filter_map(summarise)
+        .collect::<Vec<_>>()
+        .join(", ");
+
+    node.services
+        .iter()
+        .map(|name| format!("service {name}"))
+        .chain([location, lists])
+        .filter(|line| !line.is_empty())
+        .collect()
 }
 
 fn format_node_label(node: &AccessNode) -> String {
@@ -88,15 +101,16 @@ fn format_node_label(node: &AccessNode) -> String {
     .join("\n")
 }
 
-pub fn render_dot(all: &[AccessGraph]) -> String {
+pub fn render_dot(graphs: &[AccessGraph]) -> String {
     let mut out = String::from(
         "digraph netpipe {\n  rankdir=LR;\n  fontname=\"sans-serif\";\n  \
          node [fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
-    for (tenant, paths) in all.iter().enumerate() {
-        let title = dot::quote_string(&format!("tenant {}", paths.tenant));
+
+    for (tenant, graph) in graphs.iter().enumerate() {
+        let title = dot::quote_string(&format!("tenant {}", graph.tenant));
         let _ = writeln!(out, "  subgraph cluster_{tenant} {{\n    label={title};");
-        for (nth, node) in paths.nodes.iter().enumerate() {
+        for (index, node) in graph.nodes.iter().enumerate() {
             let shape = match node.kind {
                 AccessNodeKind::Service => "shape=box, style=rounded",
                 AccessNodeKind::Client | AccessNodeKind::Destination => "shape=ellipse",
@@ -104,10 +118,11 @@ pub fn render_dot(all: &[AccessGraph]) -> String {
             let text = dot::quote_string(&format_node_label(node));
             let _ = writeln!(
                 out,
-                "    t{tenant}n{nth} [label={text}, {shape}, color=\"{NEUTRAL_GREY}\"];"
+                "    t{tenant}n{index} [label={text}, {shape}, color=\"{NEUTRAL_GREY}\"];"
             );
         }
-        for edge in &paths.edges {
+
+        for edge in &graph.edges {
             let style = match edge.state {
                 AccessVerdict::Allowed => "solid",
                 AccessVerdict::Watched => "dotted",
@@ -127,20 +142,21 @@ pub fn render_dot(all: &[AccessGraph]) -> String {
     out + "}\n"
 }
 
-pub fn render_mermaid(all: &[AccessGraph]) -> String {
+pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
     let mut out = String::from("flowchart LR\n");
-    for (tenant, paths) in all.iter().enumerate() {
-        let title = mermaid::quote_string(&format!("tenant {}", paths.tenant));
+    for (tenant, graph) in graphs.iter().enumerate() {
+        let title = mermaid::quote_string(&format!("tenant {}", graph.tenant));
         let _ = writeln!(out, "  subgraph t{tenant}[{title}]");
-        for (nth, node) in paths.nodes.iter().enumerate() {
+        for (index, node) in graph.nodes.iter().enumerate() {
             let (open, close) = match node.kind {
                 AccessNodeKind::Service => ("[", "]"),
                 AccessNodeKind::Client | AccessNodeKind::Destination => ("([", "])"),
             };
             let text = mermaid::quote_string(&format_node_label(node));
-            let _ = writeln!(out, "    t{tenant}n{nth}{open}{text}{close}");
+            let _ = writeln!(out, "    t{tenant}n{index}{open}{text}{close}");
         }
-        for edge in &paths.edges {
+
+        for edge in &graph.edges {
             let arrow = match edge.state {
                 AccessVerdict::Allowed => "-->",
                 AccessVerdict::Watched => "-.->",
@@ -153,10 +169,11 @@ pub fn render_mermaid(all: &[AccessGraph]) -> String {
         }
         out.push_str("  end\n");
     }
-    for (nth, edge) in all.iter().flat_map(|paths| &paths.edges).enumerate() {
+
+    for (index, edge) in graphs.iter().flat_map(|graph| &graph.edges).enumerate() {
         let _ = writeln!(
             out,
-            "  linkStyle {nth} stroke:{}",
+            "  linkStyle {index} stroke:{}",
             edge_colour_for_verdict(edge.state)
         );
     }

@@ -1,4 +1,4 @@
-//! The paths as SVG: one part for each tenant, below a key.
+//! Renders access graphs as SVG: a legend, and below it a frame for each tenant.
 
 use std::fmt::Write as _;
 
@@ -18,51 +18,54 @@ use netpipe_observe::access::access_graph::{
 
 const MARGIN_PX: i32 = 20;
 
-/// The most pixels of a line of text in a box.
+/// The maximum width of a line of text in a box.
 const MAX_TEXT_WIDTH_PX: i32 = 220;
 
-/// The length of an arrow's head.
 const ARROWHEAD_LENGTH_PX: i32 = 8;
 
-pub fn render_svg(all: &[AccessGraph]) -> String {
+pub fn render_svg(graphs: &[AccessGraph]) -> String {
     let mut body = String::new();
     draw_text(&mut body, (MARGIN_PX, 30), "n", "netpipe");
-    let what = if all.is_empty() {
+    let subtitle = if graphs.is_empty() {
         "no container has an access list"
     } else {
         "who may connect to whom; \"in: any\" and \"out: any\" allow everything, and have no arrows"
     };
     let left = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
-    draw_text(&mut body, (left, 30), "p f", what);
-    let mut width = (left + FontStyle::Plain.text_width(what)).max(draw_legend(&mut body, all));
+    draw_text(&mut body, (left, 30), "p f", subtitle);
+    let mut width =
+        (left + FontStyle::Plain.text_width(subtitle)).max(draw_legend(&mut body, graphs));
+
     let mut top = 74;
-    for paths in all {
-        let layout = lay_out_tenant_access_graph(paths);
-        let title = format!("tenant {}", paths.tenant);
+    for graph in graphs {
+        let layout = lay_out_tenant_access_graph(graph);
+        let title = format!("tenant {}", graph.tenant);
         let w = layout.width.max(FontStyle::Name.text_width(&title)) + 2 * MARGIN_PX;
         let h = layout.height + 2 * MARGIN_PX + 22;
         let frame = Rect::new(MARGIN_PX, top, w, h);
+
         draw_rect(&mut body, frame, 10, "fill=\"#f6f8fa\" stroke=\"#d1d9e0\"");
         draw_text(&mut body, (2 * MARGIN_PX, top + 24), "n", &title);
         let x = 2 * MARGIN_PX;
         let y = top + MARGIN_PX + 22;
         let _ = writeln!(body, "<g transform=\"translate({x} {y})\">");
-        draw_tenant_graph(&mut body, paths, &layout);
+        draw_tenant_graph(&mut body, graph, &layout);
         body.push_str("</g>\n");
+
         (width, top) = (width.max(frame.right()), frame.bottom() + MARGIN_PX);
     }
     wrap_in_svg_document((width + MARGIN_PX, top), &body)
 }
 
-/// Draws the kinds of arrows that occur, and gives the right edge.
-fn draw_legend(out: &mut String, all: &[AccessGraph]) -> i32 {
+/// Draws a legend entry for each verdict that occurs, and returns the legend's right x.
+fn draw_legend(out: &mut String, graphs: &[AccessGraph]) -> i32 {
     let mut left = MARGIN_PX;
     for (state, meaning) in [
         (AccessVerdict::Allowed, "an entry allows it"),
         (AccessVerdict::Watched, "seen, and only watched"),
         (AccessVerdict::Denied, "tried, and denied"),
     ] {
-        let mut edges = all.iter().flat_map(|paths| &paths.edges);
+        let mut edges = graphs.iter().flat_map(|graph| &graph.edges);
         if edges.any(|edge| edge.state == state) {
             draw_line(out, &format!("M{left} 52h28"), state);
             draw_arrowhead(
@@ -78,24 +81,25 @@ fn draw_legend(out: &mut String, all: &[AccessGraph]) -> i32 {
     left
 }
 
-/// The edges between different nodes. Allowed ones come first, so that they lead from left to right.
-fn sorted_edges_without_self_loops(paths: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
-    let mut all = Vec::from_iter(paths.edges.iter().filter(|edge| edge.from != edge.to));
-    all.sort_by_key(|edge| edge.state);
-    all
+/// Returns the edges between different nodes. Allowed edges come first, so that the layout directs
+/// them from left to right.
+fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
+    let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
+    edges.sort_by_key(|edge| edge.state);
+    edges
 }
 
-/// The lines below a node's name. The paths between the replicas of a service are among them.
-fn format_detail_lines(paths: &AccessGraph, nth: usize) -> Vec<String> {
-    let own = paths
+/// Returns the lines below a node's name, including the traffic between a service's replicas.
+fn format_detail_lines(graph: &AccessGraph, index: usize) -> Vec<String> {
+    let replica_lines = graph
         .edges
         .iter()
-        .filter(|it| (it.from, it.to) == (nth, nth));
-    let own = own.map(|edge| format!("to replicas: {}", format_edge_label(edge)));
-    let all = format_node_hosts_and_access_lists(&paths.nodes[nth])
+        .filter(|edge| (edge.from, edge.to) == (index, index))
+        .map(|edge| format!("to replicas: {}", format_edge_label(edge)));
+    format_node_hosts_and_access_lists(&graph.nodes[index])
         .into_iter()
-        .chain(own);
-    all.map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
+        .chain(replica_lines)
+        .map(|line| FontStyle::Small.truncate_to_width(&line, MAX_TEXT_WIDTH_PX))
         .collect()
 }
 
@@ -103,9 +107,9 @@ fn truncated_node_name(node: &AccessNode) -> String {
     FontStyle::Name.truncate_to_width(&node.name, MAX_TEXT_WIDTH_PX)
 }
 
-pub(super) fn lay_out_tenant_access_graph(paths: &AccessGraph) -> LayeredLayout {
-    let item = |(nth, node): (usize, &AccessNode)| {
-        let lines = format_detail_lines(paths, nth);
+pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
+    let to_layout_node = |(index, node): (usize, &AccessNode)| {
+        let lines = format_detail_lines(graph, index);
         let widths = lines.iter().map(|line| FontStyle::Small.text_width(line));
         LayoutNode {
             w: widths.fold(
@@ -116,50 +120,54 @@ pub(super) fn lay_out_tenant_access_graph(paths: &AccessGraph) -> LayeredLayout 
             is_first: node.kind == AccessNodeKind::Client,
         }
     };
-    let arrow = |edge: &AllowedOrDeniedEdge| LayoutEdge {
+    let to_layout_edge = |edge: &AllowedOrDeniedEdge| LayoutEdge {
         from: edge.from,
         to: edge.to,
         w: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
     };
-    let items = Vec::from_iter(paths.nodes.iter().enumerate().map(item));
+
+    let nodes = Vec::from_iter(graph.nodes.iter().enumerate().map(to_layout_node));
     layered_layout::compute_layout(
-        &items,
+        &nodes,
         &Vec::from_iter(
-            sorted_edges_without_self_loops(paths)
+            sorted_edges_without_self_loops(graph)
                 .into_iter()
-                .map(arrow),
+                .map(to_layout_edge),
         ),
     )
 }
 
-fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayout) {
-    for (edge, route) in sorted_edges_without_self_loops(paths)
+fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayout) {
+    for (edge, geometry) in sorted_edges_without_self_loops(graph)
         .into_iter()
         .zip(&layout.routes)
     {
-        let from = &paths.nodes[edge.from].name;
-        let to = &paths.nodes[edge.to].name;
+        let from = &graph.nodes[edge.from].name;
+        let to = &graph.nodes[edge.to].name;
         let mut title = format!("{from} to {to}, {}", edge.state.as_str());
         title.extend(edge.ports.iter().map(|port| format!(" {port}")));
         title.extend(edge.packets.map(|count| format!(", {count} packets")));
         let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
-        draw_arrow(out, edge, route);
+        draw_arrow(out, edge, geometry);
         out.push_str("</g>\n");
     }
-    for (nth, (node, place)) in paths.nodes.iter().zip(&layout.boxes).enumerate() {
+
+    for (index, (node, area)) in graph.nodes.iter().zip(&layout.boxes).enumerate() {
         let mut title = node.name.clone();
         title.extend(node.inbound.iter().map(|list| format!("\nin: {list}")));
         title.extend(node.outbound.iter().map(|list| format!("\nout: {list}")));
         let _ = write!(out, "<g><title>{}</title>", escape_xml(&title));
+
         let (radius, fill) = match node.kind {
             AccessNodeKind::Service => (6, "#ffffff"),
             AccessNodeKind::Client | AccessNodeKind::Destination => (14, "#ddebf7"),
         };
-        let look = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
-        draw_rect(out, *place, radius, &look);
-        let lines = format_detail_lines(paths, nth);
-        let x = place.x + 12;
-        let mut y = lines.iter().fold(2 * place.center_y() + 8, |y, _| y - 13) / 2;
+        let attributes = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
+        draw_rect(out, *area, radius, &attributes);
+
+        let lines = format_detail_lines(graph, index);
+        let x = area.x + 12;
+        let mut y = lines.iter().fold(2 * area.center_y() + 8, |y, _| y - 13) / 2;
         draw_text(out, (x, y), "n", &truncated_node_name(node));
         for line in lines {
             y += 13;
@@ -169,60 +177,63 @@ fn draw_tenant_graph(out: &mut String, paths: &AccessGraph, layout: &LayeredLayo
     }
 }
 
-fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, route: &ArrowGeometry) {
-    let mut points = route.points.clone();
-    let (end, length) = if route.is_backwards {
+fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
+    let mut points = geometry.points.clone();
+    let (end, length) = if geometry.is_backwards {
         (0, -ARROWHEAD_LENGTH_PX)
     } else {
         (points.len() - 1, ARROWHEAD_LENGTH_PX)
     };
     let tip = points[end];
     points[end].0 -= length;
+
     let mut path = format!("M{} {}", points[0].0, points[0].1);
-    for (nth, pair) in points.windows(2).enumerate() {
+    for (index, pair) in points.windows(2).enumerate() {
         let (x1, y1) = pair[0];
         let (x2, y2) = pair[1];
-        let half = i32::midpoint(x1, x2);
-        let _ = match nth % 2 {
-            0 => write!(path, "C{half} {y1} {half} {y2} {x2} {y2}"),
+        let mid_x = i32::midpoint(x1, x2);
+        let _ = match index % 2 {
+            0 => write!(path, "C{mid_x} {y1} {mid_x} {y2} {x2} {y2}"),
             _ => write!(path, "H{x2}"),
         };
     }
     draw_line(out, &path, edge.state);
     draw_arrowhead(out, tip, length, edge.state);
-    let place = route.label;
+
+    let area = geometry.label;
     let colour = edge_colour_for_verdict(edge.state);
-    let look = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
-    draw_rect(out, place, 9, &look);
+    let attributes = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
+    draw_rect(out, area, 9, &attributes);
     draw_text(
         out,
-        (place.x + 6, place.center_y() + 4),
+        (area.x + 6, area.center_y() + 4),
         "c",
         &format_edge_label(edge),
     );
 }
 
 fn draw_line(out: &mut String, path: &str, state: AccessVerdict) {
-    let dashes = edge_dash_pattern(state).map(|it| format!(" stroke-dasharray=\"{it}\""));
+    let dashes = edge_dash_pattern(state)
+        .map(|pattern| format!(" stroke-dasharray=\"{pattern}\""))
+        .unwrap_or_default();
     let colour = edge_colour_for_verdict(state);
-    let dashes = dashes.unwrap_or_default();
     let _ = write!(
         out,
         "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"{dashes}/>"
     );
 }
 
-/// A head that points right, or left with a negative length.
+/// Draws an arrowhead that points right, or left if `length` is negative.
 fn draw_arrowhead(out: &mut String, (x, y): (i32, i32), length: i32, state: AccessVerdict) {
     let back = -length;
     let colour = edge_colour_for_verdict(state);
     let _ = write!(out, "<path d=\"M{x} {y}l{back} -4v8z\" fill=\"{colour}\"/>");
 }
 
-fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, look: &str) {
+fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, attributes: &str) {
     let _ = write!(
         out,
-        "<rect x=\"{x}\" y=\"{y}\" width=\"{w}\" height=\"{h}\" rx=\"{radius}\" {look}/>"
+        "<rect x=\"{x}\" y=\"{y}\" width=\"{w}\" height=\"{h}\" rx=\"{radius}\" {attributes}/>"
     );
 }
 

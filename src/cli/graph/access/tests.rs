@@ -1,3 +1,5 @@
+//! Tests of the layout and the output formats of access graphs.
+
 use std::path::Path;
 
 use super::super::shapes::Rect;
@@ -7,20 +9,21 @@ use netpipe_observe::access::access_graph::{
     AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
 };
 
-/// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
+/// Builds a graph from lines of the form `FROM TO PORTS STATE`. A client's name starts with `<`,
+/// and a destination's with `>`.
 fn parse_access_graph(lines: &str) -> AccessGraph {
-    let mut words = Vec::new();
+    let mut names = Vec::new();
     let mut edges = Vec::new();
     for line in lines.lines() {
         let [from, to, ports, state] = Vec::from_iter(line.split_whitespace())[..] else {
             continue;
         };
-        let [from, to] = [from, to].map(|word| {
-            let known = words.iter().position(|known| *known == word);
-            words.extend(known.is_none().then_some(word));
-            known.unwrap_or(words.len() - 1)
+        let [from, to] = [from, to].map(|name| {
+            let position = names.iter().position(|known| *known == name);
+            names.extend(position.is_none().then_some(name));
+            position.unwrap_or(names.len() - 1)
         });
-        let all = [
+        let verdicts = [
             AccessVerdict::Allowed,
             AccessVerdict::Watched,
             AccessVerdict::Denied,
@@ -28,18 +31,22 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
         edges.push(AllowedOrDeniedEdge {
             from,
             to,
-            state: all.into_iter().find(|it| it.as_str() == state).unwrap(),
+            state: verdicts
+                .into_iter()
+                .find(|verdict| verdict.as_str() == state)
+                .unwrap(),
             ports: ports.split(',').map(Into::into).collect(),
             packets: None,
         });
     }
-    let node = |word: &str| AccessNode {
-        kind: match word.as_bytes()[0] {
+
+    let to_node = |name: &str| AccessNode {
+        kind: match name.as_bytes()[0] {
             b'<' => AccessNodeKind::Client,
             b'>' => AccessNodeKind::Destination,
             _ => AccessNodeKind::Service,
         },
-        name: word.trim_start_matches(['<', '>']).into(),
+        name: name.trim_start_matches(['<', '>']).into(),
         containers: 1,
         hosts: ["h1".into()].into(),
         services: [].into(),
@@ -48,12 +55,13 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
     };
     AccessGraph {
         tenant: "shop".into(),
-        nodes: words.into_iter().map(node).collect(),
+        nodes: names.into_iter().map(to_node).collect(),
         edges,
     }
 }
 
-/// Ten services, with a circle, two arrows between the same ends, and a path between replicas.
+/// A sample of ten services, with a cycle, two arrows between the same nodes, and traffic between
+/// replicas.
 const SAMPLE_SHOP_EDGES: &str = "
     <any proxy 80,443 allowed
     <lan proxy 8080 allowed
@@ -79,45 +87,54 @@ const SAMPLE_SHOP_EDGES: &str = "
     backup >*.amazonaws.com 443 allowed
     db >203.0.113.9 443 denied";
 
-fn rects_overlap(one: &Rect, other: &Rect) -> bool {
-    one.x < other.right()
-        && other.x < one.right()
-        && one.y < other.bottom()
-        && other.y < one.bottom()
+fn rects_overlap(a: &Rect, b: &Rect) -> bool {
+    a.x < b.right() && b.x < a.right() && a.y < b.bottom() && b.y < a.bottom()
 }
 
 #[test]
 fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
-    let paths = parse_access_graph(SAMPLE_SHOP_EDGES);
-    let layout = super::svg::lay_out_tenant_access_graph(&paths);
+    let graph = parse_access_graph(SAMPLE_SHOP_EDGES);
+    let layout = super::svg::lay_out_tenant_access_graph(&graph);
+
     let labels = layout.routes.iter().map(|route| &route.label);
-    let all = Vec::from_iter(layout.boxes.iter().chain(labels));
-    for (nth, one) in all.iter().enumerate() {
-        assert!(all[..nth].iter().all(|other| !rects_overlap(one, other)));
-        assert!(one.y >= 0 && one.bottom() <= layout.height + 1 && one.right() <= layout.width);
+    let areas = Vec::from_iter(layout.boxes.iter().chain(labels));
+    for (index, area) in areas.iter().enumerate() {
+        assert!(
+            areas[..index]
+                .iter()
+                .all(|other| !rects_overlap(area, other))
+        );
+        assert!(area.y >= 0 && area.bottom() <= layout.height + 1 && area.right() <= layout.width);
     }
+
     let touches = |(x, y): (i32, i32), area: &Rect| {
         (x == area.x || x == area.right()) && (area.y..area.bottom()).contains(&y)
     };
-    for edge in paths.edges.iter().filter(|edge| edge.from != edge.to) {
+    for edge in graph.edges.iter().filter(|edge| edge.from != edge.to) {
         assert!(layout.routes.iter().any(|route| {
             let mut ends = [route.points[0], *route.points.last().unwrap()];
             ends.rotate_left(route.is_backwards.into());
             touches(ends[0], &layout.boxes[edge.from]) && touches(ends[1], &layout.boxes[edge.to])
         }));
     }
+
     let backwards = layout.routes.iter().filter(|route| route.is_backwards);
     assert_eq!(backwards.count(), 1);
 }
 
 #[test]
 fn every_format_tells_the_states_apart_and_quotes_names() {
-    let all = [
+    let graphs = [
         parse_access_graph(SAMPLE_SHOP_EDGES),
         parse_access_graph("a\"<b c 80 allowed"),
         parse_access_graph(""),
     ];
-    for drawing in [render_svg(&all), render_dot(&all), render_mermaid(&all)] {
+
+    for drawing in [
+        render_svg(&graphs),
+        render_dot(&graphs),
+        render_mermaid(&graphs),
+    ] {
         for text in ["80, 443", "15672 watched", "22, 23, 80 +2 denied", "16379"] {
             assert!(drawing.contains(text), "{text} in {drawing}");
         }
@@ -149,14 +166,16 @@ fn the_example_is_this_drawing() {
         node.inbound = (!inbound.is_empty()).then(|| inbound.into());
         node.outbound = outbound.map(Into::into);
     }
+
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/access.svg");
-    let drawn = render_svg(&[example]);
+    let rendered = render_svg(&[example]);
     if std::env::var_os("NETPIPE_DRAW_EXAMPLE").is_some() {
-        std::fs::write(&path, &drawn).unwrap();
+        std::fs::write(&path, &rendered).unwrap();
     }
-    let kept = std::fs::read_to_string(&path).unwrap_or_default();
+
+    let committed = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
-        kept == drawn,
+        committed == rendered,
         "it is old: NETPIPE_DRAW_EXAMPLE=1 cargo test --lib the_example_is"
     );
 }
