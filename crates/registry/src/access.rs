@@ -1,4 +1,5 @@
-//! The access lists that apply to an attachment, and the names by which the lists of others know it.
+//! The access lists that apply to an attachment, and the names by which DNS and other containers'
+//! lists refer to the attachment.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,13 +10,14 @@ use netpipe_spec::{
 };
 
 impl AttachmentRecord {
-    /// The far end of a link in a tenant's network: its port in the router, or on the bridge of its VLAN.
+    /// Returns the name of the peer of a link in a tenant's network: the port in the router, or the
+    /// port on the bridge for a VLAN network.
     pub fn tenant_port_name(&self) -> Option<&IfName> {
-        let on_bridge = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
-        self.router_port.as_ref().or(on_bridge)
+        let bridge_port = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
+        self.router_port.as_ref().or(bridge_port)
     }
 
-    /// Its own lists, without its network's.
+    /// Returns the attachment's own access lists, without the network's defaults.
     pub fn own_access_lists(&self) -> AccessLists {
         AccessLists {
             inbound: self.inbound.clone(),
@@ -23,18 +25,21 @@ impl AttachmentRecord {
         }
     }
 
-    /// Its own list `in`, or else its network's. None allows everything.
+    /// Returns the inbound list in effect: the attachment's own list, or else the network's
+    /// default. `None` allows everything.
     pub fn effective_inbound_list(&self, network: &NetworkSpec) -> Option<InboundList> {
         InboundList::effective_list(self.inbound.as_ref(), network.inbound.as_ref())
     }
 
-    /// The same for the list `out`.
+    /// Returns the outbound list in effect: the attachment's own list, or else the network's
+    /// default. `None` allows everything.
     pub fn effective_outbound_list(&self, network: &NetworkSpec) -> Option<OutboundList> {
         OutboundList::effective_list(self.outbound.as_ref(), network.outbound.as_ref())
     }
 
-    /// Its target's DNS name. A process and a file have none, and the target is a placeholder until Docker has
-    /// reported the container.
+    /// Returns the DNS name of the attachment's target. A process, a namespace file and the host
+    /// have no name, and neither does a placeholder target whose container Docker has not reported
+    /// yet.
     pub fn target_dns_name(&self) -> Option<&str> {
         match &self.owner.target {
             _ if self.awaits_engine_move() => None,
@@ -44,72 +49,86 @@ impl AttachmentRecord {
         }
     }
 
-    /// Its addresses, each with the tenant in which it has them; none outside a tenant.
+    /// Returns each of the attachment's addresses paired with its tenant. Empty if the attachment
+    /// is not in a tenant.
     pub fn tenant_addresses(&self) -> impl Iterator<Item = (&TenantName, IpAddr)> {
-        let all = self.addresses.iter();
-        all.filter_map(|it| Some((self.tenant.as_ref()?, it.ip())))
+        self.addresses
+            .iter()
+            .filter_map(|address| Some((self.tenant.as_ref()?, address.ip())))
     }
 
-    /// Its Compose service, by whichever way it was connected.
+    /// Returns the container's Compose service, from the record itself or from the DNS settings of
+    /// a Docker network.
     pub fn compose_service(&self) -> Option<&str> {
-        let of_docker = self.dns.as_ref().and_then(|dns| dns.service.as_ref());
-        Some(self.service.as_ref().or(of_docker)?.as_str())
+        let docker_service = self.dns.as_ref().and_then(|dns| dns.service.as_ref());
+        Some(self.service.as_ref().or(docker_service)?.as_str())
     }
 
-    /// Its Compose project and service. In records of version 0.4.0, the DNS settings or the container's name tell.
+    /// Returns the container's Compose project and service. For records of version 0.4.0, these are
+    /// derived from the DNS settings or from the container's name.
     pub fn compose_project_and_service(&self) -> Option<(&str, &str)> {
-        if let Some(role) = &self.compose {
-            return Some((role.project.as_str(), role.service.as_str()));
+        if let Some(identity) = &self.compose {
+            return Some((identity.project.as_str(), identity.service.as_str()));
         }
-        if let Some((project, service)) = self.dns.as_ref().and_then(|it| it.compose.as_ref()) {
+        if let Some((project, service)) = self.dns.as_ref().and_then(|dns| dns.compose.as_ref()) {
             return Some((project.as_str(), service.as_str()));
         }
-        let (start, number) = self.target_dns_name()?.rsplit_once(['-', '_'])?;
+
+        let (project_and_service, number) = self.target_dns_name()?.rsplit_once(['-', '_'])?;
         let service = self.compose_service()?;
-        let project = start.strip_suffix(service)?.strip_suffix(['-', '_'])?;
+        let project = project_and_service
+            .strip_suffix(service)?
+            .strip_suffix(['-', '_'])?;
         number.parse::<u32>().is_ok().then_some((project, service))
     }
 
-    /// Whether its container is a one-off job of Compose.
+    /// Returns whether the container is a one-off Compose container (`docker compose run`).
     pub fn is_compose_job(&self) -> bool {
-        self.compose.iter().any(|role| !role.job_of.is_empty())
+        self.compose
+            .iter()
+            .any(|identity| !identity.job_of.is_empty())
     }
 
-    /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
+    /// Returns the names by which an inbound list's entries match this attachment. Only a member
+    /// host has the name `host`, which no container can claim.
     pub fn access_list_names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
         names.extend(self.services().map(|service| service.name.to_string()));
-        let of_job = self.compose.iter().flat_map(|role| &role.job_of);
-        names.extend(of_job.map(|name| name.as_str().to_ascii_lowercase()));
+        let job_names = self.compose.iter().flat_map(|identity| &identity.job_of);
+        names.extend(job_names.map(|name| name.as_str().to_ascii_lowercase()));
+
         names.remove(HOST_KEYWORD);
-        names.extend(self.is_host_target().then(|| HOST_KEYWORD.to_owned()));
+        if self.is_host_target() {
+            names.insert(HOST_KEYWORD.to_owned());
+        }
         names
     }
 
-    /// The name of its container. Until Docker has reported the start, the record has it only among the DNS names,
-    /// after the short id.
+    /// Returns the container's name. Until Docker has reported the container's start, the record
+    /// has the name only as its second DNS name, after the short ID.
     pub fn container_name(&self) -> Option<&str> {
-        let joined = self.dns.as_ref().filter(|_| self.awaits_engine_move());
-        let name = joined.and_then(|dns| dns.names.get(1));
-        self.target_dns_name().or(name.map(|it| it.as_str()))
+        let pending_dns = self.dns.as_ref().filter(|_| self.awaits_engine_move());
+        let name = pending_dns.and_then(|dns| dns.names.get(1));
+        self.target_dns_name().or(name.map(|alias| alias.as_str()))
     }
 
-    /// The target by which its namespace is found, also before Docker has reported the start.
+    /// Returns the target through which the attachment's namespace can be found, even before Docker
+    /// has reported the container's start.
     pub fn current_target(&self) -> Target {
-        let name = self.container_name().filter(|_| self.awaits_engine_move());
-        name.map_or_else(
-            || self.owner.target.clone(),
-            |it| Target::Container(it.into()),
-        )
+        match self.container_name() {
+            Some(name) if self.awaits_engine_move() => Target::Container(name.into()),
+            _ => self.owner.target.clone(),
+        }
     }
 
-    /// All its names in lower case, which DNS answers.
+    /// Returns all names that DNS resolves to this attachment, in lower case.
     pub fn dns_names(&self) -> BTreeSet<String> {
         let automatic = self.dns.iter().flat_map(|dns| &dns.names);
         let aliases = self.aliases.iter().chain(&self.service).chain(automatic);
-        let all = aliases
+        aliases
             .map(|alias| alias.as_str())
-            .chain(self.target_dns_name());
-        all.map(str::to_ascii_lowercase).collect()
+            .chain(self.target_dns_name())
+            .map(str::to_ascii_lowercase)
+            .collect()
     }
 }

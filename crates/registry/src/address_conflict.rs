@@ -1,8 +1,9 @@
-//! Addresses with more than one holder.
+//! Addresses that have more than one owner.
 //!
-//! A store that has lost records may give an address out a second time. Nobody is cut off for that: the
-//! later claim is recorded as a rival of the holder, and takes its place when the holder goes. So the
-//! address is never free while one of them has it.
+//! A store that has lost records may allocate an address a second time. Neither owner is
+//! disconnected for that. The later claim is recorded as a rival of the first owner, and takes over
+//! when the first owner releases the address. The address is therefore never free while any owner
+//! still uses it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +19,7 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 use netpipe_sys::link::Link;
 
 impl AddressRecord {
-    /// The holder, and after it its rivals.
+    /// Flattens the record into one record per owner: the first owner, followed by its rivals.
     pub fn into_owners(mut self) -> Vec<Self> {
         let rivals = self.rival.take().map(|rival| rival.into_owners());
         let rivals = rivals.into_iter().flatten();
@@ -26,66 +27,80 @@ impl AddressRecord {
     }
 
     /// The inverse of [`AddressRecord::into_owners`].
-    pub(super) fn from_owners(all: Vec<Self>) -> Option<Self> {
-        all.into_iter().rev().fold(None, |rival, one| {
+    pub(super) fn from_owners(owners: Vec<Self>) -> Option<Self> {
+        owners.into_iter().rev().fold(None, |rival, owner| {
             let rival = rival.map(Box::new);
-            Some(Self { rival, ..one })
+            Some(Self { rival, ..owner })
         })
     }
 
-    /// The host of the holder; none for a reservation of `ip reserve`.
+    /// Returns the host of the address's first owner, or `None` for a reservation by `ip reserve`.
     pub fn owner_host(&self) -> Option<&str> {
-        let owner = self.owner.as_ref().map(|owner| owner.host.as_str());
-        let link = self.holder.as_ref().map(|link| link.host.as_str());
-        owner.or(link).or_else(|| self.host_in_note())
+        let attachment_host = self
+            .owner
+            .as_ref()
+            .map(|attachment_host| attachment_host.host.as_str());
+        let link_host = self
+            .holder
+            .as_ref()
+            .map(|link_host| link_host.host.as_str());
+        attachment_host
+            .or(link_host)
+            .or_else(|| self.host_in_note())
     }
 
-    /// The host whose engine has reserved the address.
+    /// Returns the host whose container engine reserved the address, as named in the record's note.
     fn host_in_note(&self) -> Option<&str> {
         let note = self.note.as_deref()?;
-        let named = match ReservationNote::from(note) {
+        let owner_path = match ReservationNote::from(note) {
             ReservationNote::Compose(service) => service,
             _ => note.strip_prefix(OWNER_MARK_PREFIX)?,
         };
-        Some(named.split_once('/')?.0)
+        Some(owner_path.split_once('/')?.0)
     }
 
-    /// Whether it is only kept for the next start of one of Docker's containers.
+    /// Returns whether the address is only being kept for the next start of a stopped Docker
+    /// container.
     pub fn is_for_stopped_container(&self) -> bool {
         let note = self.note.as_deref().map(ReservationNote::from);
         self.owner.is_none()
-            && matches!(note, Some(ReservationNote::Docker(_, holder)) if !holder.uses)
+            && matches!(note, Some(ReservationNote::Docker(_, reservation)) if !reservation.uses)
     }
 
-    /// Whether the holder or a rival is of that host.
+    /// Returns whether the first owner or any rival is on `host`.
     pub fn has_owner_on_host(&self, host: &str) -> bool {
         self.owner_host() == Some(host)
             || self
                 .rival
                 .as_ref()
-                .is_some_and(|it| it.has_owner_on_host(host))
+                .is_some_and(|rival| rival.has_owner_on_host(host))
     }
 
-    /// Whether the holder or a rival is that attachment.
+    /// Returns whether the first owner or any rival is the attachment `owner`.
     pub(super) fn has_owner(&self, owner: &AttachmentId) -> bool {
         self.owner.as_ref() == Some(owner)
-            || self.rival.as_ref().is_some_and(|it| it.has_owner(owner))
+            || self
+                .rival
+                .as_ref()
+                .is_some_and(|rival| rival.has_owner(owner))
     }
 
-    /// What is left of one holder without a host: a reservation that is not the host's stays.
+    /// Returns what remains of a single owner's record after removing `host`. If the owner on
+    /// `host` had borrowed a reservation that is not tied to that host, the reservation remains.
     pub(super) fn without_owner_on_host(self, host: &str) -> Option<Self> {
         if self.owner_host() != Some(host) {
             return Some(self);
         }
-        let stays = self.reserved && self.host_in_note() != Some(host);
-        stays.then(|| Self::new_reservation(self.note))
+        let keeps_reservation = self.reserved && self.host_in_note() != Some(host);
+        keeps_reservation.then(|| Self::new_reservation(self.note))
     }
 
-    /// The holder in words.
+    /// Describes the address's first owner, for messages.
     pub fn describe_owner(&self) -> String {
         if let Some(link) = &self.holder {
             return link.to_string();
         }
+
         let note = self.note.as_deref().unwrap_or_default();
         match (&self.owner, ReservationNote::from(note)) {
             (Some(owner), _) => format!(
@@ -94,19 +109,19 @@ impl AddressRecord {
                 owner.target,
                 escape_and_truncate(&owner.host)
             ),
-            (None, ReservationNote::Docker(host, holder)) => format!(
+            (None, ReservationNote::Docker(host, container)) => format!(
                 "the container `{}` of Docker on host `{}`",
-                escape_and_truncate(&holder.name),
+                escape_and_truncate(&container.name),
                 escape_and_truncate(host)
             ),
             (None, ReservationNote::Service(name)) => {
                 format!("the service `{}`", escape_and_truncate(name))
             }
             (None, _) => match note.strip_prefix(OWNER_MARK_PREFIX) {
-                Some(holder) if self.is_engine_reservation() => {
-                    format!("`{}` of CNI", escape_and_truncate(holder))
+                Some(owner_name) if self.is_engine_reservation() => {
+                    format!("`{}` of CNI", escape_and_truncate(owner_name))
                 }
-                Some(holder) => format!("`{}`", escape_and_truncate(holder)),
+                Some(owner_name) => format!("`{}`", escape_and_truncate(owner_name)),
                 None => "a reservation of `netpipe ip reserve`".into(),
             },
         }
@@ -114,58 +129,64 @@ impl AddressRecord {
 }
 
 impl AttachmentRecord {
-    /// The start of a record for [`Registry::adopt_attachment`], from the interface in the target. All optional fields
-    /// have their defaults, as in a record of an earlier release.
+    /// Builds a minimal record for [`Registry::adopt_attachment`] from the existing `interface` in
+    /// the target. All optional fields have their defaults, as in a record of an earlier release.
     pub fn from_existing_link(
         owner: &AttachmentId,
         kind: LinkKind,
         link: &IfName,
-        inside: &Link,
+        interface: &Link,
     ) -> Result<Self> {
         let fields = serde_json::json!({
             "version": RECORD_VERSION, "state": RecordState::Active, "boot_id": "", "netns_cookie": 0,
             "host": owner.host, "target": owner.target, "ifname": owner.ifname,
-            "kind": kind, "link": link, "mac": inside.mac, "mtu": inside.mtu,
+            "kind": kind, "link": link, "mac": interface.mac, "mtu": interface.mtu,
         });
         decode(&keys::attachment_key(owner), fields.to_string().as_bytes())
     }
 }
 
-/// The operation that leaves an address with these holders.
-pub(super) fn build_set_owners_op(key: &[u8], holders: Vec<AddressRecord>) -> Result<Op> {
-    Ok(match AddressRecord::from_owners(holders) {
-        Some(held) => Op::put(key, encode(&held)?),
+/// Builds the operation that stores exactly these owners for an address, or deletes the address's
+/// key if there are no owners.
+pub(super) fn build_set_owners_op(key: &[u8], owners: Vec<AddressRecord>) -> Result<Op> {
+    Ok(match AddressRecord::from_owners(owners) {
+        Some(record) => Op::put(key, encode(&record)?),
         None => Op::delete(key),
     })
 }
 
-/// An address of this host that has several holders, or no entry for the attachment that has it.
+/// An address on this host that has several owners, or whose records do not list the attachment
+/// that uses it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisputedAddress {
     pub network: NetworkName,
     pub ip: IpAddr,
-    /// Its recorded holders in all address spaces of its segment.
+    /// The address's recorded owners, from all address spaces of its segment.
     pub holders: Vec<AddressRecord>,
-    /// The attachment that has it, and is not among them.
+    /// The attachment that uses the address but is missing from `owners`, if any.
     pub unlisted: Option<AttachmentId>,
 }
 
 impl Registry<'_> {
-    /// Changes the holders of an address by compare-and-swap.
+    /// Applies `change` to the list of an address's owners, retrying by compare-and-swap.
     pub fn update_address_owners(
         &self,
         key: &[u8],
         change: impl Fn(&mut Vec<AddressRecord>),
     ) -> Result<()> {
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let seen = self.read_versioned_address(key)?;
-            let revision = seen.as_ref().map_or(0, |seen| seen.revision);
-            let before = seen.map(|seen| seen.held.into_owners()).unwrap_or_default();
+            let stored = self.read_versioned_address(key)?;
+            let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let before = stored
+                .map(|stored| stored.held.into_owners())
+                .unwrap_or_default();
+
             let mut after = before.clone();
             change(&mut after);
             if after == before {
                 return Ok(());
             }
+
             let txn = Txn::when([Compare::mod_revision_equals(key, revision)]);
             if self
                 .kv
@@ -178,33 +199,41 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Lists an attachment among the holders of its addresses, after those that are there.
+    /// Adds an attachment to the owners of each of its addresses, after any existing owners. If the
+    /// attachment uses a reserved address, it borrows the reservation instead.
     pub fn add_as_address_owner(&self, record: &AttachmentRecord) -> Result<()> {
         let (Some(network), owner) = (&record.network, &record.owner) else {
             return Ok(());
         };
+
         for ip in record.all_addresses().map(ipnetwork::IpNetwork::ip) {
-            self.update_address_owners(&keys::address_key(network, ip), |all| {
-                if all.iter().any(|one| one.owner.as_ref() == Some(owner)) {
+            self.update_address_owners(&keys::address_key(network, ip), |owners| {
+                if owners
+                    .iter()
+                    .any(|entry| entry.owner.as_ref() == Some(owner))
+                {
                     return;
                 }
-                let is_lent =
-                    |one: &AddressRecord| record.reserved.contains(&ip) && one.owner.is_none();
-                match all.iter_mut().find(|one| is_lent(one)) {
-                    Some(lent) => *lent = lent.clone().with_borrower(owner),
-                    None => all.push(AddressRecord::new_owned_by(owner)),
+
+                let is_borrowable =
+                    |entry: &AddressRecord| record.reserved.contains(&ip) && entry.owner.is_none();
+                match owners.iter_mut().find(|entry| is_borrowable(entry)) {
+                    Some(reservation) => *reservation = reservation.clone().with_borrower(owner),
+                    None => owners.push(AddressRecord::new_owned_by(owner)),
                 }
             })?;
         }
         Ok(())
     }
 
-    /// Records an attachment that the kernel has already, whoever else has its addresses.
+    /// Writes the record of an attachment that already exists in the kernel, even if its addresses
+    /// have other owners.
     pub fn adopt_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
         let mut ops = veth_index::build_update_ops(None, record)?;
         ops.push(Op::put(key.clone(), encode(record)?));
         ops.push(crate::build_link_user_put_op(record));
+
         let txn = Txn::when([Compare::key_missing(key)]).then(ops);
         if self.kv.txn(&txn)?.succeeded {
             self.add_as_address_owner(record)
@@ -213,85 +242,104 @@ impl Registry<'_> {
         }
     }
 
-    /// The disputed ones among the addresses of these attachments, and among the keys `others`.
+    /// Returns the disputed addresses among the addresses of `records` and the address keys in
+    /// `other_keys`.
     pub fn find_disputed_addresses(
         &self,
         records: &[AttachmentRecord],
-        mut others: BTreeSet<Vec<u8>>,
+        mut other_keys: BTreeSet<Vec<u8>>,
     ) -> Result<Vec<DisputedAddress>> {
-        let mut segments: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
-        let mut had = Vec::new();
-        for record in records.iter().filter(|one| !one.is_unfinished()) {
+        let mut spaces_by_network: BTreeMap<&NetworkName, Vec<NetworkName>> = BTreeMap::new();
+        let mut used_addresses = Vec::new();
+        for record in records.iter().filter(|record| !record.is_unfinished()) {
             let Some(network) = &record.network else {
                 continue;
             };
-            if !segments.contains_key(network) {
-                segments.insert(network, self.network_address_spaces(network)?);
+            if !spaces_by_network.contains_key(network) {
+                spaces_by_network.insert(network, self.network_address_spaces(network)?);
             }
-            let spaces = segments.get(network).into_iter().flatten();
-            // Leased addresses are left out: an expired lease may belong to another attachment by now.
+            let spaces = spaces_by_network.get(network).into_iter().flatten();
+
+            // Skip leased addresses: an expired lease may belong to another attachment by now.
             for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
-                let keys: Vec<_> = spaces.clone().map(|it| keys::address_key(it, ip)).collect();
+                let keys: Vec<_> = spaces
+                    .clone()
+                    .map(|space| keys::address_key(space, ip))
+                    .collect();
                 for key in &keys {
-                    others.remove(key);
+                    other_keys.remove(key);
                 }
-                had.push((record, network, ip, keys));
+                used_addresses.push((record, network, ip, keys));
             }
         }
-        let wanted = had.iter().flat_map(|(.., keys)| keys).chain(&others);
-        let mut found = BTreeMap::new();
-        for pair in self.read_ranges(wanted.cloned().map(RangeRequest::for_key))? {
-            // `gc` and `ip list` report an unreadable record.
-            let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
-            found.insert(pair.key, held);
+
+        let keys_to_read = used_addresses
+            .iter()
+            .flat_map(|(.., keys)| keys)
+            .chain(&other_keys);
+        let mut stored = BTreeMap::new();
+        for pair in self.read_ranges(keys_to_read.cloned().map(RangeRequest::for_key))? {
+            // Ignore an unreadable record here, because `gc` and `ip list` report it.
+            let address_record = decode::<AddressRecord>(&pair.key, &pair.value).ok();
+            stored.insert(pair.key, address_record);
         }
-        let mut all = Vec::new();
-        for (record, network, ip, keys) in had {
-            let entries = keys.iter().filter_map(|key| found.get(key).cloned());
+
+        let mut disputes = Vec::new();
+        for (record, network, ip, keys) in used_addresses {
+            let entries = keys.iter().filter_map(|key| stored.get(key).cloned());
             let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
                 continue;
             };
-            let one = detect_address_dispute(record, network, ip, entries);
-            let new = one.filter(|one| !all.contains(one));
-            all.extend(new);
-        }
-        for key in &others {
-            if let Some(Some(held)) = found.remove(key)
-                && let Some((network, ip)) = keys::parse_network_and_ip(key)
-                && held.rival.is_some()
-                && held.has_owner_on_host(self.host)
+            if let Some(dispute) = detect_address_dispute(record, network, ip, entries)
+                && !disputes.contains(&dispute)
             {
-                all.push(DisputedAddress {
+                disputes.push(dispute);
+            }
+        }
+
+        for key in &other_keys {
+            if let Some(Some(address_record)) = stored.remove(key)
+                && let Some((network, ip)) = keys::parse_network_and_ip(key)
+                && address_record.rival.is_some()
+                && address_record.has_owner_on_host(self.host)
+            {
+                disputes.push(DisputedAddress {
                     network,
                     ip,
-                    holders: held.into_owners(),
+                    holders: address_record.into_owners(),
                     unlisted: None,
                 });
             }
         }
-        Ok(all)
+        Ok(disputes)
     }
 }
 
-/// The dispute about an attachment's address, given the entries for it on its segment.
+/// Checks an attachment's address against the `entries` stored for that address on its segment.
+/// Returns a dispute if there are several owners, or the attachment is not among them.
 fn detect_address_dispute(
     record: &AttachmentRecord,
     network: &NetworkName,
     ip: IpAddr,
     entries: Vec<AddressRecord>,
 ) -> Option<DisputedAddress> {
-    let mut holders: Vec<AddressRecord> = Vec::new();
-    for one in entries.into_iter().flat_map(AddressRecord::into_owners) {
-        let is_lent = one.owner.is_none() && record.reserved.contains(&ip);
-        let is_known = one.owner.is_some() && holders.iter().any(|it| it.owner == one.owner);
-        holders.extend((!is_lent && !is_known).then_some(one));
+    let mut owners_seen: Vec<AddressRecord> = Vec::new();
+    for entry in entries.into_iter().flat_map(AddressRecord::into_owners) {
+        let is_own_reservation = entry.owner.is_none() && record.reserved.contains(&ip);
+        let is_duplicate =
+            entry.owner.is_some() && owners_seen.iter().any(|other| other.owner == entry.owner);
+        if !is_own_reservation && !is_duplicate {
+            owners_seen.push(entry);
+        }
     }
-    let mut owners = holders.iter().map(|one| one.owner.as_ref());
-    let is_listed = owners.any(|owner| owner == Some(&record.owner));
-    (!is_listed || holders.len() > 1).then(|| DisputedAddress {
+
+    let is_listed = owners_seen
+        .iter()
+        .any(|entry| entry.owner.as_ref() == Some(&record.owner));
+    (!is_listed || owners_seen.len() > 1).then(|| DisputedAddress {
         network: network.clone(),
         ip,
-        holders,
+        holders: owners_seen,
         unlisted: (!is_listed).then(|| record.owner.clone()),
     })
 }

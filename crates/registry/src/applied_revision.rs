@@ -1,4 +1,4 @@
-//! How far each host of a fabric has applied the changes in the store to its routers.
+//! Tracks up to which store revision each host of a fabric has applied changes to its routers.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,15 @@ use crate::{host, keys};
 use netpipe_base::Result;
 use netpipe_store::{Kv, Revision};
 
-/// The revisions up to which a host's routers have all changes.
+/// The store revisions up to which a host has applied all changes to its routers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedRevisions {
     version: u32,
-    /// Those of other hosts' names and backends. The host has also saved them for its next boot.
+    /// The revision up to which the host has applied other hosts' names and backends. The host has
+    /// also saved that state for its next boot.
     pub members: Revision,
-    /// Those of networks, with their lists, exits and limits.
+    /// The revision up to which the host has applied network changes, including access lists, exits
+    /// and limits.
     pub networks: Revision,
 }
 
@@ -29,7 +31,7 @@ impl AppliedRevisions {
     }
 }
 
-/// The progress of all hosts.
+/// The applied revisions that all hosts have reported, together with the hosts' running agents.
 pub struct AppliedRevisionsByHost {
     applied: BTreeMap<String, AppliedRevisions>,
     agents: BTreeMap<String, host::AgentRecord>,
@@ -37,26 +39,29 @@ pub struct AppliedRevisionsByHost {
 
 impl AppliedRevisionsByHost {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let read = kv
+        let applied = kv
             .get_prefix(&keys::all_hosts_marks_and_queries_prefix())?
             .into_iter()
             .filter_map(|pair| {
                 let host = keys::parse_applied_key_host(&pair.key)?;
-                let own = pair.mod_revision;
+                let written_at = pair.mod_revision;
                 let AppliedRevisions {
                     members, networks, ..
                 } = decode(&pair.key, &pair.value).ok()?;
-                // A higher revision is one of the store before a restore.
-                Some((host, AppliedRevisions::new(members, networks)))
-                    .filter(|_| members.max(networks) < own)
+                // Ignore a report of a revision later than the report itself: it refers to the
+                // store before a restore.
+                (members.max(networks) < written_at)
+                    .then_some((host, AppliedRevisions::new(members, networks)))
             });
+
         Ok(Self {
-            applied: read.collect(),
+            applied: applied.collect(),
             agents: host::list_running_agents(kv)?,
         })
     }
 
-    /// An agent of an earlier release reports nothing, and counts as up to date while it runs.
+    /// Returns the revisions that `host` has applied. An agent of an earlier release reports no
+    /// revisions, and counts as up to date while it runs.
     pub fn revisions_of_host(&self, host: &str) -> AppliedRevisions {
         match self.agents.get(host) {
             Some(agent) if !agent.confirms => AppliedRevisions::new(Revision::MAX, Revision::MAX),

@@ -1,4 +1,4 @@
-//! The record of an attachment, and its conversion from and to the options of a request.
+//! The stored record of an attachment, and its conversion from and to the options of a request.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -30,102 +30,116 @@ use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route::RouteWithIfName;
 
+/// The target's state that an attachment has replaced, saved so that `detach` can restore it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedRoutesAndSysctls {
-    /// Default routes of other links in the target.
+    /// The default routes of the target's other links that the attachment replaced.
     #[serde(default, with = "stored_format")]
     pub routes: Vec<RouteWithIfName>,
-    /// Settings of the whole namespace with their values before.
+    /// The namespace-wide sysctls that the attachment changed, with their previous values.
     #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub sysctls: Vec<Sysctl>,
 }
 
-/// What a container's engine says about its DNS.
+/// A container's DNS names and settings, as reported by its engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerDnsNamesAndServers {
-    /// The names that the engine gives it automatically: its short id and its hostname.
+    /// The names that the engine assigns automatically: the container's short ID and its hostname.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsAlias>,
-    /// The alias that is its Compose service, on a network of Docker's.
+    /// On a Docker network, the network alias that is the container's Compose service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<DnsAlias>,
-    /// The Compose project and service whose labels it has, also for a container of `docker compose run`.
+    /// The Compose project and service from the container's labels. Also set for a container of
+    /// `docker compose run`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compose: Option<(ComposeName, ComposeName)>,
-    /// Its own servers (`--dns`).
+    /// The DNS servers that the user set for the container with `--dns`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<IpAddr>,
-    /// Whether it has the label `netpipe.dns=false`.
+    /// Whether the container opted out of netpipe's DNS with the label `netpipe.dns=false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// The priority of this link among its others (`gw_priority`), if that is not 0.
+    /// The priority of this link among the container's links (`gw_priority`). `None` means 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<i64>,
-    /// Its process, if it has Docker's server and nothing else leads the agent to its namespace.
+    /// The container's process ID. Set only if the container uses Docker's DNS server, and the
+    /// agent has no other way to find the container's namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process: Option<u32>,
 }
 
+/// The stored state of one attachment: an interface in a target, and everything needed to repair or
+/// remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
     pub version: u32,
     #[serde(flatten)]
     pub owner: AttachmentId,
-    /// Whether the user chose the interface's name; earlier releases did not say.
+    /// Whether the user chose the interface's name. `None` in records of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub named: Option<bool>,
     pub state: RecordState,
     pub boot_id: String,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
-    /// The container's namespace, as given in the engine's call. netpipe does not query that engine.
+    /// The container's network namespace, as passed in the engine's call. netpipe does not query
+    /// that engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sandbox: Option<Target>,
-    /// The engine's network that owns this link. That engine asks for its removal.
+    /// The container engine's network that owns this link. If set, that engine decides when the
+    /// link is removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine_network: Option<EngineNetworkMembership>,
     /// The socket of the container's engine. Only this engine can confirm that the container was removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
-    /// Where the engine stores its containers' metadata. The container exists while it is listed there.
+    /// The path at which the engine stores its containers' metadata. The container exists as long
+    /// as it is listed there.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
-    /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
+    /// The resolv.conf of a container that was attached while running, if netpipe listed its DNS
+    /// agent in that file.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub resolv_conf: Option<PathBuf>,
-    /// Set on Docker's networks once the container runs, and elsewhere if it has DNS servers of its own.
+    /// The container's DNS settings. Set on Docker networks once the container runs, and elsewhere
+    /// if the container has its own DNS servers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dns: Option<Box<ContainerDnsNamesAndServers>>,
     pub netns_cookie: u64,
-    /// The cookie of the host's own namespace, where its links are; zero if not known.
+    /// The cookie of the host's network namespace, which holds the host side of the link. Zero if
+    /// unknown.
     #[serde(default)]
     pub host_cookie: u64,
-    /// The store's id in the link's mark; none in records that are older than these ids.
+    /// The store ID in the link's owner mark. `None` in records written before stores had IDs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub store: Option<StoreId>,
     pub kind: LinkKind,
     pub link: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ovs_db: Option<OvsdbRemote>,
-    /// The VLANs of its port, or of the NIC that it is on.
+    /// The VLANs of the attachment's bridge port, or the VLAN on its parent NIC.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<PortVlanMode>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "card")]
     pub nic: Option<MacvlanOrIpvlanRecord>,
-    /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
+    /// Whether netpipe enabled VLAN filtering on a bridge that it did not create, only for the sake
+    /// of its attachments.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub filters: bool,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub bridge_flags: Vec<BridgeOrPortFlag>,
-    /// False if it has declined its network's default.
+    /// Whether port security is on. `Some(false)` if the attachment opted out of its network's
+    /// default.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port_security: Option<bool>,
     #[serde(skip_serializing_if = "IpoibOptions::is_default", default)]
     pub ipoib: IpoibOptions,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<VethPeerRecord>,
+    /// For a physical NIC, the NIC's state on the host before it moved into the target.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub home: Option<Box<OriginalNicState>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -134,35 +148,39 @@ pub struct AttachmentRecord {
     pub host_mac: Option<Mac>,
     pub mac: Mac,
     pub mtu: u32,
-    /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
+    /// The MTU that the link was created with, if `mtu` has been lowered because a tunnel on the
+    /// bridge needs a smaller MTU.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
-    /// Whether the user chose the MTU, which otherwise follows the bridge; earlier releases did not say.
+    /// Whether the user chose the MTU, which otherwise follows the bridge's MTU. `None` in records
+    /// of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
-    /// The least MTU of the host's end, if a smaller one would cost the bridge its IPv6 addresses.
+    /// The minimum MTU of the host's veth end, if a smaller MTU would make the bridge lose its IPv6
+    /// addresses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub least_port_mtu: Option<u32>,
-    /// The network its addresses belong to, unless they are not registered.
+    /// The network in which the attachment's addresses are registered. `None` with `--no-register`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
-    /// What it has taken from that network, if the network is registered.
+    /// The settings that the attachment inherited from its network, if that network has a record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub inherited: Option<Box<InheritedAndOwnSettings>>,
-    /// The tenant of that network.
+    /// The tenant that owns the attachment's network, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
-    /// The other end of a routed link, in the tenant's router.
+    /// For a routed link, the name of the veth peer in the tenant's router.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router_port: Option<IfName>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub publish: Vec<PortMapping>,
-    /// On a network of Docker's, the ports of the label `netpipe.publish`. They stay when Docker revokes its own.
+    /// On a Docker network, the ports from the label `netpipe.publish`. These ports stay published
+    /// when Docker revokes the ports that it published.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub labelled_ports: Vec<PortMapping>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<DnsAlias>,
-    /// Its own list of who may connect to it, which replaces its network's.
+    /// The attachment's inbound access list, which replaces the network's default list.
     #[serde(
         rename = "in",
         with = "record_serde",
@@ -170,7 +188,7 @@ pub struct AttachmentRecord {
         default
     )]
     pub inbound: Option<InboundList>,
-    /// The same for where it may connect outside its tenant.
+    /// The attachment's outbound access list, which replaces the network's default list.
     #[serde(
         rename = "out",
         with = "record_serde",
@@ -183,15 +201,17 @@ pub struct AttachmentRecord {
     pub service: Option<DnsAlias>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub compose: Option<Box<ComposeIdentity>>,
-    /// The services that it is a backend of, and its health.
+    /// The services for which the attachment is a backend, and the backend's health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backend: Option<Box<BackendRecord>>,
-    /// What discovery shows of its container, while its network has an asker.
+    /// What the discovery API shows about the container. Set only while the network has a container
+    /// that uses discovery.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub listing: Option<ContainerDiscoveryRecord>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
-    /// The addresses that may be reservations, which it borrows and returns when it is detached.
+    /// The addresses that may be reservations. The attachment borrows such a reservation, and
+    /// returns it when detached.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub reserved: Vec<IpAddr>,
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
@@ -204,10 +224,11 @@ pub struct AttachmentRecord {
     /// Whether another interface of the target may be in the same subnet.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub same_subnet: bool,
-    /// The default routes it carries, by their gateway.
+    /// The gateways of the attachment's default routes.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Whether it carries default routes to the link itself, where no gateway says so.
+    /// Whether `--default-route` was requested, which routes directly to the link for any family
+    /// without a gateway.
     #[serde(default)]
     pub default_route: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -230,42 +251,47 @@ pub struct AttachmentRecord {
     /// Set while the link is being removed. Crash recovery finishes the removal.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub detaching: bool,
-    /// The previous attachment: it returns unless this one is completed, and holds its addresses
-    /// until then. In an active record, it is the state before an unfinished change in place.
+    /// The record that this record replaces. In a pending record, the previous attachment keeps its
+    /// addresses and is restored unless the replacement completes. In an active record, this is the
+    /// state before an unfinished in-place update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
     pub saved: SavedRoutesAndSysctls,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    /// The request made at the container's start. The link is removed when a start no longer makes it.
+    /// The attach arguments with which the container requested this link at its start. The link is
+    /// removed when a later start no longer requests it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub at_start: Option<String>,
-    /// For a link of `pipework`, the id of the container that the command was run for; empty for another target.
+    /// For a link created by `pipework`, the ID of the container that the command was run for, or
+    /// an empty string if the target is not a container.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pipework_for: Option<String>,
-    /// Whether the container's labels could not be read at its start, so that it may lack its access lists.
+    /// Whether the container's labels could not be read at its start, in which case its access
+    /// lists may be missing.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub labels_unknown: bool,
 }
 
-/// Without it the kernel gives no link of the namespace an IPv6 address that works.
+/// The sysctl that must be 0, or else no link in the namespace gets a working IPv6 address.
 pub const LO_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
-    /// Whether the link keeps the kernel's default of following router advertisements, as pipework's links do. In a
-    /// guarded network, a neighbour must not become its router that way.
+    /// Returns whether the link keeps the kernel's default of accepting router advertisements, as
+    /// pipework's links do. A link in a tenant or with port security does not, so that a neighbour
+    /// cannot become its router.
     pub fn accepts_ra(&self) -> bool {
         self.pipework_for.is_some() && self.tenant.is_none() && !self.has_port_security()
     }
 
-    /// The MTU of the host's end.
+    /// Returns the MTU of the host's veth end.
     pub fn port_mtu(&self) -> u32 {
         self.mtu.max(self.least_port_mtu.unwrap_or(0))
     }
 
-    /// A pending record with everything that is stored as requested. The caller fills in what
-    /// depends on the host and the target.
+    /// Creates a pending record with the settings that are stored exactly as requested. The caller
+    /// fills in the fields that depend on the host and the target.
     pub fn new(
         request: &AttachRequest,
         owner: AttachmentId,
@@ -298,11 +324,11 @@ impl AttachmentRecord {
             sysctls: request.sysctls.clone(),
             shape: request.shape,
             firewall: !request.no_firewall,
-            // netpipe can only send Ethernet frames.
+            // Announcements are Ethernet frames, which an IPoIB link cannot carry.
             announce: !request.no_announce && kind != LinkKind::Ipoib,
             at_start: request.at_start.clone(),
 
-            // Chosen or found for this request.
+            // The values that netpipe chooses or looks up for this request.
             owner,
             kind,
             mac,
@@ -343,7 +369,7 @@ impl AttachmentRecord {
             pipework_for: None,
             labels_unknown: false,
 
-            // The progress of the change.
+            // The fields that track the progress of a change.
             version: RECORD_VERSION,
             state: RecordState::Pending,
             adding: Vec::new(),
@@ -354,16 +380,22 @@ impl AttachmentRecord {
         }
     }
 
-    /// The options that describe the attachment, with the values that netpipe chose for it.
+    /// Returns the `attach` options that describe this attachment, including the values that
+    /// netpipe chose.
     pub fn to_link_config(&self) -> AttachLinkOptions {
         let nic = self.nic.as_ref();
         let peer = self.peer.as_ref();
         let dhcp = &self.leasing.told;
-        let far = peer.iter().flat_map(|peer| &peer.addresses);
-        let far = far.map(|&ip| StaticAddress { ip, gateway: None });
-        let home = self.home.iter();
-        let mut moved = home.flat_map(|home| home.routes.iter().chain(&home.beside));
+        let peer_addresses = peer
+            .iter()
+            .flat_map(|peer| &peer.addresses)
+            .map(|&ip| StaticAddress { ip, gateway: None });
+        let mut original_routes = self
+            .home
+            .iter()
+            .flat_map(|state| state.routes.iter().chain(&state.beside));
         let ipoib_mode = self.ipoib.mode.map(LinkMode::Ipoib);
+
         AttachLinkOptions {
             reserved: !self.reserved.is_empty(),
             ifname: Some(self.owner.ifname.clone()),
@@ -381,9 +413,9 @@ impl AttachmentRecord {
             port_security: self.has_port_security(),
             no_port_security: self.port_security == Some(false),
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
-            peer_addresses: far.collect(),
+            peer_addresses: peer_addresses.collect(),
             peer_mac: peer.map(|peer| LiteralOrHashedMac(peer.mac)),
-            take_default_route: moved.any(RawRoute::is_default),
+            take_default_route: original_routes.any(RawRoute::is_default),
             pkey: self.ipoib.pkey,
             dhcp_client_id: dhcp.client_id.clone(),
             dhcp_hostname: dhcp.hostname.clone(),
@@ -405,25 +437,27 @@ impl AttachmentRecord {
             same_subnet: self.same_subnet,
             no_announce: !self.announce && self.kind != LinkKind::Ipoib,
             no_firewall: !self.firewall,
-            // These only steer the command.
+            // These options only affect how the command runs, and are not stored.
             subnets: Vec::new(),
             no_probe: false,
             replace: false,
         }
     }
 
-    /// Whether it was made in the namespace that has this cookie under this boot. A kernel
-    /// that gives no cookie cannot tell, and another boot gives the same ones again.
+    /// Returns whether the attachment was created in the namespace with this `cookie` during this
+    /// boot. Always false if the kernel provides no cookie. The boot ID is needed because cookies
+    /// repeat after a reboot.
     pub fn is_in_netns(&self, boot_id: &str, cookie: u64) -> bool {
         cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
     }
 
-    /// Whether it makes the host itself a member of a network.
+    /// Returns whether the attachment's target is the host itself.
     pub fn is_host_target(&self) -> bool {
         self.owner.target == Target::Host
     }
 
-    /// Whether its link is left on the host, for an engine that moves it into the container.
+    /// Returns whether the link is still on the host, waiting for the engine to move it into the
+    /// container.
     pub fn awaits_engine_move(&self) -> bool {
         self.engine_network.is_some() && self.sandbox.is_none()
     }
@@ -442,25 +476,26 @@ impl AttachmentRecord {
         self.port_security == Some(true)
     }
 
-    /// The one VLAN that it is in without a tag, if it has one of its own.
+    /// Returns the attachment's untagged access VLAN. `None` for a trunk, or without a VLAN.
     pub fn access_vlan(&self) -> Option<VlanId> {
         self.vlan.as_ref()?.access_vlan()
     }
 
-    /// The end by which its link is found and deleted: the name, the MAC it was made with
-    /// if that is its own, and the side it is on. That is the host's end of a pair, and else
-    /// the link inside the target.
+    /// Returns the side, name and MAC of the interface by which the attachment is found and
+    /// deleted. That is the host's end of a veth pair, or else the interface in the target. The MAC
+    /// is `None` if the interface shares its parent's MAC.
     pub fn primary_link(&self) -> (NetnsSide, &IfName, Option<Mac>) {
         match self.host_end() {
             Ok((name, mac)) => (NetnsSide::Host, name, Some(mac)),
             Err(_) => {
-                let own = Some(self.mac).filter(|_| !self.shares_parent_mac());
-                (NetnsSide::Target, &self.owner.ifname, own)
+                let mac = (!self.shares_parent_mac()).then_some(self.mac);
+                (NetnsSide::Target, &self.owner.ifname, mac)
             }
         }
     }
 
-    /// The mark of ownership, stored as the alias of the end that [`AttachmentRecord::primary_link`] names.
+    /// Returns the owner mark, which is stored as the alias of the interface that
+    /// [`AttachmentRecord::primary_link`] names.
     pub fn owner_mark(&self) -> String {
         let mark = format_owner_mark(self.store, &self.owner.to_string());
         match self.kind {
@@ -469,7 +504,7 @@ impl AttachmentRecord {
         }
     }
 
-    /// The phase of its lifecycle, derived from the state and the progress fields.
+    /// Returns the attachment's lifecycle phase, derived from its state and its progress fields.
     pub fn phase(&self) -> LifecyclePhase {
         match self.state {
             _ if self.detaching => LifecyclePhase::Leaving,
@@ -482,7 +517,7 @@ impl AttachmentRecord {
         }
     }
 
-    /// A copy in the state `Active`, with the progress fields cleared.
+    /// Returns a copy in the state `Active`, with the progress fields cleared.
     #[must_use]
     pub fn to_active(&self) -> Self {
         let mut active = self.clone();
@@ -495,11 +530,14 @@ impl AttachmentRecord {
         active
     }
 
-    /// The record before an unfinished change in place. The link may still have some of its settings.
+    /// Returns the record as it was before an unfinished in-place update. The link may still have
+    /// some of that record's settings.
     pub fn record_before_update(&self) -> Option<&Self> {
-        self.replaces
-            .as_deref()
-            .filter(|_| self.state == RecordState::Active)
+        if self.state == RecordState::Active {
+            self.replaces.as_deref()
+        } else {
+            None
+        }
     }
 
     pub fn state_label(&self) -> &'static str {
@@ -511,18 +549,19 @@ impl AttachmentRecord {
     }
 
     pub fn has_address(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
-        self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
+        self.network.as_ref() == network && self.all_addresses().any(|address| address.ip() == ip)
     }
 
-    /// The value this attachment needs a setting of the whole namespace to have: what the
-    /// user asked for, or what its own addresses need.
+    /// Returns the value that this attachment requires for a namespace-wide sysctl, either because
+    /// the user set it or because the attachment's IPv6 addresses need it.
     pub fn required_sysctl_value(&self, key: &str) -> Option<&str> {
-        let asked = self.sysctls.iter().find(|setting| setting.key == key);
+        let requested = self.sysctls.iter().find(|sysctl| sysctl.key == key);
         let has_ipv6 =
             self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.requests_ipv6();
-        let own = key == LO_DISABLE_IPV6_SYSCTL && has_ipv6;
-        asked
-            .map(|setting| setting.value.as_str())
-            .or(own.then_some("0"))
+        let needs_ipv6_on_loopback = key == LO_DISABLE_IPV6_SYSCTL && has_ipv6;
+
+        requested
+            .map(|sysctl| sysctl.value.as_str())
+            .or(needs_ipv6_on_loopback.then_some("0"))
     }
 }

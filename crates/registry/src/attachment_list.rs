@@ -1,5 +1,5 @@
-//! Reading many attachments, of which some may not be readable: one odd record must not
-//! hide the others.
+//! Lists attachment records. Unreadable records are reported separately, so that one bad record
+//! does not hide the others.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Mutex, OnceLock};
@@ -12,22 +12,24 @@ use netpipe_base::{Error, Result, lock_ignoring_poison};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// The attachments by their stored text, so no entry is ever stale.
+/// Decoded attachment records, keyed by their stored bytes, so that an entry can never be stale.
 static DECODE_CACHE: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();
 
-/// Has this process decode each attachment only once. Nothing is freed, so servers must not call it.
+/// Makes this process decode each distinct attachment record only once. The cache never shrinks, so
+/// long-running servers must not call this function.
 pub fn enable_decode_cache() {
     DECODE_CACHE.get_or_init(Mutex::default);
 }
 
-/// The attachments in a range of keys.
+/// The attachment records in a range of keys, split into readable and unreadable records.
 #[derive(Debug, Default)]
 pub struct AttachmentList {
     pub records: Vec<AttachmentRecord>,
     pub broken: Vec<UnreadableAttachment>,
 }
 
-/// An attachment's key with a value that is no record of it, or a newer program's.
+/// An attachment key whose value is not a valid record for that key, or was written by a newer
+/// netpipe.
 #[derive(Debug)]
 pub struct UnreadableAttachment {
     pub key: String,
@@ -38,41 +40,45 @@ pub struct UnreadableAttachment {
 impl std::fmt::Display for UnreadableAttachment {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.error)?;
-        let mut hints = self.error.hints().iter();
-        hints.try_for_each(|hint| write!(f, "; {hint}"))
+        for hint in self.error.hints() {
+            write!(f, "; {hint}")?;
+        }
+        Ok(())
     }
 }
 
 impl AttachmentList {
     pub(super) fn from_key_values(pairs: &[KeyValue]) -> Self {
-        let mut found = Self::default();
+        let mut list = Self::default();
         for pair in pairs {
             match decode_attachment(&pair.key, &pair.value) {
-                Ok(record) => found.records.push(record),
-                Err(error) => found.broken.push(UnreadableAttachment {
+                Ok(record) => list.records.push(record),
+                Err(error) => list.broken.push(UnreadableAttachment {
                     key: String::from_utf8_lossy(&pair.key).into_owned(),
                     owner: keys::parse_attachment_id(&pair.key),
                     error,
                 }),
             }
         }
-        found
+        list
     }
 }
 
-/// The attachment that a key and its value stand for.
+/// Decodes an attachment record, and checks that the record belongs under `key`.
 pub fn decode_attachment(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
     let record = match DECODE_CACHE.get().map(lock_ignoring_poison).as_mut() {
-        Some(all) => match all.entry(value.into()) {
-            Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(new) => new.insert(decode(key, value)?).clone(),
+        Some(cache) => match cache.entry(value.into()) {
+            Entry::Occupied(cached) => cached.get().clone(),
+            Entry::Vacant(vacant) => vacant.insert(decode(key, value)?).clone(),
         },
         None => decode(key, value)?,
     };
+
     if keys::attachment_key(&record.owner) == key {
         Ok(record)
     } else {
-        // Later changes of a record use its own key.
+        // Reject a misplaced record: later updates would be written to the key that the record
+        // names, not to this key.
         Err(Error::failed(format!(
             "the record `{}` is of another attachment, `{}`",
             netpipe_spec::escape_and_truncate(&String::from_utf8_lossy(key)),
@@ -90,15 +96,15 @@ impl Registry<'_> {
         Ok(AttachmentList::from_key_values(&pairs))
     }
 
-    /// The attachments of all other hosts.
+    /// Returns the attachments of all hosts except this host.
     pub fn remote_attachments(&self) -> Result<AttachmentList> {
-        let own = keys::one_host_attachments_prefix(self.host);
+        let local_prefix = keys::one_host_attachments_prefix(self.host);
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
-        pairs.retain(|pair| !pair.key.starts_with(&own));
+        pairs.retain(|pair| !pair.key.starts_with(&local_prefix));
         Ok(AttachmentList::from_key_values(&pairs))
     }
 
-    /// The attachments of one target of this host, those that cannot be read included.
+    /// Returns the attachments of one target on this host, listing unreadable records separately.
     pub fn attachment_list_of_target(&self, target: &Target) -> Result<AttachmentList> {
         let pairs = self
             .kv
@@ -121,27 +127,32 @@ pub struct AllHostsAttachmentsTunnelsPorts {
     pub broken: Vec<String>,
 }
 
-fn keep_readable_and_collect_errors<T>(all: Vec<Result<T>>, broken: &mut Vec<String>) -> Vec<T> {
-    let noted = |one: Result<T>| one.map_err(|error| broken.push(error.to_string())).ok();
-    all.into_iter().filter_map(noted).collect()
+fn keep_readable_and_collect_errors<T>(
+    results: Vec<Result<T>>,
+    errors: &mut Vec<String>,
+) -> Vec<T> {
+    results
+        .into_iter()
+        .filter_map(|result| result.map_err(|error| errors.push(error.to_string())).ok())
+        .collect()
 }
 
 impl Registry<'_> {
     pub fn read_all_hosts_records(&self) -> Result<AllHostsAttachmentsTunnelsPorts> {
-        let mut broken = Vec::new();
+        let mut unreadable = Vec::new();
         Ok(AllHostsAttachmentsTunnelsPorts {
             attachments: AttachmentList::from_key_values(
                 &self.kv.get_prefix(&keys::all_attachments_prefix())?,
             ),
             tunnels: keep_readable_and_collect_errors(
                 self.list_records(&keys::every_host_tunnels_prefix())?,
-                &mut broken,
+                &mut unreadable,
             ),
             ports: keep_readable_and_collect_errors(
                 self.list_records(&keys::all_nic_ports_prefix())?,
-                &mut broken,
+                &mut unreadable,
             ),
-            broken,
+            broken: unreadable,
         })
     }
 }

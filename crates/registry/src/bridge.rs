@@ -1,4 +1,4 @@
-//! Bridges that stay until they are removed, and the VLANs of any bridge's ports.
+//! The records of permanent bridges, and of the VLANs of any bridge's ports.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -19,15 +19,16 @@ pub struct BridgeRecord {
     pub topology: Option<TopologyName>,
     #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
     pub sharing: SharedObjectOwnership,
-    /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
-    /// neither have the records in which earlier releases noted only a topology.
+    /// The settings with which a repair recreates the bridge. `None` for automatic and foreign
+    /// bridges, and in records in which earlier releases stored only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub made: Option<RecordedBridgeConfig>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub port_vlans: Vec<RecordedPortVlans>,
 }
 
-/// The VLANs of a port that is neither a tunnel nor an attachment, or of the bridge itself.
+/// The VLAN changes of a bridge port that is neither a tunnel nor an attachment, or of the bridge's
+/// own interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedPortVlans {
     pub port: IfName,
@@ -37,10 +38,11 @@ pub struct RecordedPortVlans {
     pub topology: Option<TopologyName>,
 }
 
-/// A bridge as it was asked for.
+/// The requested settings of a bridge that netpipe created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedBridgeConfig {
-    /// Where it was made last: in which boot, and by its cookie in which namespace.
+    /// The boot in which the bridge was last created. `host_cookie` identifies the network
+    /// namespace within that boot.
     pub boot_id: String,
     #[serde(default)]
     pub host_cookie: u64,
@@ -56,30 +58,31 @@ pub struct RecordedBridgeConfig {
     pub mac: Option<Mac>,
     #[serde(default)]
     pub stp: bool,
-    /// How it expects VLANs to be marked, if it tells them apart.
+    /// The VLAN protocol if VLAN filtering is enabled, and `None` if it is disabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlans: Option<VlanProtocol>,
     #[serde(default)]
     pub ports: Vec<IfName>,
-    /// Whether a service of Compose had it made, with which it goes.
+    /// Whether the bridge was created for a Compose service, and is deleted with that service.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
-    /// Set while the bridge is being changed, so that a repair can finish that.
+    /// The old settings that an unfinished change has yet to remove, so that a repair can finish
+    /// the change.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<BridgeSettingsPendingRemoval>,
 }
 
-/// What a change takes from a bridge.
+/// The settings that an unfinished change removes from a bridge.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BridgeSettingsPendingRemoval {
     pub addresses: Vec<IpNetwork>,
     pub ports: Vec<IfName>,
-    /// The MTU that attachments got from the bridge, if that may change.
+    /// The old MTU that attachments inherited from the bridge, if the change may alter the MTU.
     pub mtu: Option<u32>,
-    /// Whether it loses a MAC that the user chose.
+    /// Whether the change removes a MAC that the user chose.
     pub mac: bool,
-    /// Whether it loses the option for VLAN filtering.
+    /// Whether the change removes the VLAN filtering option.
     pub vlan_filtering: bool,
 }
 
@@ -96,38 +99,40 @@ impl BridgeRecord {
         }
     }
 
-    /// Whether it records the bridge itself, and not only the VLANs of its ports.
+    /// Returns whether the record describes the bridge itself, and not only the VLANs of its ports.
     pub fn records_bridge_itself(&self) -> bool {
         self.topology.is_some() || self.made.is_some()
     }
 
     pub fn vlans_of_port(&self, port: &IfName) -> Option<&RecordedPortVlans> {
-        self.port_vlans.iter().find(|one| one.port == *port)
+        self.port_vlans.iter().find(|entry| entry.port == *port)
     }
 }
 
 impl RecordedBridgeConfig {
-    /// The record after more properties are requested for an existing bridge.
+    /// Returns these settings with the `additional` settings merged in, for a request to an
+    /// existing bridge.
     #[must_use]
-    pub fn merged_with(mut self, more: Self) -> Self {
-        for ip in more.addresses {
+    pub fn merged_with(mut self, additional: Self) -> Self {
+        for ip in additional.addresses {
             if !self.addresses.contains(&ip) {
                 self.addresses.push(ip);
             }
         }
-        for port in more.ports {
+        for port in additional.ports {
             if !self.ports.contains(&port) {
                 self.ports.push(port);
             }
         }
+
         Self {
-            boot_id: more.boot_id,
-            host_cookie: more.host_cookie,
-            datapath: more.datapath.or(self.datapath),
-            mtu: more.mtu.or(self.mtu),
-            mac: more.mac.or(self.mac),
-            stp: more.stp || self.stp,
-            vlans: more.vlans.or(self.vlans),
+            boot_id: additional.boot_id,
+            host_cookie: additional.host_cookie,
+            datapath: additional.datapath.or(self.datapath),
+            mtu: additional.mtu.or(self.mtu),
+            mac: additional.mac.or(self.mac),
+            stp: additional.stp || self.stp,
+            vlans: additional.vlans.or(self.vlans),
             ..self
         }
     }
@@ -139,8 +144,8 @@ impl KeyedRecord for BridgeRecord {
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let all = self.made.iter().flat_map(|made| &made.addresses);
+        let addresses = self.made.iter().flat_map(|config| &config.addresses);
         HostLinkId::new(&self.host, HostLinkKind::Bridge, &self.name)
-            .to_host_addresses(all.copied())
+            .to_host_addresses(addresses.copied())
     }
 }

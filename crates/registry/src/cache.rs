@@ -1,4 +1,5 @@
-//! The records in the memory of a process that runs for long, and an index of their addresses.
+//! An in-memory cache of the records for long-running processes, with an index of the addresses in
+//! use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_spec::{NetworkName, OWNER_MARK_PREFIX};
 use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocation};
 
-/// A [`KvCache`] of the records of all hosts, except other hosts' indices. Clones share it.
+/// A [`KvCache`] of the records of all hosts, without other hosts' index keys. Clones share the
+/// same cache.
 #[derive(Clone)]
 pub struct RecordCache {
     cache: KvCache,
@@ -31,12 +33,19 @@ impl RecordCache {
             location,
             keys::agent_memory_cache_prefixes(host).map(KeyRange::from_prefix),
         )?;
-        let own = host.to_owned();
+
+        let own_host = host.to_owned();
         let subscribers = Arc::<Mutex<Vec<Subscriber>>>::default();
-        let all = Arc::clone(&subscribers);
+        let shared_subscribers = Arc::clone(&subscribers);
         cache.subscribe(move |change, contents| {
-            notify_subscribers(&own, change, contents, &mut lock_ignoring_poison(&all));
+            notify_subscribers(
+                &own_host,
+                change,
+                contents,
+                &mut lock_ignoring_poison(&shared_subscribers),
+            );
         });
+
         let addresses = Arc::new(Mutex::new(UsedIpsByNetwork::new(host)));
         let cache = Self {
             cache,
@@ -44,43 +53,49 @@ impl RecordCache {
             is_silent: Arc::default(),
             subscribers,
         };
+
         cache.subscribe(move |event, contents| {
             lock_ignoring_poison(&addresses).apply_cache_event(event, contents);
         });
         Ok(cache)
     }
 
-    /// As [`KvCache::subscribe`], with typed records. All subscribers share the decoding of a change.
+    /// Subscribes to changes like [`KvCache::subscribe`], but with decoded records. Each change is
+    /// decoded once for all subscribers.
     pub fn subscribe(
         &self,
         subscriber: impl FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send + 'static,
     ) {
-        let late: [Subscriber; 1] = [Box::new(subscriber)];
-        // A late subscriber is told of no key, so the host does not matter.
-        let replay = |late: &mut [Subscriber; 1], change: KvCacheEvent<'_>, all: &CacheContents| {
-            notify_subscribers("", change, all, late);
+        let new_subscribers: [Subscriber; 1] = [Box::new(subscriber)];
+        // The replay for a late subscriber contains no per-key events, so the host name is unused.
+        let replay = |new_subscribers: &mut [Subscriber; 1],
+                      change: KvCacheEvent<'_>,
+                      contents: &CacheContents| {
+            notify_subscribers("", change, contents, new_subscribers);
         };
-        self.cache.add_late_subscriber(late, replay, |late| {
-            lock_ignoring_poison(&self.subscribers).extend(late);
-        });
+        self.cache
+            .add_late_subscriber(new_subscribers, replay, |new_subscribers| {
+                lock_ignoring_poison(&self.subscribers).extend(new_subscribers);
+            });
     }
 
-    /// Notes whether work has waited for the store in vain, which it does long before the watch ends.
-    /// Returns what was noted before.
-    pub fn set_store_unresponsive(&self, is_silent: bool) -> bool {
-        self.is_silent.swap(is_silent, Ordering::SeqCst)
+    /// Records whether a request to the store has timed out, which happens long before the watch
+    /// notices an outage. Returns the previous value.
+    pub fn set_store_unresponsive(&self, is_unresponsive: bool) -> bool {
+        self.is_silent.swap(is_unresponsive, Ordering::SeqCst)
     }
 
     pub fn is_store_unresponsive(&self) -> bool {
         self.is_silent.load(Ordering::SeqCst)
     }
 
-    /// Whether the store is unreachable or the watch is lost.
+    /// Returns whether the store is unresponsive or the watch is disconnected.
     pub fn is_store_unavailable(&self) -> bool {
         self.is_store_unresponsive() || self.is_disconnected()
     }
 
-    /// Reads the index of addresses; `None` if it is that of another host, or not filled yet.
+    /// Calls `read` with the address index. Returns `None` if the index was built for another host,
+    /// or has not been filled yet.
     pub fn with_address_index<T>(
         &self,
         host: &str,
@@ -94,7 +109,7 @@ impl RecordCache {
 }
 
 fn notify_subscribers(
-    own: &str,
+    own_host: &str,
     change: KvCacheEvent<'_>,
     contents: &CacheContents,
     subscribers: &mut [Subscriber],
@@ -102,7 +117,7 @@ fn notify_subscribers(
     let record;
     let event = match change {
         KvCacheEvent::Key { key, before, now } => {
-            record = RecordChange::new(own, key, before, now);
+            record = RecordChange::new(own_host, key, before, now);
             RecordCacheEvent::Changed(key, &record)
         }
         KvCacheEvent::Listed => RecordCacheEvent::Listed,
@@ -128,10 +143,10 @@ impl std::fmt::Debug for RecordCache {
     }
 }
 
-/// The taken addresses of all address spaces, as one host needs them.
+/// An index of the addresses in use in every address space, and of this host's engine reservations.
 #[derive(Debug)]
 pub struct UsedIpsByNetwork {
-    /// The start of the notes that this host writes for Docker's containers.
+    /// The prefix of the reservation notes that this host writes for Docker's containers.
     note_start: String,
     spaces: BTreeMap<NetworkName, AddressSpaceIndex>,
 }
@@ -139,7 +154,8 @@ pub struct UsedIpsByNetwork {
 #[derive(Debug, Default)]
 struct AddressSpaceIndex {
     taken: BTreeSet<IpAddr>,
-    /// The addresses without an owner that have a note of this host.
+    /// The addresses that have no owner and whose reservation note names this host, each with its
+    /// note.
     noted: BTreeMap<IpAddr, String>,
 }
 
@@ -172,6 +188,7 @@ impl UsedIpsByNetwork {
         let RecordChange::Address(name, ip, RecordBeforeAndAfter { now, .. }) = change else {
             return;
         };
+
         let space = self.spaces.entry(name.clone()).or_default();
         space.noted.remove(ip);
         if !now.exists() {
@@ -181,48 +198,59 @@ impl UsedIpsByNetwork {
             }
             return;
         }
+
         space.taken.insert(*ip);
-        let note = now
-            .get()
-            .filter(|held| held.owner.is_none())
-            .and_then(|held| held.note.clone());
-        let note = note.filter(|note| note.starts_with(&self.note_start));
-        space.noted.extend(note.map(|note| (*ip, note)));
+        if let Some(record) = now.get()
+            && record.owner.is_none()
+            && let Some(note) = &record.note
+            && note.starts_with(&self.note_start)
+        {
+            space.noted.insert(*ip, note.clone());
+        }
     }
 
     pub fn used_addresses(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
-        let space = self.spaces.get(network).into_iter();
-        space.flat_map(|space| space.taken.iter().copied())
+        self.spaces
+            .get(network)
+            .into_iter()
+            .flat_map(|space| space.taken.iter().copied())
     }
 
-    /// The address spaces that have an address of the subnet.
+    /// Returns the address spaces in which at least one address of `subnet` is in use.
     pub fn networks_using_subnet(&self, subnet: IpNetwork) -> impl Iterator<Item = &NetworkName> {
-        let has_one = move |space: &AddressSpaceIndex| {
-            let mut from = space.taken.range(subnet.network()..);
-            from.next().is_some_and(|ip| subnet.contains(*ip))
+        let uses_subnet = move |space: &AddressSpaceIndex| {
+            let mut from_subnet_start = space.taken.range(subnet.network()..);
+            from_subnet_start
+                .next()
+                .is_some_and(|ip| subnet.contains(*ip))
         };
-        let spaces = self.spaces.iter();
-        spaces.filter_map(move |(name, space)| has_one(space).then_some(name))
+        self.spaces
+            .iter()
+            .filter_map(move |(name, space)| uses_subnet(space).then_some(name))
     }
 
-    /// The keys of the addresses without an owner that this host has noted, in all address spaces.
+    /// Returns the keys of the ownerless addresses that this host has reserved, in all address
+    /// spaces.
     pub fn own_reservation_keys(&self) -> Vec<Vec<u8>> {
-        let spaces = self.spaces.iter();
-        let keys = spaces
-            .flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address_key(name, *ip)));
-        keys.collect()
+        self.spaces
+            .iter()
+            .flat_map(|(name, space)| space.noted.keys().map(|ip| keys::address_key(name, *ip)))
+            .collect()
     }
 
-    /// The addresses without an owner that this host has noted, each with its note.
+    /// Returns the ownerless addresses that this host has reserved in `network`, each with its
+    /// reservation note.
     pub fn own_reservations(&self, network: &NetworkName) -> impl Iterator<Item = (IpAddr, &str)> {
-        let space = self.spaces.get(network).into_iter();
-        let noted = space.flat_map(|space| &space.noted);
-        noted.map(|(ip, note)| (*ip, note.as_str()))
+        self.spaces
+            .get(network)
+            .into_iter()
+            .flat_map(|space| &space.noted)
+            .map(|(ip, note)| (*ip, note.as_str()))
     }
 }
 
 impl Registry<'_> {
-    /// Builds the index from all address records, for a process without a cache.
+    /// Builds the address index by reading all address records, for a process without a cache.
     pub fn build_address_index(&self) -> Result<UsedIpsByNetwork> {
         let mut index = UsedIpsByNetwork::new(self.host);
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
@@ -245,31 +273,45 @@ mod tests {
         let kv = LocalKv::open(dir.path()).unwrap();
         let registry = Registry::new(&kv, "h");
         let lab: NetworkName = "lab".parse().unwrap();
-        let [own, other] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse().unwrap());
+        let [own_ip, other_ip] = ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse().unwrap());
         let note = "netpipe:h/docker/web/1/2";
-        assert!(registry.add_reservation(&lab, own, Some(note)).unwrap());
+        assert!(registry.add_reservation(&lab, own_ip, Some(note)).unwrap());
+
         let state_dir = dir.path().to_owned();
         let mark = Vec::new();
         let cache = RecordCache::start(StoreLocation::Host { state_dir, mark }, "h").unwrap();
+
         let state = || {
             cache.wait_until_current().unwrap();
-            let state = cache.with_address_index("h", |all| {
-                let notes = all.own_reservations(&lab).map(|(_, note)| note.to_owned());
+            let state = cache.with_address_index("h", |index| {
+                let notes = index
+                    .own_reservations(&lab)
+                    .map(|(_, note)| note.to_owned());
                 let spaces = ["10.0.0.0/24", "10.0.1.0/24"]
-                    .map(|subnet| all.networks_using_subnet(subnet.parse().unwrap()).count());
-                (all.used_addresses(&lab).collect(), notes.collect(), spaces)
+                    .map(|subnet| index.networks_using_subnet(subnet.parse().unwrap()).count());
+                (
+                    index.used_addresses(&lab).collect(),
+                    notes.collect(),
+                    spaces,
+                )
             });
             state.unwrap()
         };
-        assert_eq!(state(), (vec![own], vec![note.to_owned()], [1, 0]));
-        let others = Some("netpipe:h2/docker/db/1/2");
-        assert!(registry.add_reservation(&lab, other, others).unwrap());
+
+        assert_eq!(state(), (vec![own_ip], vec![note.to_owned()], [1, 0]));
+
+        let other_note = Some("netpipe:h2/docker/db/1/2");
         assert!(
             registry
-                .free_reservation_with_note(&lab, own, note)
+                .add_reservation(&lab, other_ip, other_note)
                 .unwrap()
         );
-        assert_eq!(state(), (vec![other], Vec::new(), [1, 0]));
+        assert!(
+            registry
+                .free_reservation_with_note(&lab, own_ip, note)
+                .unwrap()
+        );
+        assert_eq!(state(), (vec![other_ip], Vec::new(), [1, 0]));
         assert!(cache.with_address_index("h2", |_| ()).is_none());
     }
 }

@@ -1,4 +1,5 @@
-//! Records of the objects created for projects of Compose.
+//! The records of Compose provider services, with the bridges, networks, tunnels and addresses that
+//! each service claims.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,9 +23,11 @@ pub struct BridgeClaim {
     pub name: IfName,
     #[serde(default)]
     pub ovs: bool,
+    /// Whether the bridge was created for this service.
     #[serde(default)]
     pub made: bool,
-    /// Its index on the host, which no other link of this boot has; zero while it is not known.
+    /// The bridge's interface index, which identifies the bridge within one boot. Zero while
+    /// unknown.
     #[serde(default)]
     pub index: u32,
 }
@@ -32,8 +35,10 @@ pub struct BridgeClaim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkClaim {
     pub name: NetworkName,
-    /// Its properties: a network with others belongs to somebody else.
+    /// The network's settings. A network with this name but other settings belongs to somebody
+    /// else.
     pub spec: NetworkSpec,
+    /// Whether the network was created for this service.
     #[serde(default)]
     pub made: bool,
 }
@@ -41,10 +46,11 @@ pub struct NetworkClaim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelClaim {
     pub name: IfName,
+    /// Whether the tunnel was created for this service.
     #[serde(default)]
     pub made: bool,
-    /// Its encapsulation: a tunnel with another one belongs to somebody else. None while it is not
-    /// known.
+    /// The tunnel's encapsulation, or `None` while unknown. A tunnel with this name but another
+    /// encapsulation belongs to somebody else.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     #[serde(rename = "wire")]
     pub encap: Option<TunnelEncapParams>,
@@ -56,18 +62,20 @@ pub struct ComposeServiceRecord {
     pub host: String,
     pub project: ComposeName,
     pub service: ComposeName,
-    /// How far it has come: pending until all of it was there once.
+    /// The service's progress: pending until all of its resources have existed once.
     pub state: RecordState,
-    /// Whether its project is down, and what is left is in use by others.
+    /// Whether the project has been taken down, while other users still need the remaining
+    /// resources.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
     pub boot_id: String,
-    /// The cookie of the host's namespace; zero if not known.
+    /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
+    /// The service's options as written, as sorted `option=value` strings.
     #[serde(default)]
     pub asked: Vec<String>,
-    /// The options that an unfinished `up` is changing it to.
+    /// The new options that an unfinished `docker compose up` is applying.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub edit: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -85,7 +93,7 @@ impl KeyedRecord for ComposeServiceRecord {
 }
 
 impl ComposeServiceRecord {
-    /// Whether the service is down, or not yet up.
+    /// Returns whether the service is being taken down, or has not yet come up completely.
     pub fn is_unfinished(&self) -> bool {
         self.leaving || self.state == RecordState::Pending
     }
@@ -98,13 +106,13 @@ impl ComposeServiceRecord {
         }
     }
 
-    /// The service as people name it: `PROJECT/SERVICE`.
+    /// Returns the service's name for messages: `PROJECT/SERVICE`.
     pub fn qualified_name(&self) -> String {
         format!("{}/{}", self.project, self.service)
     }
 
-    /// The note on a service's reserved address, which names the service. No other note may start
-    /// with netpipe's mark.
+    /// Builds the reservation note that marks an address as reserved by this service. The note
+    /// starts with netpipe's mark, which users' notes may not.
     pub fn reservation_note(&self, label: Option<&str>) -> String {
         let name = self.qualified_name();
         match label {
@@ -113,10 +121,14 @@ impl ComposeServiceRecord {
         }
     }
 
-    /// The label in such a note; none if the address is another's. An address that was left to an
-    /// attachment still has the note.
-    pub fn reservation_label<'a>(&self, held: &'a AddressRecord) -> Option<Option<&'a str>> {
-        let note = held.note.as_deref()?;
+    /// Returns the label in an address's reservation note: `Some(None)` if this service reserved
+    /// the address without a label, and `None` if this service did not reserve it. An address that
+    /// was left to an attachment still has the note.
+    pub fn reservation_label<'a>(
+        &self,
+        address_record: &'a AddressRecord,
+    ) -> Option<Option<&'a str>> {
+        let note = address_record.note.as_deref()?;
         match note.strip_prefix(&self.reservation_note(None))? {
             "" => Some(None),
             rest => rest.strip_prefix(' ').map(Some),
@@ -150,14 +162,15 @@ impl std::fmt::Display for NetworkAndIp {
 }
 
 impl Registry<'_> {
-    /// The services of projects on this host; each unreadable record is an error of its own.
+    /// Returns the Compose provider services on this host, with a separate error for each
+    /// unreadable record.
     pub fn list_compose_records(&self) -> Result<Vec<Result<ComposeServiceRecord>>> {
         let mut services =
             self.list_records::<ComposeServiceRecord>(&keys::one_host_compose_prefix(self.host))?;
         services.retain(|record| {
             !record
                 .as_ref()
-                .is_ok_and(|it| it.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART)
+                .is_ok_and(|record| record.service.as_str() == keys::COMPOSE_HOOKS_KEY_PART)
         });
         Ok(services)
     }
@@ -167,17 +180,19 @@ impl Registry<'_> {
         record: &ComposeServiceRecord,
         network: &NetworkName,
     ) -> Result<Vec<(IpAddr, Option<String>)>> {
-        let taken = self.used_addresses(Some(network))?;
-        let reservation = taken.iter().filter(|(_, _, held)| held.is_reservation());
-        let own = reservation.filter_map(|(_, ip, held)| {
-            let label = record.reservation_label(held)?;
-            Some((*ip, label.map(Into::into)))
-        });
-        Ok(own.collect())
+        let used_addresses = self.used_addresses(Some(network))?;
+        let reservations = used_addresses
+            .iter()
+            .filter(|(_, _, address_record)| address_record.is_reservation())
+            .filter_map(|(_, ip, address_record)| {
+                let label = record.reservation_label(address_record)?;
+                Some((*ip, label.map(Into::into)))
+            });
+        Ok(reservations.collect())
     }
 
-    /// Frees a service's reserved address, and returns its record. One that is in use is left to
-    /// its attachment, and freed with it.
+    /// Frees an address that the service reserved, and returns the address's record. An address
+    /// that is in use stays with its attachment, and is freed when that attachment is detached.
     pub fn free_compose_reservation(
         &self,
         record: &ComposeServiceRecord,
@@ -185,66 +200,76 @@ impl Registry<'_> {
         ip: IpAddr,
     ) -> Result<Option<AddressRecord>> {
         let key = keys::address_key(network, ip);
-        let own = |held: &AddressRecord| {
-            held.is_reservation() && record.reservation_label(held).is_some()
+        let is_own_reservation = |address_record: &AddressRecord| {
+            address_record.is_reservation() && record.reservation_label(address_record).is_some()
         };
         self.update_address_if(
             &key,
-            own,
+            is_own_reservation,
             VersionedAddressRecord::into_end_reservation_op,
             DiskSyncMode::Now,
         )
     }
 
-    /// Replaces a record, reserves the `new` addresses with their notes and frees others, in one
-    /// transaction. Returns false if another process took one of them first.
+    /// In one transaction, replaces the service's record, reserves the addresses in `to_reserve`
+    /// with their notes, and frees the addresses in `to_free`. Returns `false` if another process
+    /// took one of the addresses first.
     ///
     /// # Errors
-    /// If the record is not as the caller saw it, or the store fails.
+    /// Fails if the stored record no longer matches `before`, or if the store fails.
     pub fn commit_compose_record(
         &self,
         before: &ComposeServiceRecord,
         after: &ComposeServiceRecord,
-        new: &[(NetworkAndIp, String)],
-        free: &[NetworkAndIp],
+        to_reserve: &[(NetworkAndIp, String)],
+        to_free: &[NetworkAndIp],
     ) -> Result<bool> {
-        let read = RecordGuard::new(before.key(), before)?;
+        let guard = RecordGuard::new(before.key(), before)?;
         let mut compares = Vec::new();
-        let mut fresh = BTreeMap::<_, Vec<_>>::new();
+        let mut unreserved_ips = BTreeMap::<_, Vec<_>>::new();
         let mut ops = vec![Op::put(after.key(), encode(after)?)];
-        for (address, note) in new {
+
+        for (address, note) in to_reserve {
             let key = address.key();
-            let seen = self.read_compose_reservation(after, &key)?;
+            let existing = self.read_compose_reservation(after, &key)?;
             ops.push(Op::put(
                 key.clone(),
-                encode(&build_ip_reservation_record(note, seen.as_ref()))?,
+                encode(&build_ip_reservation_record(note, existing.as_ref()))?,
             ));
-            compares.push(match seen {
-                Some(seen) => seen.unchanged_guard(),
+            compares.push(match existing {
+                Some(existing) => existing.unchanged_guard(),
                 None => {
-                    fresh.entry(&address.network).or_default().push(address.ip);
+                    unreserved_ips
+                        .entry(&address.network)
+                        .or_default()
+                        .push(address.ip);
                     Compare::key_missing(key)
                 }
             });
         }
-        for address in free {
-            if let Some(seen) = self.read_compose_reservation(after, &address.key())? {
-                compares.push(seen.unchanged_guard());
-                ops.push(seen.into_end_reservation_op()?);
+
+        for address in to_free {
+            if let Some(existing) = self.read_compose_reservation(after, &address.key())? {
+                compares.push(existing.unchanged_guard());
+                ops.push(existing.into_end_reservation_op()?);
             }
         }
-        for (network, ips) in fresh {
-            // Leaves room for the condition that bars a change without an answer.
-            let room = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
+
+        for (network, ips) in unreserved_ips {
+            // Leave room for the store's own comparison, which fences off a change whose response
+            // was lost.
+            let spare_compares = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
             compares.extend(self.build_absence_guards(
                 &self.sibling_address_spaces(network)?,
                 &ips,
-                room,
+                spare_compares,
             )?);
         }
-        if self.commit_if_unchanged(&[read], Txn::when(compares).then(ops), DiskSyncMode::Now)? {
+
+        if self.commit_if_unchanged(&[guard], Txn::when(compares).then(ops), DiskSyncMode::Now)? {
             return Ok(true);
         }
+
         if self.get_record(&before.key())?.as_ref() == Some(before) {
             Ok(false)
         } else {
@@ -257,8 +282,8 @@ impl Registry<'_> {
         record: &ComposeServiceRecord,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
-        let seen = self.read_versioned_address(key)?;
-        Ok(seen.filter(|seen| record.reservation_label(&seen.held).is_some()))
+        let existing = self.read_versioned_address(key)?;
+        Ok(existing.filter(|existing| record.reservation_label(&existing.held).is_some()))
     }
 
     pub fn address_record(
@@ -270,11 +295,15 @@ impl Registry<'_> {
     }
 }
 
-/// The record of a reserved address. An existing reservation gets the new note and keeps its owner.
-fn build_ip_reservation_record(note: &str, seen: Option<&VersionedAddressRecord>) -> AddressRecord {
-    let held = AddressRecord::new_reservation(Some(note.to_owned()));
-    match seen.and_then(|seen| seen.held.owner.as_ref()) {
-        Some(owner) => held.with_borrower(owner),
-        None => held,
+/// Builds the record of a reserved address. An existing reservation gets the new note and keeps its
+/// owner.
+fn build_ip_reservation_record(
+    note: &str,
+    existing: Option<&VersionedAddressRecord>,
+) -> AddressRecord {
+    let address_record = AddressRecord::new_reservation(Some(note.to_owned()));
+    match existing.and_then(|existing| existing.held.owner.as_ref()) {
+        Some(owner) => address_record.with_borrower(owner),
+        None => address_record,
     }
 }

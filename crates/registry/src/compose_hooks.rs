@@ -1,4 +1,5 @@
-//! The record of a Compose project's hooks on one host: their requests, and the links and objects that serve them.
+//! The record of a Compose project's hooks on one host: the commands that the hooks ran, and the
+//! links and host objects that resulted.
 
 use std::net::IpAddr;
 
@@ -16,27 +17,29 @@ pub struct ProjectHooksRecord {
     version: u32,
     host: String,
     pub project: ComposeName,
-    /// With this field and the next two, earlier releases read the record as a provider's service that uses nothing.
+    /// A fixed placeholder. `service`, `state` and `boot_id` let earlier releases read this record
+    /// as a provider service that claims nothing.
     service: String,
     state: RecordState,
     /// The boot in which hooks last ran.
     pub boot_id: String,
-    /// The socket of the project's engine.
+    /// The socket of the container engine that runs the project.
     pub engine: String,
     /// The name by which the records of links, networks, bridges and tunnels refer to these hooks.
     pub topology: TopologyName,
-    /// In the order in which a new container gets them.
+    /// The project's hooks, in the order in which they are applied to a new container.
     pub hooks: Vec<RecordedHook>,
-    /// The objects that are released when no hook names them any more.
+    /// The host objects that the hooks use. Each object is released once no hook names it.
     pub objects: Vec<HookHostObjectId>,
-    /// Whether a run is complete, and the removal of whatever no hook requests is not.
+    /// Whether a run has completed, but the objects and links that no hook requests any more have
+    /// yet to be removed.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub prunes: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedHook {
-    /// The last run that had this hook.
+    /// The most recent sidecar run that included this hook.
     pub run: SidecarRun,
     pub request: HookCommand,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
@@ -46,14 +49,14 @@ pub struct RecordedHook {
     pub expired: bool,
 }
 
-/// One start of a sidecar.
+/// One start of the sidecar container whose hooks call netpipe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SidecarRun {
-    /// Orders the runs of a project, whatever happens to the clock.
+    /// A sequence number that orders the project's runs, regardless of clock changes.
     pub number: u64,
     pub service: ComposeName,
     pub container: String,
-    /// In nanoseconds since 1970.
+    /// The sidecar's start time, in nanoseconds since 1970.
     pub started: u64,
     /// Compose's hash of the sidecar's definition, which includes its hooks.
     pub config_hash: String,
@@ -64,7 +67,8 @@ pub struct SidecarRun {
 pub enum HookCommand {
     Attach(AttachHook),
     Shape(ShapeHook),
-    /// A command that adds objects to the host. The first object is the command's subject.
+    /// A command that adds objects to the host. The first of `objects` is the command's main
+    /// object.
     Host {
         words: Vec<String>,
         objects: Vec<HookHostObjectId>,
@@ -106,7 +110,7 @@ pub struct HookedInterface {
     pub stale: bool,
 }
 
-/// Something on the host that a command can add.
+/// Identifies a host object that a hook's command can add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookHostObjectId {
@@ -176,12 +180,15 @@ impl RecordedHook {
         }
     }
 
-    /// The hook's entry for an attachment that it requests. Shaping requests no attachment.
+    /// Returns the hook's entry for the attachment `owner`, if the hook requests that attachment.
+    /// Expired hooks and `shape` hooks request no attachments.
     pub fn find_requested_link(&self, owner: &AttachmentId) -> Option<&HookedInterface> {
-        let attaches = !self.expired && self.as_attach().is_some();
+        if self.expired || self.as_attach().is_none() {
+            return None;
+        }
         self.links
             .iter()
-            .find(|link| attaches && link.matches_attachment(owner))
+            .find(|link| link.matches_attachment(owner))
     }
 }
 
@@ -196,7 +203,8 @@ impl Registry<'_> {
         self.get_record(&keys::compose_hooks_key(self.host, project))
     }
 
-    /// The records of all projects on this host; each unreadable one is an error of its own.
+    /// Returns the hook records of all projects on this host, with a separate error for each
+    /// unreadable record.
     pub fn list_hooks(&self) -> Result<Vec<Result<ProjectHooksRecord>>> {
         let mut pairs = self
             .kv

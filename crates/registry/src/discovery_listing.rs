@@ -1,5 +1,6 @@
-//! What discovery shows of a container. It is a part of the attachment's record while the network has an asker, so it
-//! is saved, given back and deleted with that record. docs/design/discovery.md has the reasons.
+//! The data that the discovery API shows about a container. This data is part of the attachment's
+//! record while any container in the network uses discovery, so it is saved, republished and
+//! deleted with that record. docs/design/discovery.md has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,25 +19,31 @@ use netpipe_spec::labels::{COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL};
 pub struct ContainerDiscoveryRecord {
     pub container: Arc<ContainerDescription>,
     pub health: BackendHealth,
-    /// Whether the container is an asker: it has the label `netpipe.discovery=true`.
+    /// Whether the container may query the discovery API, because it has the label
+    /// `netpipe.discovery=true`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub asks: bool,
-    /// The running containers that share its network namespace, and so have no attachment.
+    /// The running containers that share this container's network namespace, and so have no
+    /// attachment.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub sidecars: Vec<(Arc<ContainerDescription>, BackendHealth)>,
 }
 
 impl ContainerDiscoveryRecord {
-    /// The container, and then its sidecars.
+    /// Returns the container followed by its sidecars, each with its health.
     pub fn container_and_sidecars(
         &self,
     ) -> impl Iterator<Item = (&Arc<ContainerDescription>, BackendHealth)> {
-        let sidecars = self.sidecars.iter().map(|(about, health)| (about, *health));
+        let sidecars = self
+            .sidecars
+            .iter()
+            .map(|(description, health)| (description, *health));
         std::iter::once((&self.container, self.health)).chain(sidecars)
     }
 }
 
-/// All that leaves a container's engine. No other fact can reach the store or an asker.
+/// The facts about a container that netpipe takes from its engine for discovery. No other fact can
+/// reach the store or a discovery client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerDescription {
@@ -45,23 +52,24 @@ pub struct ContainerDescription {
     pub image: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub image_id: String,
-    /// Seconds since 1970.
+    /// The container's creation time, in seconds since 1970.
     pub created: i64,
     pub started: i64,
     pub has_check: bool,
     pub labels: BTreeMap<String, String>,
     /// The exposed ports, each with its protocol.
     pub ports: BTreeSet<(u16, String)>,
-    /// Whether its labels and ports were left out for their size.
+    /// Whether the container's labels and ports were omitted because they were too large.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_too_large: bool,
 }
 
 impl ContainerDescription {
-    /// The most bytes of its JSON.
+    /// The maximum size of a description's JSON, in bytes.
     pub const MAX_JSON_BYTES: usize = 64 << 10;
 
-    /// A container that is too large keeps no label at all, because the missing one might be the one that guards it.
+    /// Reduces an oversized description to its ID and name. All labels are dropped rather than
+    /// some, because a missing label might be the one that protects the container.
     #[must_use]
     pub fn stripped_if_too_large(self) -> Self {
         if encode(&self).is_ok_and(|text| text.len() <= Self::MAX_JSON_BYTES) {
@@ -75,42 +83,48 @@ impl ContainerDescription {
         }
     }
 
-    /// Whether both are likely to be replicas: of one Compose service, or else of one image in any version.
+    /// Returns whether two containers are probably replicas: they have the same Compose service, or
+    /// else the same image in any version.
     pub fn is_replica_of(&self, other: &Self) -> bool {
-        fn replica_group_key(of: &ContainerDescription) -> (Option<&String>, &str) {
-            let service = of
+        fn replica_group_key(description: &ContainerDescription) -> (Option<&String>, &str) {
+            let service = description
                 .labels
                 .get(COMPOSE_SERVICE_LABEL)
-                .map_or(of.image_repository(), String::as_str);
-            (of.labels.get(COMPOSE_PROJECT_LABEL), service)
+                .map_or(description.image_repository(), String::as_str);
+            (description.labels.get(COMPOSE_PROJECT_LABEL), service)
         }
         replica_group_key(self) == replica_group_key(other)
     }
 
-    /// Its image without a tag or a digest.
+    /// Returns the container's image name without its tag or digest.
     pub fn image_repository(&self) -> &str {
-        let named = self.image.split('@').next().unwrap_or_default();
-        let parts = named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-        parts.map_or(named, |(repository, _)| repository)
+        let without_digest = self.image.split('@').next().unwrap_or_default();
+        let parts = without_digest
+            .rsplit_once(':')
+            .filter(|(_, tag)| !tag.contains('/'));
+        parts.map_or(without_digest, |(repository, _)| repository)
     }
 }
 
 impl AttachmentRecord {
-    /// The health of a backend or a listed container. Only theirs is followed.
+    /// Returns the container's health if it is a service backend or listed in discovery. The health
+    /// of other containers is not tracked.
     pub fn tracked_health(&self) -> Option<BackendHealth> {
-        let listed = self.listing.as_ref().map(|it| it.health);
-        self.backend_health().or(listed)
+        let listed_health = self.listing.as_ref().map(|listing| listing.health);
+        self.backend_health().or(listed_health)
     }
 
-    /// Whether it connects an engine's container to a network.
+    /// Returns whether the attachment connects an engine's container to a network, which discovery
+    /// requires.
     pub fn is_discovery_candidate(&self) -> bool {
         self.network.is_some() && self.short_container_id().is_some()
     }
 
-    /// Whether its record lets askers see it. Its host may still be drained or unreachable.
+    /// Returns whether the record allows discovery clients to see the container. The container's
+    /// host may still be drained or unreachable.
     pub fn is_discoverable(&self) -> bool {
-        let is_ready = |it: &ContainerDiscoveryRecord| {
-            it.health == BackendHealth::Healthy && !it.container.is_too_large
+        let is_ready = |listing: &ContainerDiscoveryRecord| {
+            listing.health == BackendHealth::Healthy && !listing.container.is_too_large
         };
         self.listing.as_ref().is_some_and(is_ready)
             && matches!(
@@ -119,28 +133,29 @@ impl AttachmentRecord {
             )
     }
 
-    /// Whether its record has routers or proxies send it new connections.
+    /// Returns whether the record makes routers or proxies send new connections to the container.
     pub fn gets_new_connections(&self) -> bool {
         self.is_healthy_backend() || self.is_discoverable()
     }
 }
 
 impl Registry<'_> {
-    /// This host's backends and listed containers.
+    /// Returns this host's attachments that are service backends or listed in discovery.
     pub fn health_tracked_attachments(&self) -> Result<Vec<AttachmentRecord>> {
-        let mut all =
+        let mut records =
             self.find_attachments(&[AttachmentFilter::Services, AttachmentFilter::Listing])?;
-        all.retain(|record| record.tracked_health().is_some());
-        Ok(all)
+        records.retain(|record| record.tracked_health().is_some());
+        Ok(records)
     }
 
-    /// The attachments of all hosts that have a listing. Reading them costs as much as all attachments.
+    /// Returns the attachments of all hosts that are listed in discovery. This reads every
+    /// attachment record.
     pub fn attachments_with_listing(&self) -> Result<Vec<AttachmentRecord>> {
         let pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
-        let all = pairs.iter();
-        Ok(Vec::from_iter(all.filter_map(|it| {
-            AttachmentFilter::Listing.decode_if_matches(&it.key, &it.value)
-        })))
+        Ok(pairs
+            .iter()
+            .filter_map(|pair| AttachmentFilter::Listing.decode_if_matches(&pair.key, &pair.value))
+            .collect())
     }
 }
 
@@ -164,9 +179,10 @@ mod tests {
         let long = "x".repeat(ContainerDescription::MAX_JSON_BYTES / 2);
         let fitting = sample_description("web", &[("a", &long), ("b", "1")]);
         assert_eq!(fitting.clone().stripped_if_too_large(), fitting);
-        let cut = sample_description("web", &[("a", &long), ("b", &long), ("c", "1")])
+
+        let stripped = sample_description("web", &[("a", &long), ("b", &long), ("c", "1")])
             .stripped_if_too_large();
-        assert!(cut.is_too_large && cut.labels.is_empty());
+        assert!(stripped.is_too_large && stripped.labels.is_empty());
     }
 
     #[test]
@@ -175,10 +191,11 @@ mod tests {
         assert!(web.is_replica_of(&sample_description("registry:5000/web", &[])));
         assert!(web.is_replica_of(&sample_description("registry:5000/web:2@sha256:00", &[])));
         assert!(!web.is_replica_of(&sample_description("registry:5000/db:1", &[])));
-        let named = |image, service| {
+
+        let in_service = |image, service| {
             sample_description(image, &[("project", "shop"), ("service", service)])
         };
-        assert!(named("a", "web").is_replica_of(&named("b", "web")));
-        assert!(!named("a", "web").is_replica_of(&named("a", "worker")));
+        assert!(in_service("a", "web").is_replica_of(&in_service("b", "web")));
+        assert!(!in_service("a", "web").is_replica_of(&in_service("a", "worker")));
     }
 }

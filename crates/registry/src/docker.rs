@@ -1,4 +1,5 @@
-//! Networks of Docker whose links netpipe makes. Docker tells their options once, when they are created.
+//! The records of Docker networks that use netpipe's driver. Docker passes a network's options only
+//! once, at creation, so they must be stored.
 
 use std::net::IpAddr;
 
@@ -15,19 +16,19 @@ use netpipe_spec::{
     NetworkSpec, TenantExitSelector, TenantName,
 };
 
-/// The prefix of a Docker network among the users of a tenant's network.
+/// The prefix of a Docker network's entry in the `users` of a tenant's network.
 const NETWORK_USER_PREFIX: &str = "docker:";
 
-/// Stands for the name of a tenant's network until Docker has told it.
+/// The placeholder for a tenant network's name, used until Docker has reported the real name.
 pub const PLACEHOLDER_NETWORK_NAME: &str = "@";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetworkRecord {
     pub version: u32,
     pub host: String,
-    /// Docker's id of it.
+    /// Docker's ID of the network.
     pub id: String,
-    /// The LINK of `netpipe attach`, and the options.
+    /// The arguments for `netpipe attach`: the LINK, followed by the options.
     pub words: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
@@ -35,68 +36,74 @@ pub struct DockerNetworkRecord {
     pub subnets: Vec<IpNetwork>,
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Whether Docker may have made the gateways up. Its first container finds that out.
+    /// Whether Docker, rather than the user, may have chosen the gateways. This is settled when the
+    /// first container connects.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unsure: bool,
-    /// Whether unknown options of a container's connection are refused. Earlier releases ignored them,
-    /// so the containers of their networks may have some.
+    /// Whether unknown options are rejected when a container connects. Earlier releases ignored
+    /// unknown options, so containers on networks that those releases created may have some.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub strict: bool,
-    /// Whether its addresses are netpipe's too (`--ipam-driver netpipe`).
+    /// Whether netpipe also allocates the network's addresses (`--ipam-driver netpipe`).
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub gives_addresses: bool,
-    /// The bridge that was made for it, which goes with the last network on it.
+    /// The bridge that was created for this network. The bridge is deleted with the last Docker
+    /// network on it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
-    /// The gateways that the host got on that bridge.
+    /// The gateway addresses that were added to the host on `bridge`.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub bridge_addresses: Vec<IpNetwork>,
-    /// The start of the names of its interfaces in containers, if it is not `eth`.
+    /// The prefix of the interface names in containers. `None` means `eth`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub prefix: Option<String>,
     /// Whether the containers' default route has no gateway.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub on_link: bool,
-    /// The tunnel that was made for it, with which it goes.
+    /// The tunnel that was created for this network, and is deleted with it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tunnel: Option<IfName>,
-    /// Its tunnel, if that existed before.
+    /// The network's tunnel, if that tunnel existed before the network was created.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub joined_tunnel: Option<IfName>,
-    /// Whether it is being made or removed. If that is cut off, Docker forgets the network.
+    /// Whether the network is being created or removed. If either operation is interrupted, Docker
+    /// forgets the network.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub declaration: Option<TenantNetworkDeclaration>,
 }
 
-/// The tenant's network that a Docker network with the option `tenant` asks for.
+/// The tenant network that a Docker network with the option `tenant` declares.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantNetworkDeclaration {
     pub tenant: TenantName,
     pub ipv4: bool,
     pub ipv6: bool,
-    /// The subnets that the user gave, with their gateways and auxiliary addresses.
+    /// The subnets that the user specified. `gateways` and `exclude` hold their gateways and
+    /// auxiliary addresses.
     pub subnets: Vec<IpNetwork>,
     pub gateways: Vec<IpAddr>,
     pub exclude: Vec<AddressRange>,
-    /// The subnets of Docker's own allocator.
+    /// The subnets that Docker's built-in IPAM driver allocated.
     pub pools: Vec<IpNetwork>,
-    /// The tokens of the pools of netpipe's allocator.
+    /// The tokens that identify the pools from netpipe's IPAM driver.
     pub tokens: Vec<String>,
     /// The network's default access lists.
     #[serde(skip_serializing_if = "AccessLists::is_empty", default)]
     pub lists: AccessLists,
-    /// The tenant's exit.
+    /// The exit for the tenant's outbound traffic, if the Docker network specifies an exit.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub exit: Option<TenantExitSelector>,
-    /// Whether the network has had these lists and this exit. From then on `network add` may change them.
+    /// Whether `lists` and `exit` have been applied to the network once. From then on,
+    /// `network add` may change them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_had_lists: bool,
 }
 
 impl NetworkRecord {
-    /// Whether Docker networks with the option `tenant` have created it.
+    /// Returns whether a Docker network with the option `tenant` is among the users that declared
+    /// this network.
     pub fn is_declared_by_docker(&self) -> bool {
         self.users
             .iter()
@@ -124,7 +131,8 @@ impl TenantNetworkDeclaration {
 }
 
 impl DockerNetworkRecord {
-    /// The tenant's network that the option `tenant` has asked for, once its name is known.
+    /// Returns the name of the tenant network that the option `tenant` declared, or `None` while
+    /// that name is unknown.
     pub fn tenant_network_name(&self) -> Option<NetworkName> {
         match self.link_arg() {
             Ok(LinkArg::Network(name)) if name.as_str() != PLACEHOLDER_NETWORK_NAME => {
@@ -134,12 +142,12 @@ impl DockerNetworkRecord {
         }
     }
 
-    /// Its entry in the users of a tenant's network.
+    /// Returns this Docker network's entry for the `users` of a tenant's network.
     pub fn network_user_id(&self) -> String {
         format!("{NETWORK_USER_PREFIX}{}/{}", self.host, self.id)
     }
 
-    /// The key of the record that such an entry names.
+    /// Returns the key of the Docker network record that an entry in a network's `users` refers to.
     pub fn user_id_to_key(user: &str) -> Option<Vec<u8>> {
         let (host, id) = user.strip_prefix(NETWORK_USER_PREFIX)?.rsplit_once('/')?;
         Some(keys::docker_network_key(host, id))
@@ -150,9 +158,9 @@ impl DockerNetworkRecord {
     }
 
     pub fn link_config(&self) -> Result<AttachLinkOptions> {
-        let mut given = DriverOptions::from_args(self.words.get(1..).unwrap_or_default());
-        let options = given.take_options()?;
-        given.reject_unknown().map(|()| options)
+        let mut driver_options = DriverOptions::from_args(self.words.get(1..).unwrap_or_default());
+        let options = driver_options.take_options()?;
+        driver_options.reject_unknown().map(|()| options)
     }
 }
 
@@ -163,29 +171,33 @@ impl KeyedRecord for DockerNetworkRecord {
 }
 
 impl AttachmentRecord {
-    /// Whether the attachment is an endpoint of a Docker network.
+    /// Returns whether the attachment is an endpoint of a Docker network.
     pub fn is_docker_endpoint(&self) -> bool {
         let network = self.engine_network.as_ref();
         network.is_some_and(EngineNetworkMembership::is_docker)
     }
 
-    /// The first 12 digits of its container's id, by whichever way it was connected. Docker tells its drivers no
-    /// container, so there the id is the first of the automatic DNS names.
+    /// Returns the first 12 digits of the container's ID, however the container was attached.
+    /// Docker does not pass the container to its network drivers, so for a Docker endpoint the ID
+    /// is the first automatic DNS name.
     pub fn short_container_id(&self) -> Option<&str> {
         let id = match &self.engine_network {
             Some(network) if network.is_docker() => self.dns.as_ref()?.names.first()?.as_str(),
             Some(network) => network.container.as_str(),
             None => self.container.as_deref()?,
         };
-        let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        id.get(..12).filter(|_| is_id)
+
+        if !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return None;
+        }
+        id.get(..12)
     }
 }
 
 impl Registry<'_> {
-    /// Those of this host that can be read.
+    /// Returns this host's Docker network records, skipping unreadable records.
     pub fn docker_networks(&self) -> Result<Vec<DockerNetworkRecord>> {
-        let all = self.list_records(&keys::one_host_docker_networks_prefix(self.host))?;
-        Ok(all.into_iter().flatten().collect())
+        let records = self.list_records(&keys::one_host_docker_networks_prefix(self.host))?;
+        Ok(records.into_iter().flatten().collect())
     }
 }

@@ -7,28 +7,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::AttachmentRecord;
 
-/// A network that a container engine manages, with the engine's id of a container in it.
+/// A container's membership in a network that a container engine manages, with the engine's ID for
+/// the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineNetworkMembership {
     pub name: EngineNetworkName,
     pub container: String,
-    /// Whether the engine keeps the network from the outside (`--internal`), and so from its names.
+    /// Whether the engine's network is `--internal`, so that the container may neither reach
+    /// external networks nor resolve external names.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
-    /// A second address from the engine's own allocator, which only this host's router leads to.
+    /// A second address that the engine's own allocator assigned. Only this host's router has a
+    /// route to this address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub local_address: Option<IpNetwork>,
 }
 
-/// Stored and shown as text, such as `CNI network lan`.
+/// The engine and name of an engine's network. Stored and displayed as text, such as
+/// `CNI network lan`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum EngineNetworkName {
     Cni(String),
     Podman(String),
-    /// Docker names the network only after the container has started.
+    /// A Docker network. The name is `None` until the container has started, because Docker reports
+    /// it only then.
     Docker(Option<String>),
-    /// Written by a later release.
+    /// An unrecognised kind of network, written by a later release.
     Other(String),
 }
 
@@ -37,14 +42,18 @@ impl AttachmentRecord {
         self.engine_network.as_ref()?.local_address
     }
 
-    /// The addresses that a tenant's router on this host leads to.
+    /// Returns the addresses that the tenant's router on this host routes to the attachment.
     pub fn routed_addresses(&self) -> Vec<IpNetwork> {
-        let own = self.addresses.iter().copied();
-        own.chain(self.engine_local_address()).collect()
+        self.addresses
+            .iter()
+            .copied()
+            .chain(self.engine_local_address())
+            .collect()
     }
 
-    /// Whether its default routes are Docker's, which moves them between its networks as it sees fit.
-    /// Docker sets no metric, so those of an internal network are netpipe's.
+    /// Returns whether Docker manages the default routes, which it moves freely between a
+    /// container's networks. Docker sets no metric, so the default routes of an internal tenant
+    /// network, which have a metric, are netpipe's.
     pub fn is_routed_by_docker(&self) -> bool {
         let is_internal = self.tenant.is_some() && self.metric.is_some();
         self.is_docker_endpoint() && !is_internal
@@ -55,17 +64,20 @@ impl EngineNetworkMembership {
     /// The prefix of the stored names of Docker's networks.
     pub(super) const DOCKER_NAME_PREFIX: &str = "Docker network";
 
-    /// Whether Docker moves the link into the container, and sets the addresses and routes there.
+    /// Returns whether this is a Docker network. Docker itself moves the link into the container,
+    /// and sets the addresses and routes there.
     pub fn is_docker(&self) -> bool {
         matches!(self.name, EngineNetworkName::Docker(_))
     }
 
-    /// Whether further plugins may follow netpipe.
+    /// Returns whether this is a CNI network, in which further plugins may be chained after
+    /// netpipe.
     pub fn allows_cni_chaining(&self) -> bool {
         matches!(self.name, EngineNetworkName::Cni(_))
     }
 
-    /// The engine's command, and its name for the network.
+    /// Returns the engine's command name (`docker` or `podman`) and the engine's name for the
+    /// network, if both are known.
     pub fn engine_and_name(&self) -> Option<(&str, &str)> {
         match &self.name {
             EngineNetworkName::Docker(Some(name)) => Some(("docker", name)),

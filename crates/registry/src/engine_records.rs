@@ -16,9 +16,11 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 pub struct ComposeAndDockerRecords {
     pub services: Vec<ComposeServiceRecord>,
     pub docker_networks: Vec<DockerNetworkRecord>,
-    /// Another host may have a newer netpipe.
+    /// The raw text of records that could not be decoded, for example because another host runs a
+    /// newer netpipe.
     unreadable: Vec<String>,
-    /// The conditions under which none was written since.
+    /// Transaction comparisons that hold if none of these records has been written since it was
+    /// read.
     unchanged: Vec<Compare>,
 }
 
@@ -35,14 +37,14 @@ impl ComposeAndDockerRecords {
         registry: &Registry<'_>,
         prefix: Vec<u8>,
     ) -> Result<Vec<T>> {
-        let found = registry
+        let response = registry
             .kv
             .range(&RangeRequest::for_prefix(prefix.clone()))?;
         self.unchanged
-            .push(prefix_unchanged_since_guard(prefix, found.revision));
+            .push(prefix_unchanged_since_guard(prefix, response.revision));
 
         let mut records = Vec::new();
-        for pair in &found.kvs {
+        for pair in &response.kvs {
             match decode(&pair.key, &pair.value) {
                 Ok(record) => records.push(record),
                 Err(_) => self
@@ -55,33 +57,38 @@ impl ComposeAndDockerRecords {
 }
 
 impl Registry<'_> {
-    /// Those of one host, or of all.
+    /// Reads the Compose service and Docker network records of one `host`, or of all hosts if
+    /// `None`.
     pub fn engine_records(&self, host: Option<&str>) -> Result<ComposeAndDockerRecords> {
-        let mut all = ComposeAndDockerRecords::default();
-        all.services = all.read_prefix(
+        let mut records = ComposeAndDockerRecords::default();
+        records.services = records.read_prefix(
             self,
             host.map_or_else(keys::all_compose_prefix, keys::one_host_compose_prefix),
         )?;
+
         let prefix = host.map_or_else(
             keys::all_docker_networks_prefix,
             keys::one_host_docker_networks_prefix,
         );
-        all.docker_networks = all.read_prefix(self, prefix)?;
-        Ok(all)
+        records.docker_networks = records.read_prefix(self, prefix)?;
+        Ok(records)
     }
 
-    /// Removes a network, unless it or any of the `seen` records has changed. Returns whether it did.
+    /// Deletes a network, unless its record or any of the `engine_records` has changed since being
+    /// read. Returns whether the network was deleted.
     ///
     /// # Errors
-    /// A conflict while an address is taken in it.
+    /// A conflict if an address in the network is still in use.
     pub fn delete_network_if_unused(
         &self,
         name: &NetworkName,
         record: &NetworkRecord,
-        seen: &ComposeAndDockerRecords,
+        engine_records: &ComposeAndDockerRecords,
     ) -> Result<bool> {
         let mut txn = build_network_delete_txn(&[name]);
-        txn.compares.extend(seen.unchanged.iter().cloned());
+        txn.compares
+            .extend(engine_records.unchanged.iter().cloned());
+
         if self.commit_if_unchanged(
             &[RecordGuard::new(keys::network_key(name), record)?],
             txn,
@@ -89,10 +96,12 @@ impl Registry<'_> {
         )? {
             return Ok(true);
         }
+
         self.require_no_used_addresses(&[name]).map(|()| false)
     }
 
-    /// Replaces a record by one that differs only in its users. Returns false if it is no longer `before`.
+    /// Replaces a record with a version that differs only in its users. Returns `false` if the
+    /// stored record no longer matches `before`.
     pub fn update_record_users<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<bool> {
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
         self.commit_if_unchanged(
@@ -102,7 +111,8 @@ impl Registry<'_> {
         )
     }
 
-    /// The same for a network.
+    /// Replaces a network's record with a version that differs only in its users. Returns `false`
+    /// if the stored record no longer matches `before`.
     pub fn update_network_users(
         &self,
         name: &NetworkName,

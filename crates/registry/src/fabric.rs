@@ -1,4 +1,5 @@
-//! The records of a fabric. Managers write all but the VTEPs, which each host writes for itself.
+//! The records of a fabric. Managers write all of them except the VTEP records, which each host
+//! writes for itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,28 +19,32 @@ use netpipe_store::Kv;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricRecord {
     pub version: u32,
-    /// The digest of its first CA's certificate, which tells it from all other fabrics.
+    /// The fabric's unique ID: the digest of the certificate of its first CA.
     pub id: HexBytes32,
     pub transport: FabricTransport,
-    /// The transport's UDP port; none for GRE.
+    /// The transport's UDP port. `None` for GRE.
     pub port: Option<u16>,
-    /// The TCP port of the controllers. Members take the next two, for clients and for each other.
+    /// The TCP port of the controllers. The store's Raft members use the next two ports, for
+    /// clients and for peers.
     pub control_port: u16,
-    /// The addresses of the managers; where the fabric has members, of those that vote.
+    /// The addresses of the managers. If the fabric runs its own store, these are the addresses of
+    /// the voting Raft members.
     pub managers: Vec<IpAddr>,
-    /// It rises with each change of `managers`, which hosts may also hear of outside the store. Its upper half is
-    /// the [epoch](Self::epoch).
+    /// A counter that increases with each change of `managers`, so that hosts can order updates
+    /// that reach them outside the store. Its upper 32 bits are the [epoch](Self::epoch).
     pub generation: u64,
 }
 
 impl FabricRecord {
-    /// The time at which the store was last recovered or restored, in seconds since 1970; 0 for the first store. It is
-    /// a part of the generation, so that earlier releases follow and keep it.
+    /// Returns the time of the store's last recovery or restore, in seconds since 1970, or 0 for
+    /// the original store. The epoch is encoded in `generation`, so that earlier releases follow
+    /// and preserve it.
     pub fn epoch(&self) -> u64 {
         self.generation >> 32
     }
 
-    /// Makes the member at this address the only voter of a store that supersedes all earlier ones.
+    /// Starts a new epoch, in which the Raft member at `voter` is the only voter of a store that
+    /// supersedes all earlier stores.
     pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
         self.generation = now.max(self.epoch() + 1) << 32;
         self.managers = vec![voter];
@@ -54,77 +59,83 @@ impl FabricRecord {
     }
 }
 
-/// A host's place in the fabric.
+/// A host's enrolment in the fabric.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub version: u32,
-    /// Its MAC and its next hops in all routers follow from this.
+    /// The host's number, from which its MAC and its next hops in all routers are derived.
     pub number: u16,
-    /// The digest of its public key, by which it is known.
+    /// The digest of the host's public key, which identifies the host.
     pub key: HexBytes32,
-    /// Whether it has the CA's key, and takes joins.
+    /// Whether the host is a manager, which holds the CA's key and accepts join requests.
     pub manager: bool,
-    /// The id of its member of the store.
+    /// The ID of the store's Raft member on this host, if the host runs a member.
     pub member: Option<u64>,
 }
 
-/// Where a host's tunnels end.
+/// A host's tunnel endpoint (VTEP), and other facts that the host publishes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VtepRecord {
     pub version: u32,
-    /// The address at which the others reach it.
+    /// The address at which other hosts reach this host.
     pub address: IpAddr,
-    /// The MTU of its paths. Between two hosts the lower one counts.
+    /// The MTU of the host's paths to other hosts. Between two hosts, the lower MTU applies.
     pub mtu: u32,
-    /// Its public key, if the transport is WireGuard.
+    /// The host's WireGuard public key, if the transport is WireGuard.
     pub wireguard: Option<HexBytes32>,
-    /// Whether it shares its address, so that only it can begin a connection.
+    /// Whether the host is behind NAT, so that only the host itself can initiate connections.
     pub behind_nat: bool,
-    /// Whether it asks to be no manager, because it is about to leave.
+    /// Whether the host requests not to be a manager, because it is about to leave the fabric.
     pub leaving: bool,
-    /// Whether its member of the store ends again and again, or cannot keep up.
+    /// Whether the store's Raft member on this host keeps exiting, or cannot keep up.
     pub member_fails: bool,
-    /// The subnets of its interfaces, which no network is given unasked.
+    /// The subnets of the host's interfaces, which are never chosen automatically for a network.
     pub subnets: Vec<IpNetwork>,
-    /// The addresses of its interfaces, at which tenants reach only published ports.
+    /// The addresses of the host's interfaces, at which tenants can reach only published ports.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub addresses: Vec<IpAddr>,
-    /// The digest of the CA that it trusts; none if its release cannot follow a replacement of the CA.
+    /// The digest of the CA that the host trusts. `None` if the host's release cannot follow a
+    /// replacement of the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<HexBytes32>,
-    /// Its UDP port, if the transport is WireGuard. A release that leaves it out has the fabric's, and relays nothing.
+    /// The host's WireGuard UDP port. A release that omits this field uses the fabric's port, and
+    /// does not relay traffic.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Its address in its LAN, if NAT translates that.
+    /// The host's address in its LAN, if NAT translates that address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local: Option<IpAddr>,
-    /// If it is behind NAT, the numbers of the relays and of the hosts in its LAN that answer its pings.
+    /// For a host behind NAT, the numbers of the relays and of the hosts in its LAN that answer its
+    /// pings.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub hears: BTreeSet<u16>,
 }
 
 impl VtepRecord {
-    /// Whether the host's release knows access lists. They came in the same release as [`Self::ca`].
+    /// Returns whether the host's release supports access lists, which were added in the same
+    /// release as [`Self::ca`].
     pub fn supports_access_lists(&self) -> bool {
         self.ca.is_some()
     }
 }
 
-/// A token. Its key has the digest of the secret.
+/// A token with which hosts can join the fabric. The record's key contains the digest of the
+/// token's secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenRecord {
     pub version: u32,
-    /// Seconds since 1970.
+    /// When the token expires, in seconds since 1970.
     pub expires: u64,
-    /// How many more hosts it admits; none for any number.
+    /// How many more hosts may join with this token. `None` means no limit.
     pub uses: Option<u32>,
 }
 
-/// The last `fabric backup`. The managers' daily backups do not count, because they stay on the managers' disks.
+/// The most recent `fabric backup`. The managers' daily backups do not count, because they stay on
+/// the managers' disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBackupRecord {
     pub version: u32,
-    /// Seconds since 1970.
+    /// When the backup was taken, in seconds since 1970.
     pub at: u64,
     /// The digest of the backup's CA. No host accepts the backup once that CA is replaced.
     pub ca: HexBytes32,
@@ -140,67 +151,75 @@ pub fn get_and_decode_by_key<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Re
         .transpose()
 }
 
-/// The readable tokens, by the digests of their secrets.
+/// Returns the readable join tokens, each with the digest of its secret.
 pub fn list_join_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)>> {
     Registry::new(kv, "")
         .list_readable_records(&keys::join_tokens_prefix(), keys::parse_join_token_digest)
 }
 
-/// The hosts of a fabric by their names. A record that cannot be read is left out.
+/// The hosts of a fabric by name. A host whose records cannot be read is omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricHosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
 
 impl FabricHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let all = kv.get_prefix(&keys::fabric_prefix())?;
+        let pairs = kv.get_prefix(&keys::fabric_prefix())?;
         Ok(Self::from_key_values(
-            all.iter().map(|it| (&it.key[..], &it.value)),
+            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
         ))
     }
 
-    /// From the keys behind [`keys::fabric_prefix`], in their order.
+    /// Builds the host list from the pairs under [`keys::fabric_prefix`]. The pairs must be in key
+    /// order, so that each node record precedes its VTEP record.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
         let mut nodes = BTreeMap::new();
-        let mut all = BTreeMap::new();
+        let mut hosts = BTreeMap::new();
+
         for (key, value) in pairs {
             match keys::parse_node_or_vtep(key) {
                 Some((kind, host)) if kind == keys::NODES_KEY_PART => {
                     nodes.extend(decode(key, value.as_ref()).map(|node| (host, node)));
                 }
                 Some((kind, host)) if kind == keys::VTEPS_KEY_PART => {
-                    let both = nodes.remove(&host).zip(decode(key, value.as_ref()).ok());
-                    all.extend(both.map(|both| (host, both)));
+                    let records = nodes.remove(&host).zip(decode(key, value.as_ref()).ok());
+                    hosts.extend(records.map(|records| (host, records)));
                 }
                 _ => {}
             }
         }
-        Self(all)
+
+        Self(hosts)
     }
 
-    /// The host that has this key.
+    /// Returns the name and node record of the host whose public key has the digest `key`.
     pub fn find_by_key_digest(&self, key: HexBytes32) -> Option<(&str, &NodeRecord)> {
-        let mut all = self.0.iter().map(|(name, (node, _))| (name.as_str(), node));
-        all.find(|(_, node)| node.key == key)
-    }
-
-    /// The hosts of release 0.2.0, which knows neither access lists nor services, and cannot follow a new CA.
-    pub fn hosts_on_old_release(&self) -> Vec<String> {
-        let all = self
-            .0
+        self.0
             .iter()
-            .filter(|(_, (_, vtep))| !vtep.supports_access_lists());
-        all.map(|(name, _)| name.clone()).collect()
+            .map(|(name, (node, _))| (name.as_str(), node))
+            .find(|(_, node)| node.key == key)
     }
 
-    /// Refuses a fabric that has both a network with default lists or an exit, and these `older` hosts. Release 0.2.0 cannot
-    /// read such a network. It would give the tenant's number, and so its VNI, to a new tenant, and after a boot
-    /// its Docker driver would start no container of any network.
-    pub fn require_access_list_support(older: &[String], network: &NetworkName) -> Result<()> {
-        if older.is_empty() {
+    /// Returns the names of the hosts that run release 0.2.0, which supports neither access lists
+    /// nor services, and cannot follow a new CA.
+    pub fn hosts_on_old_release(&self) -> Vec<String> {
+        self.0
+            .iter()
+            .filter(|(_, (_, vtep))| !vtep.supports_access_lists())
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Fails if there are `old_hosts`, because `network` has default access lists or an exit, and
+    /// release 0.2.0 cannot read such a network. That release would reuse the tenant's number, and
+    /// thus its VNI, for a new tenant. After a reboot, its Docker driver would start no container
+    /// on any network.
+    pub fn require_access_list_support(old_hosts: &[String], network: &NetworkName) -> Result<()> {
+        if old_hosts.is_empty() {
             return Ok(());
         }
+
         let hosts = join_with_commas(
-            older
+            old_hosts
                 .iter()
                 .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
@@ -213,13 +232,15 @@ impl FabricHosts {
         )))
     }
 
-    /// Refuses a fabric that has both a service and these `older` hosts, whose routers would not know its address.
-    pub fn require_service_support(older: &[String], service: &ServiceName) -> Result<()> {
-        if older.is_empty() {
+    /// Fails if there are `old_hosts`, because their routers would not know the address of
+    /// `service`.
+    pub fn require_service_support(old_hosts: &[String], service: &ServiceName) -> Result<()> {
+        if old_hosts.is_empty() {
             return Ok(());
         }
+
         let hosts = join_with_commas(
-            older
+            old_hosts
                 .iter()
                 .map(|host| format!("`{}`", escape_and_truncate(host))),
         );
@@ -230,7 +251,9 @@ impl FabricHosts {
     }
 
     pub fn managers(&self) -> impl Iterator<Item = &str> {
-        let all = self.0.iter().filter(|(_, (node, _))| node.manager);
-        all.map(|(name, _)| name.as_str())
+        self.0
+            .iter()
+            .filter(|(_, (node, _))| node.manager)
+            .map(|(name, _)| name.as_str())
     }
 }

@@ -1,6 +1,6 @@
-//! The format of every record, field by field and in order: stores that released builds wrote
-//! are read with it, and compared byte by byte with what is written. A change of a text here
-//! needs a migration.
+//! Pins the JSON format of every record, field by field and in order. Stores written by released
+//! builds use this format, and transactions compare stored values byte by byte with what this build
+//! writes. Changing any JSON here requires a migration.
 
 use crate::bridge::BridgeRecord;
 use crate::compose::ComposeServiceRecord;
@@ -11,11 +11,12 @@ use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, enco
 use crate::service::{BackendRecord, FabricPortsRecord, HostDrainRecord, ServiceRecord};
 use crate::tunnel::TunnelRecord;
 
-/// Claims that a text, less the white space between its lines, is read and written as it stands.
+/// Asserts that `text`, with its lines trimmed and joined, decodes and then encodes to exactly the
+/// same bytes.
 #[track_caller]
 fn assert_json_round_trip<T: serde::Serialize + for<'de> serde::Deserialize<'de>>(text: &str) {
     let text: String = text.lines().map(str::trim).collect();
-    // Only the key of a network admits later versions.
+    // Decode under a network's key, because only network records may have a version above 1.
     let record: T = decode(b"/netpipe/v1/networks/pinned", text.as_bytes()).unwrap();
     assert_eq!(String::from_utf8(encode(&record).unwrap()).unwrap(), text);
 }
@@ -120,12 +121,15 @@ fn a_service_with_its_backends_and_ports() {
         "ports":{"start":443,"end":443}}]}"#,
     );
     assert_json_round_trip::<HostDrainRecord>(r#"{"version":1,"since":1000,"boot":"b"}"#);
+
     let reserved = encode(&AddressRecord::new_service_reservation(
         &"api".parse().unwrap(),
     ))
     .unwrap();
     assert_eq!(reserved, br#"{"version":1,"note":"netpipe:service api"}"#);
-    // It is the field `backend` of an attachment, and has no version of its own.
+
+    // A `BackendRecord` is stored in the `backend` field of an attachment, and so has no version
+    // field.
     let text = r#"{"services":[{"name":"api","addresses":["10.1.0.254"]}],"health":"stopping"}"#;
     let backend: BackendRecord = serde_json::from_str(text).unwrap();
     assert_eq!(encode(&backend).unwrap(), text.as_bytes());

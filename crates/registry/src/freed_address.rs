@@ -1,7 +1,9 @@
-//! The addresses of tenants that were freed, as long as a host of the fabric may still know their previous holders.
+//! Records of freed tenant addresses, kept for as long as a host of the fabric may still know an
+//! address's previous owner.
 //!
-//! Such a record is written when the holder's record is gone or with it, so a host that has applied the record's revision has
-//! forgotten the holder. An agent deletes it once all hosts have.
+//! A freed-address record is written when the owner's record is deleted, or afterwards. A host that
+//! has applied the record's revision has therefore forgotten the owner. An agent deletes the record
+//! once all hosts have applied that revision.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,14 +16,16 @@ use netpipe_base::Result;
 use netpipe_spec::TenantName;
 use netpipe_store::{Op, Revision, Txn};
 
-/// The length of the id that Docker gives a container as one of its names. A recreated container has another.
+/// The length of the short ID that Docker gives a container as one of its names. A recreated
+/// container has a different ID, so the ID is not compared.
 const SHORT_ID_LEN: usize = 12;
 
-/// With more names, the holders count as unknown.
+/// The maximum number of names stored for an address's previous owners. With more names, the owners
+/// are recorded as unknown.
 const MAX_OWNER_NAMES: usize = 64;
 
-/// The holders that an address has had since all hosts knew of it. Without a host and names, they are not known or
-/// were on several hosts.
+/// The previous owners of an address that some hosts may still know. An empty host and no names
+/// mean that the owners are unknown or were on several hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreedIpPreviousOwners {
     version: u32,
@@ -33,8 +37,9 @@ impl FreedIpPreviousOwners {
     pub fn from_attachment(record: &AttachmentRecord) -> Self {
         let mut names = record.access_list_names();
         names.retain(|name| {
-            name.len() != SHORT_ID_LEN || !name.bytes().all(|it| it.is_ascii_hexdigit())
+            name.len() != SHORT_ID_LEN || !name.bytes().all(|byte| byte.is_ascii_hexdigit())
         });
+
         Self {
             version: RECORD_VERSION,
             host: record.owner.host.clone(),
@@ -42,7 +47,8 @@ impl FreedIpPreviousOwners {
         }
     }
 
-    /// Whether an attachment has every right that the previous holder had, as a restarted container has.
+    /// Returns whether an attachment is on the previous owner's host and has all of its names, and
+    /// thus all of its access rights. This holds for a restarted container.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host
             && !self.names.is_empty()
@@ -51,26 +57,27 @@ impl FreedIpPreviousOwners {
 }
 
 impl Registry<'_> {
-    /// Has releases note the freed addresses, which only a fabric needs.
+    /// Sets whether releasing an address writes a freed-address record, which only a fabric needs.
     #[must_use]
-    pub fn with_freed_address_tracking(self, notes_freed: bool) -> Self {
+    pub fn with_freed_address_tracking(self, enabled: bool) -> Self {
         Self {
-            notes_freed,
+            notes_freed: enabled,
             ..self
         }
     }
 
-    /// The previous holder of an address, and the revision at which it left.
+    /// Returns the previous owners of a freed address, and the revision at which the address was
+    /// freed.
     pub fn freed_address_record(
         &self,
         tenant: &TenantName,
         ip: IpAddr,
     ) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
-        let pair = self.kv.get(&keys::freed_address_key(tenant, ip))?;
-        Ok(pair.map(|it| {
+        let stored = self.kv.get(&keys::freed_address_key(tenant, ip))?;
+        Ok(stored.map(|pair| {
             (
-                decode(&it.key, &it.value).unwrap_or_default(),
-                it.mod_revision,
+                decode(&pair.key, &pair.value).unwrap_or_default(),
+                pair.mod_revision,
             )
         }))
     }
@@ -79,25 +86,27 @@ impl Registry<'_> {
         &self,
         tenant: &TenantName,
         ip: IpAddr,
-        holder: Option<FreedIpPreviousOwners>,
+        owners: Option<FreedIpPreviousOwners>,
     ) -> Result<Op> {
         let earlier = self.freed_address_record(tenant, ip)?;
-        let holder = holder.and_then(|mut now| {
-            let earlier = earlier.map_or_else(|| now.clone(), |it| it.0);
-            now.names.extend(earlier.names);
-            (earlier.host == now.host && now.names.len() <= MAX_OWNER_NAMES).then_some(now)
+        let owners = owners.and_then(|mut merged| {
+            let earlier = earlier.map_or_else(|| merged.clone(), |record| record.0);
+            merged.names.extend(earlier.names);
+            (earlier.host == merged.host && merged.names.len() <= MAX_OWNER_NAMES).then_some(merged)
         });
+
         let unknown = FreedIpPreviousOwners {
             version: RECORD_VERSION,
             ..FreedIpPreviousOwners::default()
         };
         Ok(Op::put(
             keys::freed_address_key(tenant, ip),
-            encode(&holder.unwrap_or(unknown))?,
+            encode(&owners.unwrap_or(unknown))?,
         ))
     }
 
-    /// The operations that note those of these keys that are addresses of an attachment.
+    /// Builds the operations that record as freed each of `keys` that is an address in the
+    /// attachment's network. Returns no operations outside a tenant, or if tracking is off.
     pub fn freed_address_put_ops<'k>(
         &self,
         record: &AttachmentRecord,
@@ -106,23 +115,24 @@ impl Registry<'_> {
         let Some(tenant) = record.tenant.as_ref().filter(|_| self.notes_freed) else {
             return Ok(Vec::new());
         };
-        let all = keys
-            .into_iter()
-            .filter_map(|key| keys::parse_network_and_ip(key));
-        let own = all.filter(|(network, _)| record.network.as_ref() == Some(network));
-        own.map(|(_, ip)| {
-            self.freed_address_put_op(
-                tenant,
-                ip,
-                Some(FreedIpPreviousOwners::from_attachment(record)),
-            )
-        })
-        .collect()
+
+        keys.into_iter()
+            .filter_map(|key| keys::parse_network_and_ip(key))
+            .filter(|(network, _)| record.network.as_ref() == Some(network))
+            .map(|(_, ip)| {
+                self.freed_address_put_op(
+                    tenant,
+                    ip,
+                    Some(FreedIpPreviousOwners::from_attachment(record)),
+                )
+            })
+            .collect()
     }
 
-    /// Notes an address whose holder is not known.
+    /// Records an address as freed, with an unknown previous owner.
     pub(super) fn record_freed_without_owner(&self, key: &[u8]) -> Result<()> {
-        if let Some((network, ip)) = keys::parse_network_and_ip(key).filter(|_| self.notes_freed)
+        if self.notes_freed
+            && let Some((network, ip)) = keys::parse_network_and_ip(key)
             && let Ok(Some(spec)) = self.network(&network)
             && let Some(tenant) = &spec.tenant
         {

@@ -1,4 +1,4 @@
-//! Changes that are made only while records still say what they said when they were read.
+//! Transactions that commit only if the records that the caller read are still unchanged.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,12 +8,12 @@ use crate::record::{decode, encode};
 use netpipe_base::Result;
 use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_range_end};
 
-/// A record on which a change depends.
+/// A record that must be unchanged for a transaction to commit.
 pub(super) struct RecordGuard {
     key: Vec<u8>,
-    /// Its text, as this release writes it.
+    /// The record's expected JSON, as this release encodes it.
     value: Vec<u8>,
-    /// Encodes a stored value again, as this release would write it.
+    /// Decodes a stored value and encodes it again, as this release would write it.
     rewritten: fn(&KeyValue) -> Result<Vec<u8>>,
 }
 
@@ -22,18 +22,19 @@ impl RecordGuard {
         Ok(Self {
             key,
             value: encode(record)?,
-            rewritten: |there| encode(&decode::<T>(&there.key, &there.value)?),
+            rewritten: |stored| encode(&decode::<T>(&stored.key, &stored.value)?),
         })
     }
 }
 
-/// The condition that no key with a prefix was written after a revision.
+/// Returns a comparison that holds if no key under `prefix` was written after `revision`.
 pub fn prefix_unchanged_since_guard(prefix: Vec<u8>, revision: Revision) -> Compare {
     let end = prefix_range_end(&prefix);
     Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).with_range_end(end)
 }
 
-/// When a change is synced. With `Later`, a power cut may undo it until the next change is synced.
+/// When a change is synced to disk. With `Later`, a power cut may undo the change until the next
+/// synced change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskSyncMode {
     Now,
@@ -41,46 +42,51 @@ pub(super) enum DiskSyncMode {
 }
 
 impl Registry<'_> {
-    pub(super) fn commit_txn(&self, txn: &Txn, disk: DiskSyncMode) -> Result<bool> {
-        let answer = match disk {
+    pub(super) fn commit_txn(&self, txn: &Txn, sync_mode: DiskSyncMode) -> Result<bool> {
+        let response = match sync_mode {
             DiskSyncMode::Now => self.kv.txn(txn),
             DiskSyncMode::Later => self.kv.txn_unsynced(txn),
         };
-        Ok(answer?.succeeded)
+        Ok(response?.succeeded)
     }
 
-    /// Runs a transaction if these records are unchanged, and returns whether it did.
+    /// Commits a transaction if the records in `guards` are unchanged. Returns whether the
+    /// transaction committed.
     ///
-    /// Comparing the text usually decides this without another read. A record of another release has other fields,
-    /// so its text never matches. Such a record is read again, and the transaction compares its revision instead.
+    /// Comparing the records' JSON usually settles this without another read. A record written by
+    /// another release has other fields, so its JSON never matches. Such a record is read again,
+    /// and the transaction compares its revision instead.
     pub(super) fn commit_if_unchanged(
         &self,
-        read: &[RecordGuard],
+        guards: &[RecordGuard],
         mut txn: Txn,
-        disk: DiskSyncMode,
+        sync_mode: DiskSyncMode,
     ) -> Result<bool> {
-        let others = txn.compares.len();
-        let text = |one: &RecordGuard| Compare::value_equals(one.key.clone(), one.value.clone());
-        txn.compares.extend(read.iter().map(text));
-        if self.commit_txn(&txn, disk)? {
+        let caller_compare_count = txn.compares.len();
+        let compare_json =
+            |guard: &RecordGuard| Compare::value_equals(guard.key.clone(), guard.value.clone());
+        txn.compares.extend(guards.iter().map(compare_json));
+        if self.commit_txn(&txn, sync_mode)? {
             return Ok(true);
         }
-        txn.compares.truncate(others);
-        let mut is_of_others = false;
-        for one in read {
-            let Some(there) = self.kv.get(&one.key)? else {
+
+        txn.compares.truncate(caller_compare_count);
+        let mut has_other_encoding = false;
+        for guard in guards {
+            let Some(stored) = self.kv.get(&guard.key)? else {
                 return Ok(false);
             };
-            if there.value != one.value {
-                if (one.rewritten)(&there)? != one.value {
+            if stored.value != guard.value {
+                if (guard.rewritten)(&stored)? != guard.value {
                     return Ok(false);
                 }
-                is_of_others = true;
+                has_other_encoding = true;
             }
-            let unchanged = Compare::mod_revision_equals(there.key, there.mod_revision);
+            let unchanged = Compare::mod_revision_equals(stored.key, stored.mod_revision);
             txn.compares.push(unchanged);
         }
-        Ok(is_of_others && self.commit_txn(&txn, disk)?)
+
+        Ok(has_other_encoding && self.commit_txn(&txn, sync_mode)?)
     }
 }
 
@@ -102,20 +108,25 @@ mod tests {
         let kv = LocalKv::open(dir.path()).unwrap();
         let registry = Registry::new(&kv, "h");
         let name = "lab".parse().unwrap();
-        let later = r#"{"later":true,"version":1,"bridge":"br0","subnets":["10.0.0.0/24"]}"#;
-        let other = r#"{"later":true,"version":1,"bridge":"br9","subnets":["10.0.0.0/24"]}"#;
-        let before = decode_network(later);
-        let mut after = decode_network(later);
-        assert_ne!(encode(&before).unwrap(), later.as_bytes());
+
+        let from_later_release =
+            r#"{"later":true,"version":1,"bridge":"br0","subnets":["10.0.0.0/24"]}"#;
+        let other_bridge = r#"{"later":true,"version":1,"bridge":"br9","subnets":["10.0.0.0/24"]}"#;
+        let before = decode_network(from_later_release);
+        let mut after = decode_network(from_later_release);
+        assert_ne!(encode(&before).unwrap(), from_later_release.as_bytes());
         after.spec.vlan = Some("7".parse().unwrap());
-        let change = || registry.update_network(&name, &before, &after);
-        kv.put(NETWORK_KEY, other.as_bytes()).unwrap();
-        assert!(change().is_err());
-        kv.put(NETWORK_KEY, later.as_bytes()).unwrap();
-        change().unwrap();
-        let now = kv.get(NETWORK_KEY).unwrap().unwrap();
-        assert_eq!(now.value, encode(&after).unwrap());
-        // It is another one by now.
-        assert!(change().is_err());
+
+        let update = || registry.update_network(&name, &before, &after);
+        kv.put(NETWORK_KEY, other_bridge.as_bytes()).unwrap();
+        assert!(update().is_err());
+
+        kv.put(NETWORK_KEY, from_later_release.as_bytes()).unwrap();
+        update().unwrap();
+        let stored = kv.get(NETWORK_KEY).unwrap().unwrap();
+        assert_eq!(stored.value, encode(&after).unwrap());
+
+        // The stored record no longer matches `before`, so repeating the update fails.
+        assert!(update().is_err());
     }
 }

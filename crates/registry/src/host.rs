@@ -1,5 +1,6 @@
-//! Which machine has a host's name in a store that many share. Two with one name would take each
-//! other's records for their own: they would collect them, and give their addresses away.
+//! Records which machine owns each host name in a shared store, and which agents are running. Two
+//! machines with one name would mistake each other's records for their own, garbage-collect them,
+//! and reallocate their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +20,23 @@ pub(super) struct HostMachineIdRecord {
     pub machine: String,
 }
 
-/// The agent of a host. Its key lives as long as the agent.
+/// The record of a host's running agent. Its key is attached to the agent's lease, and so exists
+/// only while the agent runs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AgentRecord {
     version: u32,
-    /// Seconds since 1970; 0 if it cannot be read.
+    /// When the agent started, in seconds since 1970. 0 if the record cannot be read.
     pub since: u64,
-    /// The version of the program.
+    /// The netpipe version that the agent runs.
     pub release: String,
-    /// The boot that it runs in; earlier releases do not say.
+    /// The ID of the boot in which the agent runs. `None` for agents of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     boot: Option<String>,
-    /// Whether another boot of the host has asked it for a sign of life.
+    /// Whether another boot of this host has sent a liveness probe, which the agent answers by
+    /// rewriting this record.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub asked: bool,
-    /// Whether it reports what it has [applied](crate::applied_revision).
+    /// Whether the agent reports the revisions that it has [applied](crate::applied_revision).
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub(super) confirms: bool,
 }
@@ -49,17 +52,21 @@ impl AgentRecord {
     }
 
     pub fn is_from_other_boot(&self, boot: &str) -> bool {
-        self.boot.as_ref().is_some_and(|own| own != boot)
+        self.boot
+            .as_ref()
+            .is_some_and(|agent_boot| agent_boot != boot)
     }
 
     #[must_use]
     pub(super) fn with_liveness_probe(self) -> Self {
-        let asked = true;
-        Self { asked, ..self }
+        Self {
+            asked: true,
+            ..self
+        }
     }
 }
 
-/// The key and the value by which others know of an agent that starts now.
+/// Builds the key and value that announce an agent that is starting now.
 pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
@@ -69,77 +76,90 @@ pub fn build_running_agent_key_value(host: &str, boot: &str) -> Result<(Vec<u8>,
     Ok((keys::running_agent_key(host), encode(&record)?))
 }
 
-/// The agents that run, by the names of their hosts.
+/// Returns the running agents by host name.
 pub fn list_running_agents(kv: &dyn Kv) -> Result<BTreeMap<String, AgentRecord>> {
-    let found = kv.get_prefix(&keys::running_agents_prefix())?.into_iter();
-    let agents = found.filter_map(|pair| {
+    let pairs = kv.get_prefix(&keys::running_agents_prefix())?.into_iter();
+    let agents = pairs.filter_map(|pair| {
         let host = keys::parse_agent_key_host(&pair.key)?;
-        // It runs, whatever else a later release says of it.
+        // The key's existence shows that the agent runs, even if a later release wrote a value that
+        // cannot be decoded.
         let agent = decode(&pair.key, &pair.value).unwrap_or_default();
         Some((host, agent))
     });
     Ok(agents.collect())
 }
 
-/// The names of all hosts that have records in a store, in order.
+/// Returns the names of all hosts that have records in the store, sorted.
 pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for prefix in keys::per_host_kind_prefixes() {
         let mut request = RangeRequest::for_prefix(prefix.clone()).with_limit(1);
-        // From the first key of one host to the first of the next.
+        // Read one key per host, and then skip to the end of that host's prefix.
         while let Some(pair) = kv.range(&request)?.kvs.into_iter().next() {
-            let Some((host, own)) = keys::parse_host_name_and_prefix(&prefix, &pair.key) else {
+            let Some((host, host_prefix)) = keys::parse_host_name_and_prefix(&prefix, &pair.key)
+            else {
                 break;
             };
             names.insert(host);
-            request.key = prefix_range_end(&own);
+            request.key = prefix_range_end(&host_prefix);
         }
     }
     Ok(names)
 }
 
 impl Registry<'_> {
-    /// The hosts whose attachments use a link of that name on this machine: hosts of several names
-    /// may share a namespace.
+    /// Returns the attachments that use `link` on this machine, under any host name. Several host
+    /// names may share one network namespace.
     pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
-        let users = keys::all_link_users_prefix();
-        let mut from = users.clone();
+        let index_prefix = keys::all_link_users_prefix();
+        let mut range_start = index_prefix.clone();
         let mut ranges = Vec::new();
-        // All keys of the index but those of other machines, which are most.
-        for (prefix, here) in self.link_user_prefixes_by_host()? {
-            ranges.push(RangeRequest::for_range(from, prefix.clone()));
-            from = prefix_range_end(&prefix);
+
+        // Read the whole index except the ranges of other machines' hosts, which hold most of the
+        // keys.
+        for (prefix, local_host) in self.link_user_prefixes_by_host()? {
+            ranges.push(RangeRequest::for_range(range_start, prefix.clone()));
+            range_start = prefix_range_end(&prefix);
             ranges.extend(
-                here.map(|host| RangeRequest::for_prefix(keys::link_users_prefix(&host, link))),
+                local_host
+                    .map(|host| RangeRequest::for_prefix(keys::link_users_prefix(&host, link))),
             );
         }
-        ranges.push(RangeRequest::for_range(from, prefix_range_end(&users)));
+        ranges.push(RangeRequest::for_range(
+            range_start,
+            prefix_range_end(&index_prefix),
+        ));
+
         let mut owners = Vec::new();
-        for ranges in ranges.chunks(MAX_TXN_OPS) {
-            let found = match ranges {
-                [one] => vec![self.kv.range(one)?],
-                many => host_records::read_ranges_atomically(self.kv, many.to_vec())?.1,
+        for batch in ranges.chunks(MAX_TXN_OPS) {
+            let responses = match batch {
+                [request] => vec![self.kv.range(request)?],
+                requests => host_records::read_ranges_atomically(self.kv, requests.to_vec())?.1,
             };
-            let pairs = found.iter().flat_map(|range| &range.kvs);
-            let pairs = pairs.filter(|pair| keys::is_user_key_of_link(&pair.key, link));
-            owners.extend(pairs.filter_map(|pair| keys::parse_link_user(&pair.key)));
+            let pairs = responses.iter().flat_map(|range| &range.kvs);
+            let link_users = pairs
+                .filter(|pair| keys::is_user_key_of_link(&pair.key, link))
+                .filter_map(|pair| keys::parse_link_user(&pair.key));
+            owners.extend(link_users);
         }
         Ok(owners)
     }
 
-    /// The prefix in the index of users of each host with a recorded machine, sorted, with the
-    /// host's name if it is on this machine. A host without a recorded machine may be on this one.
+    /// Returns the link user index prefix of each host whose machine is recorded, sorted, with the
+    /// host's name if the host is on this machine. Hosts without a recorded machine are omitted,
+    /// since they may be on this machine.
     fn link_user_prefixes_by_host(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
-        let Some(own) = self.machine_id_of_host(self.host)? else {
+        let Some(own_machine_id) = self.machine_id_of_host(self.host)? else {
             return Ok(BTreeMap::new());
         };
+
         let prefix = keys::host_machine_ids_prefix();
         let hosts = self.kv.get_prefix(&prefix)?.into_iter().filter_map(|pair| {
             let (host, _) = keys::parse_host_name_and_prefix(&prefix, &pair.key)?;
             let record: HostMachineIdRecord = decode(&pair.key, &pair.value).ok()?;
             Some((
                 keys::host_link_users_prefix(&host),
-                (record.machine == own).then_some(host),
+                (record.machine == own_machine_id).then_some(host),
             ))
         });
         Ok(hosts.collect())
@@ -149,11 +169,11 @@ impl Registry<'_> {
         Ok(self.link_is_used(link)? || !self.link_users_on_machine(link)?.is_empty())
     }
 
-    /// The machine that has a host's name.
+    /// Returns the ID of the machine that has claimed the name `host`.
     pub fn machine_id_of_host(&self, host: &str) -> Result<Option<String>> {
-        let found = self.kv.get(&keys::host_machine_id_key(host))?;
+        let stored = self.kv.get(&keys::host_machine_id_key(host))?;
         let record =
-            found.and_then(|pair| decode::<HostMachineIdRecord>(&pair.key, &pair.value).ok());
+            stored.and_then(|pair| decode::<HostMachineIdRecord>(&pair.key, &pair.value).ok());
         Ok(record.map(|record| record.machine))
     }
 }

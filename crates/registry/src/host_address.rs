@@ -1,8 +1,9 @@
 //! The addresses that hosts have on their bridges and tunnels.
 //!
-//! The record of a bridge, port or tunnel lists its addresses. Each also has an entry among the
-//! addresses of its segment, which changes in the same transaction as the record. Bridges of one
-//! name on several hosts need not be connected, so an entry's key ends with its holder.
+//! The record of a bridge, port or tunnel lists its addresses. Each address also has an entry among
+//! the addresses of its segment, which changes in the same transaction as the record. Bridges with
+//! the same name on several hosts need not be connected, so an entry's key ends with the host and
+//! link that own the address.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -22,12 +23,12 @@ use netpipe_base::Result;
 use netpipe_spec::{IfName, NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
 
-/// The kind of record that lists an address.
+/// The kind of host link whose record lists an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HostLinkKind {
     Bridge,
-    /// An interface whose addresses its bridge has taken.
+    /// A NIC whose addresses have moved to its bridge.
     Port,
     Tunnel,
 }
@@ -42,13 +43,14 @@ impl HostLinkKind {
     }
 }
 
-/// A link of a host, as the owner of addresses.
+/// Identifies a bridge, port or tunnel on a host as the owner of addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostLinkId {
     pub host: String,
     pub kind: HostLinkKind,
     pub name: IfName,
-    /// The link that has the addresses: a port's bridge, or else itself.
+    /// The link on which the addresses are configured: the bridge for a port, and otherwise the
+    /// same as `name`.
     pub link: IfName,
 }
 
@@ -62,12 +64,13 @@ impl HostLinkId {
         }
     }
 
-    /// The host itself is in the bridge's default VLAN.
+    /// Returns the segment of the link's addresses. The host itself is in the bridge's default
+    /// VLAN.
     pub fn segment(&self) -> Segment {
         Segment::new(&self.link, None)
     }
 
-    /// The key of the record that lists its addresses.
+    /// Returns the key of the bridge, port or tunnel record that lists the link's addresses.
     pub(super) fn record_key(&self) -> Vec<u8> {
         match self.kind {
             HostLinkKind::Bridge => keys::bridge_key(&self.host, &self.name),
@@ -80,18 +83,20 @@ impl HostLinkId {
         &self,
         ips: impl IntoIterator<Item = IpNetwork>,
     ) -> Vec<HostAddress> {
-        let with = |ip: IpNetwork| HostAddress {
+        let to_host_address = |ip: IpNetwork| HostAddress {
             holder: self.clone(),
             ip: ip.ip(),
         };
-        let mut all: Vec<_> = ips.into_iter().map(with).collect();
-        // An address may be there with two prefix lengths, and a transaction takes a key once.
-        all.sort();
-        all.dedup();
-        all
+        let mut addresses: Vec<_> = ips.into_iter().map(to_host_address).collect();
+
+        // Deduplicate: an address may be listed with two prefix lengths, but a transaction may
+        // write a key only once.
+        addresses.sort();
+        addresses.dedup();
+        addresses
     }
 
-    /// The command that frees its addresses.
+    /// Returns the netpipe command that deletes the link and so frees its addresses.
     pub(super) fn delete_command_hint(&self) -> String {
         let Self { name, link, .. } = self;
         match self.kind {
@@ -143,12 +148,14 @@ impl HostAddress {
     }
 }
 
-/// The addresses that a record lists; none if it is of another kind, or cannot be read.
+/// Returns the host addresses that a stored record lists. Empty if the record is of another kind or
+/// cannot be read.
 pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAddress> {
     fn decode_addresses_as<T: KeyedRecord>(pair: &KeyValue) -> Vec<HostAddress> {
         decode_and_verify_key::<T>(pair)
             .map_or_else(|_| Vec::new(), |record| record.host_addresses())
     }
+
     match &pair.key {
         key if key.starts_with(&keys::all_bridges_prefix()) => {
             decode_addresses_as::<BridgeRecord>(pair)
@@ -163,21 +170,23 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
     }
 }
 
-/// Whether the frames of one tunnel arrive at the other.
-fn are_tunnel_peers(one: &TunnelRecord, other: &TunnelRecord) -> bool {
-    let sends = |from: &TunnelRecord, to: &TunnelRecord| {
-        let mut ends = from.encap.remote.iter().chain(&from.peers);
-        ends.any(|end| {
-            if end.is_multicast() {
-                to.encap.remote == Some(*end)
+/// Returns whether two tunnels carry the same segment, and one of them sends its frames to the
+/// other.
+fn are_tunnel_peers(a: &TunnelRecord, b: &TunnelRecord) -> bool {
+    let sends_to = |sender: &TunnelRecord, receiver: &TunnelRecord| {
+        let mut destinations = sender.encap.remote.iter().chain(&sender.peers);
+        destinations.any(|destination| {
+            if destination.is_multicast() {
+                receiver.encap.remote == Some(*destination)
             } else {
-                to.encap.local == Some(*end)
+                receiver.encap.local == Some(*destination)
             }
         })
     };
-    (one.encap.id, one.vlan) == (other.encap.id, other.vlan)
-        && one.encap.kind == other.encap.kind
-        && (sends(one, other) || sends(other, one))
+
+    (a.encap.id, a.vlan) == (b.encap.id, b.vlan)
+        && a.encap.kind == b.encap.kind
+        && (sends_to(a, b) || sends_to(b, a))
 }
 
 impl Registry<'_> {
@@ -190,7 +199,7 @@ impl Registry<'_> {
         self.read_ranges(kinds.map(|prefix| RangeRequest::for_prefix(prefix(self.host))))
     }
 
-    /// The addresses that this host's bridges, ports and tunnels list.
+    /// Returns the addresses that this host's bridge, port and tunnel records list.
     pub fn host_addresses(&self) -> Result<Vec<HostAddress>> {
         Ok(self
             .read_host_link_records()?
@@ -199,40 +208,46 @@ impl Registry<'_> {
             .collect())
     }
 
-    /// Writes the entries that this host's records lack, or those of all hosts, because an earlier release
-    /// wrote them. It asks for no other holder: whoever has an address keeps it, and `check` reports a
-    /// conflict.
-    pub fn add_missing_host_addresses(&self, of_all_hosts: bool) -> Result<()> {
-        let all = [
+    /// Writes the address entries that are missing because an earlier release wrote the link
+    /// records, for this host or for all hosts. It does not check for other owners: every owner
+    /// keeps its address, and `check` reports any conflict.
+    pub fn add_missing_host_addresses(&self, for_all_hosts: bool) -> Result<()> {
+        let all_hosts_prefixes = [
             keys::all_bridges_prefix(),
             keys::all_nic_ports_prefix(),
             keys::every_host_tunnels_prefix(),
         ];
-        let records = if of_all_hosts {
-            self.read_ranges(all.map(RangeRequest::for_prefix))?
+        let records = if for_all_hosts {
+            self.read_ranges(all_hosts_prefixes.map(RangeRequest::for_prefix))?
         } else {
             self.read_host_link_records()?
         };
-        let listed = records.iter().flat_map(ips_in_bridge_port_or_tunnel_record);
-        let there = self.read_ranges(listed.map(|one| RangeRequest::for_key(one.key())))?;
-        let there: HashSet<_> = there.into_iter().map(|entry| entry.key).collect();
+
+        let listed_addresses = records.iter().flat_map(ips_in_bridge_port_or_tunnel_record);
+        let existing_keys =
+            self.read_ranges(listed_addresses.map(|address| RangeRequest::for_key(address.key())))?;
+        let existing_keys: HashSet<_> = existing_keys.into_iter().map(|entry| entry.key).collect();
+
         for pair in records {
             let mut missing = ips_in_bridge_port_or_tunnel_record(&pair);
-            missing.retain(|one| !there.contains(&one.key()));
-            for one in missing {
-                // Whoever changes the record meanwhile changes its entries too.
-                let same = Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
-                self.kv.txn(&Txn::when([same]).then([one.put_op()?]))?;
+            missing.retain(|address| !existing_keys.contains(&address.key()));
+            for address in missing {
+                // Skip the write if the record has changed meanwhile: its writer has updated the
+                // entries too.
+                let record_unchanged =
+                    Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
+                self.kv
+                    .txn(&Txn::when([record_unchanged]).then([address.put_op()?]))?;
             }
         }
         Ok(())
     }
 
-    /// Whether no record lists an entry's address: an earlier release removes a bridge and leaves the
-    /// entries. With `free`, such an entry is deleted.
+    /// Returns whether an address entry is stale, meaning that no record lists it. Earlier releases
+    /// remove a bridge without its entries. With `free`, a stale entry is also deleted.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
         let key = entry.holder.record_key();
-        let same = match self.kv.get(&key)? {
+        let record_unchanged = match self.kv.get(&key)? {
             None => Compare::key_missing(key),
             Some(pair)
                 if decodes_as_bridge_port_or_tunnel(&pair)
@@ -242,34 +257,44 @@ impl Registry<'_> {
             }
             Some(_) => return Ok(false),
         };
-        let txn = Txn::when([same]).then([Op::delete(entry.key())]);
+
+        let txn = Txn::when([record_unchanged]).then([Op::delete(entry.key())]);
         Ok(!free || self.kv.txn(&txn)?.succeeded)
     }
 
-    /// Whether recorded tunnels connect the links of two hosts.
-    pub fn are_connected_by_tunnel(&self, one: &HostLinkId, other: &HostLinkId) -> Result<bool> {
-        let tunnels = |of: &HostLinkId| -> Result<Vec<TunnelRecord>> {
-            let all =
-                self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&of.host))?;
-            let leads_there = |tunnel: &TunnelRecord| {
+    /// Returns whether recorded tunnels connect the links of two hosts.
+    pub fn are_connected_by_tunnel(&self, a: &HostLinkId, b: &HostLinkId) -> Result<bool> {
+        let tunnels_on_segment = |link_id: &HostLinkId| -> Result<Vec<TunnelRecord>> {
+            let records =
+                self.list_records::<TunnelRecord>(&keys::one_host_tunnels_prefix(&link_id.host))?;
+            let is_on_segment = |tunnel: &TunnelRecord| {
                 let link = tunnel.bridge.as_ref().unwrap_or(&tunnel.name);
                 self.canonical_segment(&Segment::new(link, tunnel.vlan))
-                    == self.canonical_segment(&of.segment())
+                    == self.canonical_segment(&link_id.segment())
             };
-            Ok(all.into_iter().flatten().filter(leads_there).collect())
+            Ok(records
+                .into_iter()
+                .flatten()
+                .filter(is_on_segment)
+                .collect())
         };
-        let near = tunnels(one)?;
-        if near.is_empty() {
+
+        let a_tunnels = tunnels_on_segment(a)?;
+        if a_tunnels.is_empty() {
             return Ok(false);
         }
-        let far = tunnels(other)?;
-        Ok(near
-            .iter()
-            .any(|one| far.iter().any(|far| are_tunnel_peers(one, far))))
+
+        let b_tunnels = tunnels_on_segment(b)?;
+        Ok(a_tunnels.iter().any(|a| {
+            b_tunnels
+                .iter()
+                .any(|b_tunnels| are_tunnel_peers(a, b_tunnels))
+        }))
     }
 }
 
-/// A record that a later release wrote may list any address.
+/// Returns whether the record decodes as a bridge, port or tunnel. An undecodable record, such as a
+/// later release's, may list any address.
 fn decodes_as_bridge_port_or_tunnel(pair: &KeyValue) -> bool {
     decode_and_verify_key::<BridgeRecord>(pair).is_ok()
         || decode_and_verify_key::<NicPortRecord>(pair).is_ok()

@@ -1,5 +1,5 @@
-//! What a host asks a shared store first: whether it may have its name, and how far the store has its
-//! changes.
+//! A host's first checks on a shared store: whether the host may use its name, and up to which
+//! revision the store has the host's changes.
 
 use std::time::{Duration, Instant};
 
@@ -10,28 +10,30 @@ use crate::{host_records, keys};
 use netpipe_base::{Error, Result};
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn};
 
-/// An agent renews its lease every 3 seconds. After so many without, it has ended.
+/// The time without a lease renewal after which an agent counts as dead. Agents renew their leases
+/// every 3 seconds.
 const AGENT_LEASE_OVERDUE_SECS: i64 = 7;
 
-/// The time in which an agent that runs answers a question.
+/// How long to wait for a running agent to answer a liveness probe.
 const AGENT_PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const AGENT_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
-/// The machine and the boot that want a host's name.
+/// The machine and boot that want to use a host name.
 pub struct HostNameClaimant<'a> {
     pub host: &'a str,
-    /// See `sys::boot::hashed_machine_id`.
+    /// The machine's ID from `sys::boot::hashed_machine_id`. `None` if the machine has no ID.
     pub machine: Option<String>,
     pub boot: &'a str,
-    /// What all keys of the store begin with.
+    /// The prefix of all of netpipe's keys in the store (`--kv-prefix`).
     pub prefix: &'a str,
 }
 
 pub struct StoredHostRegistration {
     machine: Option<KeyValue>,
     agent: Option<KeyValue>,
-    /// The revision of the host's last change; 0 if the store has none.
+    /// The revision of the host's last change in the store, or 0 if the store has no change from
+    /// the host.
     pub position: Revision,
     pub revision: Revision,
     pub restored: Option<RestoreRecord>,
@@ -45,20 +47,21 @@ impl StoredHostRegistration {
             keys::host_last_write_key(host),
             keys::last_restore_key(),
         ];
-        let (revision, found) =
+        let (revision, responses) =
             host_records::read_ranges_atomically(kv, keys.map(RangeRequest::for_key))?;
-        let mut found = found.into_iter();
-        let mut next = || found.next()?.kvs.into_iter().next();
+        let mut responses = responses.into_iter();
+        let mut next_pair = || responses.next()?.kvs.into_iter().next();
+
         Ok(Self {
-            machine: next(),
-            agent: next(),
-            position: next().map_or(0, |mark| mark.mod_revision),
+            machine: next_pair(),
+            agent: next_pair(),
+            position: next_pair().map_or(0, |pair| pair.mod_revision),
             revision,
-            restored: next().as_ref().and_then(RestoreRecord::from_key_value),
+            restored: next_pair().as_ref().and_then(RestoreRecord::from_key_value),
         })
     }
 
-    /// The entry in an embedded store, all of whose changes are the host's.
+    /// Reads the registration from an embedded store, in which every change is this host's.
     pub fn read_embedded(kv: &dyn Kv, host: &str) -> Result<Self> {
         let revision = kv
             .range(&RangeRequest::for_key(keys::host_last_write_key(host)))?
@@ -72,27 +75,29 @@ impl StoredHostRegistration {
         })
     }
 
-    /// The time of the store's last restore; 0 if there was none.
+    /// Returns the time of the store's last restore, or 0 if the store was never restored.
     pub fn restored_at(&self) -> u64 {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Whether [`StoredHostRegistration::claim_host_name`] has nothing to do.
+    /// Returns whether `claimant` already owns the name, so that
+    /// [`StoredHostRegistration::claim_host_name`] has nothing to do.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let has_name = self.check_name_ownership(claimant)?;
         Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
     }
 
     fn check_name_ownership(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
-        let (Some(own), Some(found)) = (&claimant.machine, &self.machine) else {
+        let (Some(machine_id), Some(stored)) = (&claimant.machine, &self.machine) else {
             return Ok(claimant.machine.is_none());
         };
-        if decode::<HostMachineIdRecord>(&found.key, &found.value)?.machine == *own {
+        if decode::<HostMachineIdRecord>(&stored.key, &stored.value)?.machine == *machine_id {
             return Ok(true);
         }
+
         let HostNameClaimant { host, prefix, .. } = claimant;
-        let key = format!("{prefix}{}", String::from_utf8_lossy(&found.key));
-        let whole = if prefix.is_empty() {
+        let key = format!("{prefix}{}", String::from_utf8_lossy(&stored.key));
+        let prefix_option = if prefix.is_empty() {
             ""
         } else {
             "--kv-prefix '' "
@@ -101,7 +106,7 @@ impl StoredHostRegistration {
             Error::conflict(format!("another host has the name `{host}` in this store"))
                 .with_hint("give this host another name: --host-name NAME (NETPIPE_HOST)")
                 .with_hint(format!(
-                    "if this host replaces it: netpipe kv del {whole}{key}"
+                    "if this host replaces it: netpipe kv del {prefix_option}{key}"
                 ))
                 .with_hint(format!(
                     "or, to start without its records, on another host: netpipe host del {host}"
@@ -109,10 +114,11 @@ impl StoredHostRegistration {
         )
     }
 
-    /// Takes the name for a machine, which keeps it.
+    /// Claims the host name permanently for the claimant's machine.
     ///
     /// # Errors
-    /// A conflict if another machine has it, or another boot of this machine that still runs.
+    /// A conflict if another machine owns the name, or if another boot of this machine is still
+    /// running.
     pub fn claim_host_name(&self, kv: &dyn Kv, claimant: &HostNameClaimant<'_>) -> Result<()> {
         let has_name = self.check_name_ownership(claimant)?;
         if let Some((pair, agent)) = decode_other_boot_agent(self.agent.as_ref(), claimant)
@@ -128,14 +134,16 @@ impl StoredHostRegistration {
             )
             .with_hint("if the clone replaces that machine, shut that one down first"));
         }
+
         let Some(machine) = claimant.machine.clone().filter(|_| !has_name) else {
             return Ok(());
         };
+
         let key = keys::host_machine_id_key(claimant.host);
         let version = RECORD_VERSION;
-        let own = encode(&HostMachineIdRecord { version, machine })?;
-        let free = Txn::when([Compare::key_missing(key.clone())]);
-        if !kv.txn(&free.then([Op::put(key, own)]))?.succeeded {
+        let value = encode(&HostMachineIdRecord { version, machine })?;
+        let if_unclaimed = Txn::when([Compare::key_missing(key.clone())]);
+        if !kv.txn(&if_unclaimed.then([Op::put(key, value)]))?.succeeded {
             Self::read(kv, claimant.host)?.check_name_ownership(claimant)?;
         }
         Ok(())
@@ -153,42 +161,47 @@ fn decode_other_boot_agent<'p>(
         .then_some((pair, agent))
 }
 
-/// Whether the agent of another boot runs; if not, its key goes. Its lease does not tell: it outlasts a
-/// power cut, and a store that starts again renews all leases. So the agent is asked to write its key anew.
+/// Returns whether the agent of another boot is still running, and deletes its key if it is not.
+///
+/// The lease alone is no proof: a lease outlasts a power cut, and a restarted store renews all
+/// leases. So this function marks the agent's key, and waits for the agent to rewrite it.
 fn probe_or_evict_agent(
     kv: &dyn Kv,
     pair: &KeyValue,
     agent: AgentRecord,
     claimant: &HostNameClaimant<'_>,
 ) -> Result<bool> {
-    let when = |revision| Txn::when([Compare::mod_revision_equals(pair.key.clone(), revision)]);
+    let if_unchanged =
+        |revision| Txn::when([Compare::mod_revision_equals(pair.key.clone(), revision)]);
     let lease = kv.lease_time_to_live(pair.lease, false)?;
-    let mut asked = pair.mod_revision;
-    let mut end = Instant::now();
+    let mut probe_revision = pair.mod_revision;
+    let mut deadline = Instant::now();
+
     if lease.ttl > 0 && lease.granted_ttl - lease.ttl < AGENT_LEASE_OVERDUE_SECS {
-        end += AGENT_PROBE_TIMEOUT;
+        deadline += AGENT_PROBE_TIMEOUT;
         if !agent.asked {
-            let question = encode(&agent.with_liveness_probe())?;
-            let put = Op::put_leased(pair.key.clone(), question, pair.lease);
-            let answer = kv.txn(&when(asked).then([put]))?;
-            asked = if answer.succeeded {
-                answer.revision
-            } else {
-                asked
-            };
+            let probe = encode(&agent.with_liveness_probe())?;
+            let put = Op::put_leased(pair.key.clone(), probe, pair.lease);
+            let response = kv.txn(&if_unchanged(probe_revision).then([put]))?;
+            if response.succeeded {
+                probe_revision = response.revision;
+            }
         }
     }
+
     loop {
-        let now = kv.get(&pair.key)?;
-        let Some((now, agent)) = decode_other_boot_agent(now.as_ref(), claimant) else {
+        let current = kv.get(&pair.key)?;
+        let Some((current, agent)) = decode_other_boot_agent(current.as_ref(), claimant) else {
             return Ok(false);
         };
-        // Another process may have put the question just before this one.
-        if now.mod_revision != asked && !agent.asked {
+        // A new revision counts as an answer only if the probe flag is clear: another process may
+        // have written its own probe first.
+        if current.mod_revision != probe_revision && !agent.asked {
             return Ok(true);
         }
-        let delete = when(now.mod_revision).then([Op::delete(pair.key.clone())]);
-        if Instant::now() >= end && kv.txn(&delete)?.succeeded {
+
+        let delete = if_unchanged(current.mod_revision).then([Op::delete(pair.key.clone())]);
+        if Instant::now() >= deadline && kv.txn(&delete)?.succeeded {
             return Ok(false);
         }
         std::thread::sleep(AGENT_PROBE_POLL_INTERVAL);

@@ -1,4 +1,5 @@
-//! The part of a shared store that a host needs to restore its own links.
+//! Reads the part of a shared store that a host keeps in a local copy, in order to restore its own
+//! links.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,18 @@ use netpipe_base::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn};
 
-/// The values of keys.
+/// A map from store keys to their values.
 pub type KeyValueMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A local copy of a host's part of a shared store.
+/// Reads a local copy of a host's part of a shared store.
 pub trait LocalCopyReader {
-    /// Its attachments, which have all changes up to the revision; `None` if it cannot be used.
+    /// Returns the copy's attachments, and the revision up to which they are complete. Returns
+    /// `None` if the copy is unusable.
     fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
 }
 
-/// The ranges of a host's records, of all networks and services, of the host's own entry, and of the last restore.
+/// Returns the key ranges of a host's local copy: the host's records and machine ID, all networks
+/// and services, and the last restore.
 fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
     let shared = [
         keys::networks_prefix(),
@@ -27,12 +30,14 @@ fn host_key_ranges(host: &str) -> Vec<RangeRequest> {
     ];
     let prefixes = keys::host_record_prefixes(host).into_iter().chain(shared);
     let ranges = prefixes.map(RangeRequest::for_prefix);
-    let single =
+
+    let single_keys =
         [keys::host_machine_id_key(host), keys::last_restore_key()].map(RangeRequest::for_key);
-    ranges.chain(single).collect()
+    ranges.chain(single_keys).collect()
 }
 
-/// The same request for the keys that were written after a revision. It still counts all keys.
+/// Restricts a range request to the keys written after `revision`. The response's count still
+/// includes all keys in the range.
 pub(super) fn with_modified_after_filter(
     request: RangeRequest,
     revision: Revision,
@@ -43,72 +48,84 @@ pub(super) fn with_modified_after_filter(
     }
 }
 
-/// Makes up to [`MAX_TXN_OPS`] reads at one revision, which it returns too.
+/// Performs up to [`MAX_TXN_OPS`] range reads in one transaction. Returns the revision that they
+/// were read at, and the responses.
 pub(super) fn read_ranges_atomically(
     kv: &dyn Kv,
     requests: impl IntoIterator<Item = RangeRequest>,
 ) -> Result<(Revision, Vec<RangeResponse>)> {
-    let answer = kv.txn(&Txn::unconditional(requests.into_iter().map(Op::Range)))?;
-    let ranges = answer.responses.into_iter().map(|response| match response {
-        OpResponse::Range(range) => range,
-        _ => RangeResponse::default(),
-    });
-    Ok((answer.revision, ranges.collect()))
+    let txn_response = kv.txn(&Txn::unconditional(requests.into_iter().map(Op::Range)))?;
+    let ranges = txn_response
+        .responses
+        .into_iter()
+        .map(|response| match response {
+            OpResponse::Range(range) => range,
+            _ => RangeResponse::default(),
+        });
+    Ok((txn_response.revision, ranges.collect()))
 }
 
-/// Those of the keys that exist.
+/// Returns the pairs of the `keys` that exist, reading as many keys per transaction as the store
+/// allows.
 pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
     let mut pairs = Vec::new();
-    for keys in keys.chunks(MAX_TXN_OPS) {
-        let (_, found) =
-            read_ranges_atomically(kv, keys.iter().cloned().map(RangeRequest::for_key))?;
-        pairs.extend(found.into_iter().flat_map(|range| range.kvs));
+    for batch in keys.chunks(MAX_TXN_OPS) {
+        let (_, responses) =
+            read_ranges_atomically(kv, batch.iter().cloned().map(RangeRequest::for_key))?;
+        pairs.extend(responses.into_iter().flat_map(|range| range.kvs));
     }
     Ok(pairs)
 }
 
-/// The records of a host with its addresses, all networks and services, and the revision that they are of. No
-/// record leads to the addresses that its engines have reserved: they are looked for among `others`.
+/// Reads a host's records and addresses, all networks and services, and the revision of that read.
+/// No record points to the addresses that the host's engines have reserved, so these are searched
+/// for among `candidate_keys`.
 pub fn read_records_for_local_copy(
     kv: &dyn Kv,
     host: &str,
-    others: &BTreeSet<Vec<u8>>,
+    candidate_keys: &BTreeSet<Vec<u8>>,
 ) -> Result<(Revision, KeyValueMap)> {
-    let (revision, found) = read_ranges_atomically(kv, host_key_ranges(host))?;
-    let mut pairs: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
-    // An address space has the addresses of all hosts, which may be very many.
-    let held = collect_address_keys(&pairs);
-    let reserved = read_address_records_held_on_host(kv, host, &(others - &held))?;
-    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(held))?);
+    let (revision, responses) = read_ranges_atomically(kv, host_key_ranges(host))?;
+    let mut pairs: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
+
+    // Read addresses by key: an address space holds the addresses of all hosts, which may be very
+    // many.
+    let owned_keys = collect_address_keys(&pairs);
+    let reserved = read_address_records_held_on_host(kv, host, &(candidate_keys - &owned_keys))?;
+    pairs.extend(get_given_keys_in_batches(kv, &Vec::from_iter(owned_keys))?);
+
     let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
     Ok((revision, pairs.chain(reserved).collect()))
 }
 
-/// Those of the keys that are addresses of a host.
+/// Returns the address records among `candidate_keys` that have an owner on `host`.
 pub fn read_address_records_held_on_host(
     kv: &dyn Kv,
     host: &str,
-    all: &BTreeSet<Vec<u8>>,
+    candidate_keys: &BTreeSet<Vec<u8>>,
 ) -> Result<KeyValueMap> {
-    let addresses: Vec<_> = all
+    let address_keys: Vec<_> = candidate_keys
         .iter()
         .filter(|key| is_address_key(key))
         .cloned()
         .collect();
-    let found = get_given_keys_in_batches(kv, &addresses)?.into_iter();
-    let own = found.filter(|pair| is_address_held_on_host(host, &pair.key, &pair.value));
-    Ok(own.map(|pair| (pair.key, pair.value)).collect())
+
+    Ok(get_given_keys_in_batches(kv, &address_keys)?
+        .into_iter()
+        .filter(|pair| is_address_held_on_host(host, &pair.key, &pair.value))
+        .map(|pair| (pair.key, pair.value))
+        .collect())
 }
 
 fn range_contains_key(range: &RangeRequest, key: &[u8]) -> bool {
     key == range.key || (&*range.key..&*range.range_end).contains(&key)
 }
 
-/// Whether a record is in a host's part of the store.
+/// Returns whether a record belongs in the local copy of `host`.
 pub fn belongs_in_local_copy(host: &str, key: &[u8], value: &[u8]) -> bool {
     host_key_ranges(host)
         .iter()
-        .any(|it| range_contains_key(it, key))
+        .any(|range| range_contains_key(range, key))
         || is_address_key(key) && is_address_held_on_host(host, key, value)
 }
 
@@ -116,31 +133,35 @@ fn is_address_key(key: &[u8]) -> bool {
     keys::parse_network_and_ip(key).is_some()
 }
 
-/// Whether an attachment or a link of this host has an address, or one of its engines has reserved it.
+/// Returns whether an address is used by an attachment or a link of `host`, or reserved by one of
+/// its engines.
 fn is_address_held_on_host(host: &str, key: &[u8], value: &[u8]) -> bool {
-    let held = decode::<AddressRecord>(key, value);
-    held.is_ok_and(|held| held.has_owner_on_host(host))
+    decode::<AddressRecord>(key, value).is_ok_and(|record| record.has_owner_on_host(host))
 }
 
-pub fn is_reserved_by_host(host: &str, held: &AddressRecord) -> bool {
-    held.note
+pub fn is_reserved_by_host(host: &str, record: &AddressRecord) -> bool {
+    record
+        .note
         .as_ref()
         .is_some_and(|note| note.starts_with(&reservation_comment_prefix_for_host(host)))
 }
 
-/// What [`read_records_for_local_copy`] would give differently from a copy, as far as that can be found cheaply.
+/// The cheaply detectable differences between a local copy and what [`read_records_for_local_copy`]
+/// would return now.
 pub struct LocalCopyDelta {
     pub revision: Revision,
-    /// The new value of each key; `None` if it goes.
+    /// The new value of each changed key. `None` if the key is to be deleted.
     pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The number of keys in each range of the shared store.
     counts: Vec<(RangeRequest, i64)>,
 }
 
 impl LocalCopyDelta {
-    /// Reads what was written after the revision `since` of a copy. A revision shows no deletion, and
-    /// a host's addresses lie among those of all others: `touched` are the keys to look at for these.
-    /// `None` if only [`read_records_for_local_copy`] can bring the copy up to date.
+    /// Reads the changes in the shared store since the copy's revision `since`.
+    ///
+    /// Revisions do not reveal deletions, and a host's addresses are mixed with all other hosts'
+    /// addresses, so the keys in `touched` are checked individually. Returns `None` if only
+    /// [`read_records_for_local_copy`] can bring the copy up to date.
     pub fn read(
         shared: &dyn Kv,
         copy: &dyn Kv,
@@ -148,45 +169,56 @@ impl LocalCopyDelta {
         since: Revision,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<Self>> {
-        let in_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
-        let is_new = |key: &&Vec<u8>| is_address_key(key) && in_copy(key).is_none();
-        let new: BTreeSet<_> = touched.iter().filter(is_new).cloned().collect();
-        let touched: Vec<_> = touched.iter().filter_map(in_copy).collect();
+        let read_from_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
+        let is_new_address = |key: &&Vec<u8>| is_address_key(key) && read_from_copy(key).is_none();
+        let new_address_keys: BTreeSet<_> =
+            touched.iter().filter(is_new_address).cloned().collect();
+        let touched_in_copy: Vec<_> = touched.iter().filter_map(read_from_copy).collect();
+
         let ranges = host_key_ranges(host);
-        let newer = ranges
+        let modified_requests = ranges
             .iter()
             .map(|range| with_modified_after_filter(range.clone(), since));
-        let again = touched
+        let touched_requests = touched_in_copy
             .iter()
             .map(|pair| RangeRequest::for_key(pair.key.clone()));
-        let requests: Vec<_> = newer.chain(again).collect();
+        let requests: Vec<_> = modified_requests.chain(touched_requests).collect();
         if requests.len() > MAX_TXN_OPS {
             return Ok(None);
         }
-        let (revision, found) = read_ranges_atomically(shared, requests)?;
-        let counts = found.iter().map(|range| range.count);
+
+        let (revision, responses) = read_ranges_atomically(shared, requests)?;
+        let counts = responses.iter().map(|range| range.count);
         let counts = ranges.into_iter().zip(counts).collect();
-        let now: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
+        let current: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
 
-        let mut before: Vec<_> = now.iter().filter_map(|pair| in_copy(&pair.key)).collect();
-        before.extend(touched);
-        let held_before = collect_address_keys(&before);
-        let held_now = collect_address_keys(&now);
-        let held: Vec<_> = (&(&held_before | &held_now) | &new).into_iter().collect();
-        // Another attachment of this host may have taken an address that one has given up.
-        let is_own = |pair: &KeyValue| {
-            held_now.contains(&pair.key) || is_address_held_on_host(host, &pair.key, &pair.value)
-        };
-        let mut now: Vec<_> = now
-            .into_iter()
-            .chain(get_given_keys_in_batches(shared, &held)?)
+        let mut before: Vec<_> = current
+            .iter()
+            .filter_map(|pair| read_from_copy(&pair.key))
             .collect();
-        now.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
+        before.extend(touched_in_copy);
+        let owned_before = collect_address_keys(&before);
+        let owned_now = collect_address_keys(&current);
+        let address_keys: Vec<_> = (&(&owned_before | &owned_now) | &new_address_keys)
+            .into_iter()
+            .collect();
 
-        let old = before.into_iter().map(|pair| pair.key).chain(held);
-        let mut pairs: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
-        pairs.extend(now.into_iter().map(|pair| (pair.key, Some(pair.value))));
-        // An older revision is that of a store from a backup.
+        // Check the owner again: another attachment on this host may have taken over a released
+        // address.
+        let is_own = |pair: &KeyValue| {
+            owned_now.contains(&pair.key) || is_address_held_on_host(host, &pair.key, &pair.value)
+        };
+        let mut current: Vec<_> = current
+            .into_iter()
+            .chain(get_given_keys_in_batches(shared, &address_keys)?)
+            .collect();
+        current.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
+
+        let old_keys = before.into_iter().map(|pair| pair.key).chain(address_keys);
+        let mut pairs: BTreeMap<_, _> = old_keys.map(|key| (key, None)).collect();
+        pairs.extend(current.into_iter().map(|pair| (pair.key, Some(pair.value))));
+        // A revision older than the copy's means that the store was restored from a backup, so a
+        // delta is not enough.
         Ok((revision >= since).then_some(Self {
             revision,
             pairs,
@@ -194,8 +226,9 @@ impl LocalCopyDelta {
         }))
     }
 
-    /// The ranges in which a copy will still have other keys than the shared store, because somebody else has deleted
-    /// some. `growth` is 1 for each key that this update will add, and -1 for each that it will delete.
+    /// Returns the ranges in which the copy's key count will still differ from the shared store's
+    /// after this update, because another process has deleted keys. `growth` has 1 for each key
+    /// that the update adds, and -1 for each key that it deletes.
     pub fn find_key_count_mismatches(
         &self,
         copy: &dyn Kv,
@@ -207,49 +240,54 @@ impl LocalCopyDelta {
                 count_only: true,
                 ..range.clone()
             };
-            let growth = growth
+            let range_growth: i64 = growth
                 .iter()
-                .filter(|(key, _)| range_contains_key(range, key));
-            let growth: i64 = growth.map(|(_, by)| by).sum();
-            ranges.extend((copy.range(&request)?.count + growth != *count).then(|| range.clone()));
+                .filter(|(key, _)| range_contains_key(range, key))
+                .map(|(_, delta)| delta)
+                .sum();
+            if copy.range(&request)?.count + range_growth != *count {
+                ranges.push(range.clone());
+            }
         }
         Ok(ranges)
     }
 }
 
-/// The keys of these ranges that only the copy or only the shared store has.
+/// Returns the keys in `ranges` that exist in only one of the copy and the shared store.
 pub fn find_unsynced_keys(
     shared: &dyn Kv,
     copy: &dyn Kv,
     ranges: Vec<RangeRequest>,
 ) -> Result<BTreeSet<Vec<u8>>> {
-    let keys = |all: RangeResponse| BTreeSet::from_iter(all.kvs.into_iter().map(|it| it.key));
-    let mut missed = BTreeSet::new();
+    let key_set = |response: RangeResponse| {
+        BTreeSet::from_iter(response.kvs.into_iter().map(|pair| pair.key))
+    };
+    let mut unsynced = BTreeSet::new();
     for mut range in ranges {
         range.keys_only = true;
-        missed.extend(&keys(copy.range(&range)?) ^ &keys(shared.range(&range)?));
+        unsynced.extend(&key_set(copy.range(&range)?) ^ &key_set(shared.range(&range)?));
     }
-    Ok(missed)
+    Ok(unsynced)
 }
 
-/// The keys of the addresses that these records hold.
+/// Returns the keys of the addresses that the attachment, bridge, port and tunnel records in
+/// `pairs` own.
 fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
-    let attachments = pairs
+    let attachment_keys = pairs
         .iter()
-        .filter(|pair| keys::parse_attachment_id(&pair.key).is_some());
-    let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
-    let of_links = pairs
-        .iter()
-        .flat_map(host_address::ips_in_bridge_port_or_tunnel_record);
-    let of_attachments = records
-        .flatten()
+        .filter(|pair| keys::parse_attachment_id(&pair.key).is_some())
+        .filter_map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value).ok())
         .flat_map(|record| attachment_address_keys(&record));
-    let all = of_attachments.chain(of_links.map(|one| one.key()));
-    all.collect()
+    let host_link_keys = pairs
+        .iter()
+        .flat_map(host_address::ips_in_bridge_port_or_tunnel_record)
+        .map(|address| address.key());
+
+    attachment_keys.chain(host_link_keys).collect()
 }
 
-/// The key of the record that a key belongs to: an attachment changes together with its addresses
-/// and with its entries in the indices.
+/// Returns the key of the record that `key` belongs to. An attachment or host link changes together
+/// with its addresses and index entries, so those keys map to the owner's key.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Ok(AddressRecord {
         holder: Some(link), ..
@@ -257,6 +295,7 @@ pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     {
         return link.record_key();
     }
+
     let owner = keys::parse_attachment_id(key).or_else(|| keys::parse_link_user(key));
     let owner = owner.or_else(|| decode::<AddressRecord>(key, value).ok()?.owner);
     owner.map_or_else(|| key.to_vec(), |owner| keys::attachment_key(&owner))

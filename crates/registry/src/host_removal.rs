@@ -1,4 +1,4 @@
-//! Removes all that the store has of a host that will not return.
+//! Removes all records and addresses of a host that has left permanently.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,15 +9,15 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_store::{Compare, Op, Txn};
 
-/// What the store has of a host.
+/// The records and addresses that the store has for one host.
 #[derive(Debug, Default)]
 pub struct HostRecordsToRemove {
     /// The kind and the name of each record.
     pub records: Vec<(String, String)>,
     pub addresses: BTreeSet<(NetworkName, IpAddr)>,
-    /// The keys of those addresses.
+    /// The store keys of `addresses`.
     keys: Vec<Vec<u8>>,
-    /// Whether a machine has the host's name.
+    /// Whether a machine has claimed the host's name.
     pub has_name: bool,
 }
 
@@ -36,7 +36,7 @@ fn host_running_error(host: &str) -> Error {
         ))
 }
 
-/// The hint for what another host holds.
+/// Returns the hint that suggests `netpipe host del` for a resource that another host owns.
 pub fn host_del_hint(host: &str) -> String {
     let host = escape_and_truncate(host);
     format!(
@@ -45,10 +45,11 @@ pub fn host_del_hint(host: &str) -> String {
 }
 
 impl Registry<'_> {
-    /// What [`Registry::delete_host_records`] removes.
+    /// Lists the records that [`Registry::delete_host_records`] would remove for a host whose agent
+    /// is not running.
     ///
     /// # Errors
-    /// A usage error for this host, a conflict for one whose agent runs.
+    /// A usage error if `host` is this host, and a conflict if the host's agent is running.
     pub fn records_of_stopped_host(&self, host: &str) -> Result<HostRecordsToRemove> {
         if host != self.host && self.kv.get(&keys::running_agent_key(host))?.is_some() {
             return Err(host_running_error(host));
@@ -56,42 +57,50 @@ impl Registry<'_> {
         self.records_of_other_host(host)
     }
 
-    /// The same, whether or not the host's agent runs.
+    /// Lists the records of another host, whether or not its agent is running.
     pub fn records_of_other_host(&self, host: &str) -> Result<HostRecordsToRemove> {
         if host == self.host {
             return Err(Error::usage(format!("`{}` is this host", escape_and_truncate(host)))
                 .with_hint("run this on another host once this one is off; `netpipe detach` frees one link"));
         }
-        let mut estate = HostRecordsToRemove {
+
+        let mut to_remove = HostRecordsToRemove {
             has_name: self.kv.get(&keys::host_machine_id_key(host))?.is_some(),
             ..HostRecordsToRemove::default()
         };
         for prefix in keys::host_record_prefixes(host) {
-            let pairs = self.kv.get_prefix(&prefix)?.into_iter();
-            let records = pairs.filter(|pair| !keys::is_index_key(&pair.key));
-            let named = records.filter_map(|pair| keys::parse_record_kind_and_name(&pair.key));
-            estate.records.extend(named);
+            let records = self
+                .kv
+                .get_prefix(&prefix)?
+                .into_iter()
+                .filter(|pair| !keys::is_index_key(&pair.key))
+                .filter_map(|pair| keys::parse_record_kind_and_name(&pair.key));
+            to_remove.records.extend(records);
         }
+
         for pair in self.kv.get_prefix(&keys::all_addresses_prefix())? {
             if keys::parse_drained_host(&pair.key).is_some_and(|drained| drained == host) {
-                estate.records.push(("drains".into(), host.into()));
+                to_remove.records.push(("drains".into(), host.into()));
             }
-            if let Ok(held) = decode::<AddressRecord>(&pair.key, &pair.value)
+            if let Ok(address_record) = decode::<AddressRecord>(&pair.key, &pair.value)
                 && let Some((space, ip)) = keys::parse_network_and_ip(&pair.key)
-                && held.has_owner_on_host(host)
+                && address_record.has_owner_on_host(host)
             {
-                estate.addresses.insert((held.of.unwrap_or(space), ip));
-                estate.keys.push(pair.key);
+                to_remove
+                    .addresses
+                    .insert((address_record.of.unwrap_or(space), ip));
+                to_remove.keys.push(pair.key);
             }
         }
-        Ok(estate)
+
+        Ok(to_remove)
     }
 
-    /// Removes a host's records, and then frees its addresses. Without its mark, a host that returns
-    /// finds that the store lacks its changes, and brings them back.
-    pub fn delete_host_records(&self, host: &str, estate: &HostRecordsToRemove) -> Result<()> {
+    /// Deletes a host's records, and then frees its addresses. The host's last-write key is deleted
+    /// too, so a host that returns sees that the store lacks its changes, and republishes them.
+    pub fn delete_host_records(&self, host: &str, to_remove: &HostRecordsToRemove) -> Result<()> {
         let records = keys::host_record_prefixes(host).map(Op::delete_prefix);
-        let own = [
+        let single_keys = [
             keys::host_machine_id_key,
             keys::host_last_write_key,
             keys::agent_last_write_key,
@@ -99,40 +108,49 @@ impl Registry<'_> {
             keys::drained_host_key,
         ]
         .map(|key| Op::delete(key(host)));
-        let is_off = Txn::when([Compare::key_missing(keys::running_agent_key(host))]);
-        let txn = is_off.then(records.into_iter().chain(own));
+
+        let if_agent_stopped = Txn::when([Compare::key_missing(keys::running_agent_key(host))]);
+        let txn = if_agent_stopped.then(records.into_iter().chain(single_keys));
         if !self.kv.txn(&txn)?.succeeded {
             return Err(host_running_error(host));
         }
-        let noting =
+
+        let tracking_registry =
             self.with_freed_address_tracking(self.kv.get(&keys::fabric_settings_key())?.is_some());
-        for key in &estate.keys {
-            noting.record_freed_without_owner(key)?;
-            self.update_address_owners(key, |all| {
-                let left = all
+        for key in &to_remove.keys {
+            tracking_registry.record_freed_without_owner(key)?;
+            self.update_address_owners(key, |owners| {
+                let remaining = owners
                     .drain(..)
-                    .filter_map(|one| one.without_owner_on_host(host));
-                *all = left.collect::<Vec<AddressRecord>>();
+                    .filter_map(|owner| owner.without_owner_on_host(host));
+                *owners = remaining.collect::<Vec<AddressRecord>>();
             })?;
         }
         Ok(())
     }
 
-    /// Adds to an error about a network the hosts without an agent that have addresses in it.
+    /// Adds a `host del` hint to `error` for up to three hosts that have addresses in `network` but
+    /// no running agent.
     pub fn add_offline_host_hints(&self, network: &NetworkName, error: Error) -> Error {
-        let (Ok(taken), Ok(agents)) = (
+        let (Ok(used_addresses), Ok(agents)) = (
             self.used_address_results(Some(network)),
             host::list_running_agents(self.kv),
         ) else {
             return error;
         };
-        let holders = taken
+
+        let offline_hosts: BTreeSet<_> = used_addresses
             .iter()
             .flatten()
-            .filter_map(|(.., held)| held.owner_host());
-        let absent = holders.filter(|host| *host != self.host && !agents.contains_key(*host));
-        let some = absent.collect::<BTreeSet<_>>().into_iter().take(3);
-        let mut hints: Vec<_> = some.map(host_del_hint).collect();
+            .filter_map(|(.., address_record)| address_record.owner_host())
+            .filter(|host| *host != self.host && !agents.contains_key(*host))
+            .collect();
+
+        let mut hints: Vec<_> = offline_hosts
+            .into_iter()
+            .take(3)
+            .map(host_del_hint)
+            .collect();
         hints.retain(|hint| !error.hints().contains(hint));
         hints.into_iter().fold(error, Error::with_hint)
     }

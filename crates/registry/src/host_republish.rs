@@ -1,4 +1,5 @@
-//! Gives a store that has lost changes, such as one from a backup, the records of one host back.
+//! Republishes one host's records to a store that has lost changes, such as a store restored from a
+//! backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,194 +10,227 @@ use netpipe_base::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 
-/// What a host knows of its part of the store.
+/// A host's local knowledge of its part of the store.
 #[derive(Clone, Copy)]
 pub struct LocalRecordSnapshot<'a> {
     pub host: &'a str,
     pub pairs: &'a KeyValueMap,
-    /// Whether the store has no record of the host that the host never saw. Then one that is not among
-    /// the pairs has been removed.
+    /// Whether the host has seen every record that the store has for it. If so, a stored record
+    /// that is missing from `pairs` has been deleted.
     pub is_whole: bool,
-    /// The revision of the host's last change that the store has, or that of the restore.
+    /// The revision of the host's last change that the store has, or the revision of the restore.
     pub position: Revision,
-    /// The backup, if `fabric restore` has made the store.
+    /// The freshness of the backup, if `fabric restore` created the store.
     pub restored: Option<BackupFreshness>,
 }
 
 #[derive(Clone, Copy)]
 pub struct BackupFreshness {
-    /// Whether the host has read the store after the backup was taken.
+    /// Whether the backup is older than the host's last read of the store.
     pub is_outdated: bool,
 }
 
 type StoredKeyValues = BTreeMap<Vec<u8>, KeyValue>;
 
-/// Makes the host's records and addresses in the store as the host knows them. Returns the number of changed keys.
-pub fn republish_host_records(kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
-    let mut count = 0;
+/// Updates the host's records and addresses in the store to match the host's `snapshot`. Returns
+/// the number of changed keys.
+pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
+    let mut changed_count = 0;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let shared = [keys::all_addresses_prefix()];
+        let shared_prefixes = [keys::all_addresses_prefix()];
         let mut stored = StoredKeyValues::new();
-        for prefix in shared
+        for prefix in shared_prefixes
             .into_iter()
-            .chain(keys::host_record_prefixes(known.host))
+            .chain(keys::host_record_prefixes(snapshot.host))
         {
             let pairs = kv.get_prefix(&prefix)?.into_iter();
             stored.extend(pairs.map(|pair| (pair.key.clone(), pair)));
         }
-        let mut is_done = true;
-        let changes = known.plan_store_changes(&stored)?;
-        for part in netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
+
+        let mut all_committed = true;
+        let changes = snapshot.plan_store_changes(&stored)?;
+        for batch in netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
             op.put_value_len()
         }) {
-            let as_read = part.iter().map(|(key, _)| {
+            let unchanged = batch.iter().map(|(key, _)| {
                 let revision = stored.get(key).map_or(0, |pair| pair.mod_revision);
                 Compare::mod_revision_equals(key.clone(), revision)
             });
-            let txn = Txn::when(as_read).then(part.iter().map(|(_, op)| op.clone()));
+            let txn = Txn::when(unchanged).then(batch.iter().map(|(_, op)| op.clone()));
             if kv.txn(&txn)?.succeeded {
-                count += part.len()
+                changed_count += batch.len();
             } else {
-                is_done = false
+                all_committed = false;
             }
         }
-        if is_done {
-            return Ok(count);
+
+        if all_committed {
+            return Ok(changed_count);
         }
     }
     Err(concurrent_change_error())
 }
 
-/// Adds the entries of the addresses that bridges, ports and tunnels list. An earlier release wrote none,
-/// and another host may have added them.
+/// Adds to `pairs` the address entries for the addresses that its bridge, port and tunnel records
+/// list. An earlier release wrote no such entries, and another host may have added them to the
+/// store.
 pub fn insert_host_link_ips_into_map(pairs: &mut KeyValueMap) -> Result<()> {
-    let listed = pairs.iter().flat_map(|(key, value)| {
-        host_address::ips_in_bridge_port_or_tunnel_record(&KeyValue {
-            key: key.clone(),
-            value: value.clone(),
-            ..KeyValue::default()
+    let addresses: Vec<_> = pairs
+        .iter()
+        .flat_map(|(key, value)| {
+            host_address::ips_in_bridge_port_or_tunnel_record(&KeyValue {
+                key: key.clone(),
+                value: value.clone(),
+                ..KeyValue::default()
+            })
         })
-    });
-    let listed: Vec<_> = listed.collect();
-    for one in listed {
-        pairs.insert(one.key(), encode(&one.to_address_record())?);
+        .collect();
+
+    for address in addresses {
+        pairs.insert(address.key(), encode(&address.to_address_record())?);
     }
     Ok(())
 }
 
-/// The host's part of a store. Its reservations are looked for among `addresses`, or else among all.
+/// Reads the host's part of a store, for republishing. The host's reservations are searched for
+/// among the keys in `addresses`, or among all addresses if that is `None`.
 pub fn read_records_to_republish(
     kv: &dyn Kv,
     host: &str,
     addresses: Option<Vec<Vec<u8>>>,
 ) -> Result<KeyValueMap> {
     let (_, mut pairs) = host_records::read_records_for_local_copy(kv, host, &BTreeSet::new())?;
-    let more = match addresses {
+    let address_pairs = match addresses {
         Some(keys) => host_records::get_given_keys_in_batches(kv, &keys)?,
         None => kv.get_prefix(&keys::all_addresses_prefix())?,
     };
-    pairs.extend(more.into_iter().map(|pair| (pair.key, pair.value)));
+    pairs.extend(address_pairs.into_iter().map(|pair| (pair.key, pair.value)));
     Ok(pairs)
 }
 
 fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<AddressRecord>> {
-    let held = value.map(|value| decode::<AddressRecord>(key, value));
-    Ok(held
-        .transpose()?
-        .map_or_else(Vec::new, AddressRecord::into_owners))
+    match value {
+        Some(value) => Ok(decode::<AddressRecord>(key, value)?.into_owners()),
+        None => Ok(Vec::new()),
+    }
 }
 
 impl LocalRecordSnapshot<'_> {
-    /// Whether a stored key is as a backup has it, and the host has seen the store since.
+    /// Returns whether the host's knowledge is newer than a stored key: the key is unchanged since
+    /// the restore, and the host read the store after the backup was taken.
     pub fn is_newer_than_stored(&self, stored: &KeyValue) -> bool {
         self.restored.is_some_and(|backup| backup.is_outdated)
             && stored.mod_revision <= self.position
     }
 
-    /// The changes by their keys. Addresses come first, because other hosts may take them.
+    /// Plans the writes that bring the store in line with the snapshot, each with its key.
+    /// Addresses come first, because other hosts may allocate them meanwhile.
     fn plan_store_changes(&self, stored: &StoredKeyValues) -> Result<Vec<(Vec<u8>, Op)>> {
-        let own = keys::host_record_prefixes(self.host);
-        let all: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
-        let mut first = Vec::new();
-        let mut rest = Vec::new();
-        for key in all {
-            let known = self.pairs.get(key);
-            let there = stored.get(key);
-            if known == there.map(|pair| &pair.value) {
+        let own_prefixes = keys::host_record_prefixes(self.host);
+        let all_keys: BTreeSet<_> = self.pairs.keys().chain(stored.keys()).collect();
+        let mut address_changes = Vec::new();
+        let mut record_changes = Vec::new();
+
+        for key in all_keys {
+            let local_value = self.pairs.get(key);
+            let stored_pair = stored.get(key);
+            if local_value == stored_pair.map(|pair| &pair.value) {
                 continue;
             }
-            let put = || known.map(|value| Op::put(key.clone(), value.clone()));
+
+            let put = || local_value.map(|value| Op::put(key.clone(), value.clone()));
             if keys::parse_network_and_ip(key).is_some() {
-                first.extend(
-                    self.plan_address_change(key, there)?
+                address_changes.extend(
+                    self.plan_address_change(key, stored_pair)?
                         .map(|op| (key.clone(), op)),
                 );
-            } else if own.iter().any(|prefix| key.starts_with(prefix)) {
+            } else if own_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
                 let op = put().or_else(|| self.is_whole.then(|| Op::delete(key.clone())));
-                rest.extend(op.map(|op| (key.clone(), op)));
+                record_changes.extend(op.map(|op| (key.clone(), op)));
             }
         }
-        first.append(&mut rest);
-        Ok(first)
+
+        address_changes.append(&mut record_changes);
+        Ok(address_changes)
     }
 
-    fn plan_address_change(&self, key: &[u8], there: Option<&KeyValue>) -> Result<Option<Op>> {
-        let stored = decode_address_owners(key, there.map(|pair| &pair.value));
-        // What cannot be read stays as it is, and keeps the address taken.
-        let (Ok(known), Ok(stored)) = (decode_address_owners(key, self.pairs.get(key)), stored)
+    fn plan_address_change(
+        &self,
+        key: &[u8],
+        stored_pair: Option<&KeyValue>,
+    ) -> Result<Option<Op>> {
+        let stored = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
+        // Leave an unreadable record unchanged, so that the address stays in use.
+        let (Ok(local), Ok(stored)) = (decode_address_owners(key, self.pairs.get(key)), stored)
         else {
             return Ok(None);
         };
-        let is_old = there.is_some_and(|pair| pair.mod_revision <= self.position);
-        let merged = self.merged_address_owners(known, stored.clone(), is_old);
-        let changed =
-            (merged != stored).then(|| address_conflict::build_set_owners_op(key, merged));
-        changed.transpose()
+
+        let predates_data_loss = stored_pair.is_some_and(|pair| pair.mod_revision <= self.position);
+        let merged = self.merged_address_owners(local, stored.clone(), predates_data_loss);
+        if merged == stored {
+            return Ok(None);
+        }
+        address_conflict::build_set_owners_op(key, merged).map(Some)
     }
 
-    /// The holders of an address: this host's as it knows them, and the others as they are stored.
+    /// Merges the owners of an address: this host's owners come from `local`, and other hosts'
+    /// owners from `stored`. `predates_data_loss` says that the stored entry is no newer than the
+    /// snapshot's `position`.
     fn merged_address_owners(
         &self,
-        mut known: Vec<AddressRecord>,
+        mut local: Vec<AddressRecord>,
         mut stored: Vec<AddressRecord>,
-        is_old: bool,
+        predates_data_loss: bool,
     ) -> Vec<AddressRecord> {
-        let is_own = |one: &AddressRecord| one.owner_host() == Some(self.host);
-        if !known.iter().any(is_own) {
+        let is_own = |owner: &AddressRecord| owner.owner_host() == Some(self.host);
+        if !local.iter().any(is_own) {
             if stored.is_empty() {
-                // A service's addresses come back only together with its record.
-                known.retain(|one| one.owner_host().is_none() && one.service_name().is_none());
-                return known;
+                // Skip service addresses: they are republished only together with the service's
+                // record.
+                local
+                    .retain(|owner| owner.owner_host().is_none() && owner.service_name().is_none());
+                return local;
             }
-            let left = |one: AddressRecord| {
+
+            let without_removed_owner = |owner: AddressRecord| {
                 if self.is_whole {
-                    one.without_owner_on_host(self.host)
+                    owner.without_owner_on_host(self.host)
                 } else {
-                    Some(one)
+                    Some(owner)
                 }
             };
-            return stored.into_iter().filter_map(left).collect();
+            return stored
+                .into_iter()
+                .filter_map(without_removed_owner)
+                .collect();
         }
-        known.retain(is_own);
+
+        local.retain(is_own);
         if let Some(backup) = self.restored {
-            // A container has moved here since the backup. And one that runs goes before one that is stopped.
-            let runs = !known.iter().all(AddressRecord::is_for_stopped_container);
-            let is_other =
-                |one: &AddressRecord| one.owner_host().is_some_and(|host| host != self.host);
-            let yields = |one: &AddressRecord| {
-                is_old && backup.is_outdated || runs && one.is_for_stopped_container()
+            // Drop other hosts' owners from an outdated backup, because the container has moved
+            // here since. A running container also takes precedence over a stopped container.
+            let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
+            let is_on_other_host =
+                |owner: &AddressRecord| owner.owner_host().is_some_and(|host| host != self.host);
+            let is_superseded = |owner: &AddressRecord| {
+                predates_data_loss && backup.is_outdated
+                    || runs_here && owner.is_for_stopped_container()
             };
-            stored.retain(|one| !is_other(one) || !yields(one));
-            if !runs && stored.iter().any(is_other) {
-                known.clear();
+            stored.retain(|owner| !is_on_other_host(owner) || !is_superseded(owner));
+            if !runs_here && stored.iter().any(is_on_other_host) {
+                local.clear();
             }
         }
-        // A reservation that this host has borrowed, or that had ended when it took the address.
-        let ends = is_old || known.iter().any(|one| one.reserved);
-        stored.retain(|one| one.owner_host().is_some() || !ends);
-        let place = stored.iter().position(is_own).unwrap_or(stored.len());
-        stored.retain(|one| !is_own(one));
-        stored.splice(place..place, known);
+
+        // Drop a stored reservation that this host has borrowed, or that had ended by the time this
+        // host took the address.
+        let reservation_ended = predates_data_loss || local.iter().any(|owner| owner.reserved);
+        stored.retain(|owner| owner.owner_host().is_some() || !reservation_ended);
+
+        let own_index = stored.iter().position(is_own).unwrap_or(stored.len());
+        stored.retain(|owner| !is_own(owner));
+        stored.splice(own_index..own_index, local);
         stored
     }
 }
@@ -206,42 +240,45 @@ mod tests {
     use super::{AddressRecord, BackupFreshness, KeyValueMap, LocalRecordSnapshot};
     use crate::record::AttachmentId;
 
-    /// `HOST:NAME` is an attachment, with `+` on a reservation; `-` is a reservation alone.
-    /// `HOST:stopped` is a stopped container of Docker's.
+    /// Parses owners from a compact notation. `HOST:NAME` is an attachment, with a trailing `+` if
+    /// it borrows a reservation. `-` is an unused reservation, and `HOST:stopped` is a stopped
+    /// Docker container.
     fn parse_owners(text: &str) -> Vec<AddressRecord> {
-        let one = |word: &str| {
-            let free = AddressRecord::new_reservation(None);
+        let parse_owner = |word: &str| {
+            let reservation = AddressRecord::new_reservation(None);
             let Some((host, name)) = word.trim_end_matches('+').split_once(':') else {
-                return free;
+                return reservation;
             };
             if name == "stopped" {
                 let note = format!("netpipe:{host}/docker-stopped/db/4f/7f");
                 return AddressRecord::new_reservation(Some(note));
             }
+
             let owner = AttachmentId {
                 host: host.into(),
                 target: name.parse().unwrap(),
                 ifname: "eth1".parse().unwrap(),
             };
             if word.ends_with('+') {
-                free.with_borrower(&owner)
+                reservation.with_borrower(&owner)
             } else {
                 AddressRecord::new_owned_by(&owner)
             }
         };
-        text.split_whitespace().map(one).collect()
+        text.split_whitespace().map(parse_owner).collect()
     }
 
     #[test]
     fn a_host_speaks_for_itself_alone() {
-        let host = LocalRecordSnapshot {
+        let snapshot = LocalRecordSnapshot {
             host: "h",
             pairs: &KeyValueMap::new(),
             is_whole: true,
             position: 0,
             restored: None,
         };
-        for (known, stored, is_old, merged) in [
+
+        for (local, stored, is_old, expected) in [
             ("h:web", "", false, "h:web"),
             ("h:web", "h:old", true, "h:web"),
             ("h:web", "other:db", true, "other:db h:web"),
@@ -257,15 +294,15 @@ mod tests {
             ("h:web", "-", false, "- h:web"),
             ("h:web+", "-", false, "h:web+"),
         ] {
-            let found =
-                host.merged_address_owners(parse_owners(known), parse_owners(stored), is_old);
-            assert_eq!(found, parse_owners(merged), "{known} | {stored}");
+            let actual =
+                snapshot.merged_address_owners(parse_owners(local), parse_owners(stored), is_old);
+            assert_eq!(actual, parse_owners(expected), "{local} | {stored}");
         }
     }
 
     #[test]
     fn after_a_restore_only_running_containers_compete() {
-        for (known, stored, is_old, is_outdated, merged) in [
+        for (local, stored, is_old, is_outdated, expected) in [
             ("h:web", "other:db", true, true, "h:web"),
             ("h:web", "other:db", true, false, "other:db h:web"),
             ("h:web", "other:db", false, true, "other:db h:web"),
@@ -274,16 +311,16 @@ mod tests {
             ("h:stopped", "other:db", false, true, "other:db"),
             ("h:stopped", "other:stopped", true, false, "other:stopped"),
         ] {
-            let host = LocalRecordSnapshot {
+            let snapshot = LocalRecordSnapshot {
                 host: "h",
                 pairs: &KeyValueMap::new(),
                 is_whole: true,
                 position: 0,
                 restored: Some(BackupFreshness { is_outdated }),
             };
-            let found =
-                host.merged_address_owners(parse_owners(known), parse_owners(stored), is_old);
-            assert_eq!(found, parse_owners(merged), "{known} | {stored}");
+            let actual =
+                snapshot.merged_address_owners(parse_owners(local), parse_owners(stored), is_old);
+            assert_eq!(actual, parse_owners(expected), "{local} | {stored}");
         }
     }
 }

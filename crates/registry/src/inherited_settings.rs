@@ -1,4 +1,5 @@
-//! What an attachment has taken from its network, so that it can follow when the network changes.
+//! The settings that an attachment inherited from its network, so that the attachment can be
+//! updated when the network changes.
 
 use std::net::IpAddr;
 use std::ops::Not;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_spec::{AttachRequest, IfName, NetworkSpec, VlanId};
 
-/// The settings of a network that end up in its members' records.
+/// The network settings that are copied into the records of the network's attachments.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InheritedNetworkSettings {
@@ -39,7 +40,8 @@ impl From<&NetworkSpec> for InheritedNetworkSettings {
 }
 
 impl InheritedNetworkSettings {
-    /// A copy of `spec` with these subnets and gateways.
+    /// Returns a copy of `spec` with its subnets and gateways replaced by the inherited subnets and
+    /// gateways.
     pub fn spec_with_addressing(&self, spec: &NetworkSpec) -> NetworkSpec {
         NetworkSpec {
             subnets: self.subnets.clone(),
@@ -49,20 +51,22 @@ impl InheritedNetworkSettings {
     }
 }
 
-/// A network's settings as a member last took them, and what that member has specified itself.
+/// The network settings that an attachment last inherited, and the settings that the attachment
+/// specified itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InheritedAndOwnSettings {
     pub settings: InheritedNetworkSettings,
-    /// The static addresses beside those that `auto` chose.
+    /// The static addresses that were requested in addition to `auto`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_addresses: Vec<IpAddr>,
-    /// Whether `--subnet` has told `auto` where to choose.
+    /// Whether `--subnet` selected the subnets from which `auto` allocates.
     #[serde(skip_serializing_if = "Not::not")]
     pub own_subnets: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_gateways: Vec<IpAddr>,
-    /// Whether it declines the network's default route.
+    /// Whether the container's engine sets all routes, so that the network's default route does not
+    /// apply.
     #[serde(skip_serializing_if = "Not::not")]
     pub own_routes: bool,
     #[serde(skip_serializing_if = "Not::not")]
@@ -71,12 +75,18 @@ pub struct InheritedAndOwnSettings {
 
 impl InheritedAndOwnSettings {
     pub fn new(request: &AttachRequest, network: &NetworkSpec) -> Self {
-        let beside_auto = request
-            .static_addresses()
-            .filter(|_| request.wants_auto_address());
+        let own_addresses = if request.wants_auto_address() {
+            request
+                .static_addresses()
+                .map(|address| address.ip.ip())
+                .collect()
+        } else {
+            Vec::new()
+        };
+
         Self {
             settings: network.into(),
-            own_addresses: beside_auto.map(|address| address.ip.ip()).collect(),
+            own_addresses,
             own_subnets: !request.subnets.is_empty(),
             own_gateways: request.all_gateways(),
             own_routes: request.own_routes,

@@ -1,4 +1,4 @@
-//! Records that are one key each, with nothing beside them.
+//! Generic reads and writes for records that are stored under a single key, with no index entries.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,25 +14,34 @@ use netpipe_store::{Compare, KeyValue, Op, Txn};
 pub trait KeyedRecord: Serialize + DeserializeOwned {
     fn key(&self) -> Vec<u8>;
 
-    /// The addresses that it gives the host. Their entries are written and deleted with it.
+    /// Returns the addresses that the record assigns to the host. Their address entries are written
+    /// and deleted together with the record.
     fn host_addresses(&self) -> Vec<HostAddress> {
         Vec::new()
     }
 }
 
-/// The entries that change in the transaction of their record, of the 128 operations that etcd allows.
+/// The maximum number of address entries that change in the same transaction as their record. etcd
+/// allows 128 operations.
 const MAX_ADDRESS_OPS_PER_TXN: usize = 100;
 
-/// The operations by which the entries of `before` become those of `after`.
+/// Builds the operations that turn the address entries of `before` into the entries of `after`.
 pub(super) fn host_address_diff_ops<T: KeyedRecord>(
     before: Option<&T>,
     after: Option<&T>,
 ) -> Result<Vec<Op>> {
-    let [before, after] = [before, after].map(|one| one.map_or_else(Vec::new, T::host_addresses));
-    let new = after.iter().filter(|one| !before.contains(one));
-    let gone = before.iter().filter(|one| !after.contains(one));
-    let gone = gone.map(|one| Ok(Op::delete(one.key())));
-    new.map(HostAddress::put_op).chain(gone).collect()
+    let [before, after] =
+        [before, after].map(|record| record.map_or_else(Vec::new, T::host_addresses));
+
+    let puts = after
+        .iter()
+        .filter(|address| !before.contains(address))
+        .map(HostAddress::put_op);
+    let deletes = before
+        .iter()
+        .filter(|address| !after.contains(address))
+        .map(|address| Ok(Op::delete(address.key())));
+    puts.chain(deletes).collect()
 }
 
 pub(super) fn decode_and_verify_key<T: KeyedRecord>(pair: &KeyValue) -> Result<T> {
@@ -56,7 +65,8 @@ impl Registry<'_> {
             .transpose()
     }
 
-    /// All records under a prefix, each that cannot be read for itself.
+    /// Returns all records under `prefix`, with a separate error for each record that cannot be
+    /// read.
     pub fn list_records<T: KeyedRecord>(&self, prefix: &[u8]) -> Result<Vec<Result<T>>> {
         Ok(self
             .kv
@@ -69,8 +79,10 @@ impl Registry<'_> {
     pub fn insert_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
         let key = record.key();
         let value = encode(record)?;
-        // A record that cannot be read again could never be removed.
+        // Check that the record decodes before writing it: an unreadable record could never be
+        // removed.
         let _: T = decode(&key, &value)?;
+
         let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
         self.commit_with_address_ops(
             &[],
@@ -80,21 +92,23 @@ impl Registry<'_> {
         )
     }
 
-    /// Changes a record together with the entries of its addresses.
+    /// Commits a record's change together with its address entries. Entries that do not fit into
+    /// the transaction are written afterwards.
     pub(super) fn commit_with_address_ops(
         &self,
-        read: &[RecordGuard],
+        guards: &[RecordGuard],
         mut txn: Txn,
         mut entries: Vec<Op>,
-        disk: DiskSyncMode,
+        sync_mode: DiskSyncMode,
     ) -> Result<()> {
-        let rest = entries.split_off(entries.len().min(MAX_ADDRESS_OPS_PER_TXN));
+        let overflow = entries.split_off(entries.len().min(MAX_ADDRESS_OPS_PER_TXN));
         txn.success.extend(entries);
-        if !self.commit_if_unchanged(read, txn, disk)? {
+        if !self.commit_if_unchanged(guards, txn, sync_mode)? {
             return Err(concurrent_change_error());
         }
-        for part in rest.chunks(MAX_ADDRESS_OPS_PER_TXN) {
-            self.commit_txn(&Txn::unconditional(part.to_vec()), disk)?;
+
+        for batch in overflow.chunks(MAX_ADDRESS_OPS_PER_TXN) {
+            self.commit_txn(&Txn::unconditional(batch.to_vec()), sync_mode)?;
         }
         Ok(())
     }
@@ -103,7 +117,8 @@ impl Registry<'_> {
         self.compare_and_swap_record(before, after, DiskSyncMode::Now)
     }
 
-    /// The same for a change that need not survive a power cut.
+    /// Updates a record without waiting for a disk sync, for a change that need not survive a power
+    /// cut.
     pub fn update_record_without_sync<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<()> {
         self.compare_and_swap_record(before, after, DiskSyncMode::Later)
     }
@@ -112,19 +127,19 @@ impl Registry<'_> {
         &self,
         before: &T,
         after: &T,
-        disk: DiskSyncMode,
+        sync_mode: DiskSyncMode,
     ) -> Result<()> {
-        let read = RecordGuard::new(before.key(), before)?;
+        let guard = RecordGuard::new(before.key(), before)?;
         let txn = Txn::unconditional([Op::put(before.key(), encode(after)?)]);
         self.commit_with_address_ops(
-            &[read],
+            &[guard],
             txn,
             host_address_diff_ops(Some(before), Some(after))?,
-            disk,
+            sync_mode,
         )
     }
 
-    /// Writes a record in the place of `earlier`, or where none is yet.
+    /// Replaces `earlier` with `record`, or inserts `record` if `earlier` is `None`.
     pub fn upsert_record<T: KeyedRecord>(&self, earlier: Option<&T>, record: &T) -> Result<()> {
         match earlier {
             Some(earlier) => self.update_record(earlier, record),
@@ -132,30 +147,34 @@ impl Registry<'_> {
         }
     }
 
-    /// Puts back what was recorded before `record`, of which the caller holds the lock.
+    /// Restores the record `before`, or deletes `record` if there was no earlier record. The caller
+    /// must hold the record's lock.
     pub fn roll_back_record<T: KeyedRecord>(&self, record: &T, before: Option<&T>) -> Result<()> {
         let Some(before) = before else {
             return self.delete_record(record);
         };
-        let back = Txn::when([]).then([Op::put(before.key(), encode(before)?)]);
-        // `record` may have been forgotten, so the entries that both have are written too.
+
+        let txn = Txn::when([]).then([Op::put(before.key(), encode(before)?)]);
+        // `record` may already have been deleted with its entries, so also write the entries that
+        // both versions share.
         let mut entries = host_address_diff_ops(Some(record), Some(before))?;
-        let now = record.host_addresses();
-        for kept in before
+        let current_addresses = record.host_addresses();
+        for shared_address in before
             .host_addresses()
             .iter()
-            .filter(|one| now.contains(one))
+            .filter(|address| current_addresses.contains(address))
         {
-            entries.push(kept.put_op()?);
+            entries.push(shared_address.put_op()?);
         }
-        self.commit_with_address_ops(&[], back, entries, DiskSyncMode::Now)
+
+        self.commit_with_address_ops(&[], txn, entries, DiskSyncMode::Now)
     }
 
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
-        let gone = Txn::when([]).then([Op::delete(record.key())]);
+        let txn = Txn::when([]).then([Op::delete(record.key())]);
         self.commit_with_address_ops(
             &[],
-            gone,
+            txn,
             host_address_diff_ops(Some(record), None)?,
             DiskSyncMode::Now,
         )

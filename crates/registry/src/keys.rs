@@ -1,4 +1,4 @@
-//! The layout of keys, the one place that knows it.
+//! The layout of the store's keys. No other module builds or parses keys.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use crate::record::AttachmentId;
 
 const ROOT_PREFIX: &str = "/netpipe/v1";
 
-/// The key of these parts, or with an empty last one what all keys below it begin with. `/` and
-/// `%` are escaped, so that parts cannot run together.
+/// Joins `parts` into a key. An empty last part yields the prefix of all keys below the other
+/// parts. `/` and `%` are escaped, so that one part cannot be mistaken for two.
 fn build_key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
     let mut key = ROOT_PREFIX.to_owned();
     for part in parts {
@@ -21,12 +21,13 @@ fn build_key<const N: usize>(parts: [&str; N]) -> Vec<u8> {
     key.into_bytes()
 }
 
-/// The parts of a key of that kind.
+/// Splits a key whose first part is `kind` into its remaining, unescaped parts. Returns `None`
+/// unless there are exactly `N`.
 fn split_key<const N: usize>(key: &[u8], kind: &str) -> Option<[String; N]> {
     let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT_PREFIX)?;
     let rest = rest.strip_prefix('/')?.strip_prefix(kind)?;
-    let unescaped = |part: &str| part.replace("%2F", "/").replace("%25", "%");
-    let parts: Vec<_> = rest.strip_prefix('/')?.split('/').map(unescaped).collect();
+    let unescape = |part: &str| part.replace("%2F", "/").replace("%25", "%");
+    let parts: Vec<_> = rest.strip_prefix('/')?.split('/').map(unescape).collect();
     parts.try_into().ok()
 }
 
@@ -42,23 +43,24 @@ pub fn all_hosts_marks_and_queries_prefix() -> Vec<u8> {
     build_key(["marks", ""])
 }
 
-/// The key that a host writes with each of its changes to a shared store.
+/// Returns the key that a host writes with each of its changes to a shared store.
 pub fn host_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host])
 }
 
-/// The same for the changes of its agent's lease, which are not among the host's records.
+/// Returns the key that a host writes with each change under its agent's lease. Such changes are
+/// not part of the host's records.
 pub fn agent_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "agent"])
 }
 
-/// A key that a host writes and deletes only to raise the revision.
+/// Returns a key that a host writes and deletes only to raise the store's revision.
 pub fn revision_bump_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "scratch"])
 }
 
-/// A host's question to the agents of others. Hosts of every release may write below their mark, and no backup or
-/// local copy has those keys.
+/// Returns the key of a host's query to other hosts' agents. The key is under `marks/<HOST>`, where
+/// hosts of every release may write, and which no backup or local copy includes.
 pub fn outgoing_host_query_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "question"])
 }
@@ -67,27 +69,29 @@ pub fn is_outgoing_host_query_key(key: &[u8]) -> bool {
     key.ends_with(b"/question") && split_key::<2>(key, "marks").is_some()
 }
 
-/// A host's last answer to a [`outgoing_host_query_key`].
+/// Returns the key of a host's last response to a query in an [`outgoing_host_query_key`].
 pub fn query_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "answer"])
 }
 
-/// A host's last answer to a [`outgoing_host_query_key`] about its backends.
+/// Returns the key of a host's last response to a query about its backends (see
+/// [`outgoing_host_query_key`]).
 pub fn backends_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "report"])
 }
 
-/// A host's last answer to the request to close the connections of its drain.
+/// Returns the key of a draining host's last response to the request to close its remaining
+/// connections.
 pub fn drain_close_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "closed"])
 }
 
-/// A host's last answer to the question for its problems.
+/// Returns the key of a host's last response to a query about its health problems.
 pub fn health_response_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "health"])
 }
 
-/// How far a host has applied the changes in the store.
+/// Returns the key under which a host reports the store revisions that it has applied.
 pub fn applied_revisions_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "applied"])
 }
@@ -97,7 +101,8 @@ pub fn parse_applied_key_host(key: &[u8]) -> Option<String> {
     (kind == "applied").then_some(host)
 }
 
-/// The kind of a host's record, and the parts of its key after the host.
+/// Splits the key of a host's record into the record's kind and its name, which is the key's parts
+/// after the host, joined by spaces.
 pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)
         .ok()?
@@ -108,7 +113,8 @@ pub fn parse_record_kind_and_name(key: &[u8]) -> Option<(String, String)> {
     Some((kind, name.replace("%2F", "/").replace("%25", "%")))
 }
 
-/// The first parts of the keys that belong to one host; the host is the next part.
+/// Returns the prefix of each kind of record that belongs to a single host. The key part after each
+/// prefix is the host's name.
 pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
     let kinds = [
         "attachments",
@@ -122,8 +128,8 @@ pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
     kinds.map(|kind| build_key([kind, ""]))
 }
 
-/// The prefixes of all keys of one host, except its addresses and the keys that only a shared store
-/// has.
+/// Returns the prefixes of all keys of one host, except its addresses and the keys that exist only
+/// in a shared store.
 pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     let kinds = [
         "attachments",
@@ -139,12 +145,13 @@ pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     kinds.map(|kind| build_key([kind, host, ""]))
 }
 
-/// Says that a host has taken its records to another store, so that those written before are outdated.
+/// Returns the key that marks a host as having moved its records to another store, which makes its
+/// earlier records here outdated.
 pub fn host_moved_to_other_store_key(host: &str) -> Vec<u8> {
     build_key(["moved", host])
 }
 
-/// The prefixes that the agent of a host keeps in memory.
+/// Returns the prefixes of the keys that a host's agent caches in memory.
 pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> {
     let shared = [
         all_addresses_prefix(),
@@ -154,19 +161,22 @@ pub fn agent_memory_cache_prefixes(host: &str) -> impl Iterator<Item = Vec<u8>> 
         all_hosts_marks_and_queries_prefix(),
     ];
     let indices = ["peers", "users"].map(|kind| build_key([kind, host, ""]));
+
     shared
         .into_iter()
         .chain(per_host_kind_prefixes())
         .chain(indices)
 }
 
-/// Whether a key is only an entry of an index, which says nothing that a record does not say.
-pub fn is_index_key(found: &[u8]) -> bool {
+/// Returns whether `key` is an index entry, which holds no information beyond what the records
+/// have.
+pub fn is_index_key(key: &[u8]) -> bool {
     let indices = [all_link_users_prefix(), all_veth_peers_prefix()];
-    indices.iter().any(|index| found.starts_with(index))
+    indices.iter().any(|index| key.starts_with(index))
 }
 
-/// The host in a key that begins so, and what all keys of that host begin with.
+/// Extracts the host name that follows `prefix` in `key`. Also returns the prefix of all of that
+/// host's keys under `prefix`.
 pub fn parse_host_name_and_prefix(prefix: &[u8], key: &[u8]) -> Option<(String, Vec<u8>)> {
     let rest = key.strip_prefix(prefix)?;
     let part = rest.split(|byte| *byte == b'/').next()?;
@@ -183,7 +193,7 @@ pub fn host_machine_id_key(host: &str) -> Vec<u8> {
     build_key(["hosts", host])
 }
 
-/// The agents that run, of all hosts of a shared store.
+/// Returns the prefix of the running agents' keys, for all hosts of a shared store.
 pub fn running_agents_prefix() -> Vec<u8> {
     build_key(["agents", ""])
 }
@@ -197,7 +207,7 @@ pub fn parse_agent_key_host(key: &[u8]) -> Option<String> {
     Some(host)
 }
 
-/// The prefix of all keys.
+/// Returns the prefix of all of netpipe's keys.
 pub fn root_prefix() -> Vec<u8> {
     build_key([""])
 }
@@ -205,12 +215,13 @@ pub fn root_prefix() -> Vec<u8> {
 pub const NODES_KEY_PART: &str = "nodes";
 pub const VTEPS_KEY_PART: &str = "vteps";
 
-/// The prefix of [`fabric_settings_key`], and of each [`node_enrolment_key`] and [`vtep_key`].
+/// Returns the prefix of [`fabric_settings_key`], and of each [`node_enrolment_key`] and
+/// [`vtep_key`].
 pub fn fabric_prefix() -> Vec<u8> {
     build_key(["fabric", ""])
 }
 
-/// The kind and the host of a [`node_enrolment_key`] or a [`vtep_key`].
+/// Extracts the kind and the host from a [`node_enrolment_key`] or a [`vtep_key`].
 pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
     split_key::<2>(key, "fabric").map(Into::into)
 }
@@ -223,7 +234,7 @@ pub fn last_restore_key() -> Vec<u8> {
     build_key(["fabric", "restored"])
 }
 
-/// The time of the administrator's last backup.
+/// Returns the key that records the administrator's last `fabric backup`.
 pub fn last_backup_key() -> Vec<u8> {
     build_key(["fabric", "backup"])
 }
@@ -240,7 +251,7 @@ pub fn vtep_key(host: &str) -> Vec<u8> {
     build_key(["fabric", VTEPS_KEY_PART, host])
 }
 
-/// The state of the fabric's CA.
+/// Returns the key that stores the state of the fabric's CA.
 pub fn ca_record_key() -> Vec<u8> {
     build_key(["fabric", "ca"])
 }
@@ -249,14 +260,17 @@ pub fn removed_hosts_prefix() -> Vec<u8> {
     build_key(["fabric", "removed", ""])
 }
 
-/// The removal of the host whose key has this digest.
+/// Returns the key that records the removal of the host whose public key has this digest.
 pub fn removed_host_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["fabric", "removed", &digest.to_string()])
 }
 
 pub fn parse_removed_host_digest(key: &[u8]) -> Option<HexBytes32> {
     let [kind, digest] = split_key(key, "fabric")?;
-    digest.parse().ok().filter(|_| kind == "removed")
+    if kind != "removed" {
+        return None;
+    }
+    digest.parse().ok()
 }
 
 pub fn parse_join_token_digest(key: &[u8]) -> Option<HexBytes32> {
@@ -272,7 +286,7 @@ pub fn join_token_key(digest: HexBytes32) -> Vec<u8> {
     build_key(["tokens", &digest.to_string()])
 }
 
-/// The single keys, and the prefixes, that only this host of a fabric may write.
+/// Returns the single keys and the prefixes that only the named host of a fabric may write.
 pub fn keys_writable_by_host(name: &str) -> ([Vec<u8>; 4], Vec<Vec<u8>>) {
     let prefixes = host_record_prefixes(name)
         .into_iter()
@@ -297,8 +311,9 @@ pub fn network_key(name: &NetworkName) -> Vec<u8> {
     build_key(["networks", name.as_str()])
 }
 
-/// The spent numbers of tenants. The key is among the networks, which every host of a fabric may write and has a
-/// copy of, but no network can have its name.
+/// Returns the key of the record of used tenant numbers. The key is under `networks`, which every
+/// host of a fabric may write and keeps a copy of. It has two parts there, so it cannot collide
+/// with a network's name.
 pub fn tenant_numbers_key() -> Vec<u8> {
     build_key(["networks", "tenants", "numbers"])
 }
@@ -316,7 +331,8 @@ pub fn network_addresses_prefix(network: &NetworkName) -> Vec<u8> {
     build_key(["addresses", network.as_str(), ""])
 }
 
-/// A prefix of the keys of a subnet's addresses: the parts of their text that all of them share.
+/// Returns a key prefix that covers a subnet's addresses: the leading octets or groups that all of
+/// the addresses share as text.
 pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<u8> {
     let bits = usize::from(subnet.prefix());
     let parts: Vec<String> = match subnet.network() {
@@ -324,13 +340,16 @@ pub fn subnet_addresses_prefix(network: &NetworkName, subnet: IpNetwork) -> Vec<
             let octets = ip.octets().into_iter().take(bits.min(24) / 8);
             octets.map(|octet| format!("{octet}.")).collect()
         }
-        // A group of zeros may be written as `::`.
-        IpAddr::V6(ip) => {
-            let groups = ip.segments().into_iter().take(bits.min(112) / 16);
-            let groups = groups.take_while(|group| *group != 0);
-            groups.map(|group| format!("{group:x}:")).collect()
-        }
+        // Stop at the first zero group, because an address's text may abbreviate it as `::`.
+        IpAddr::V6(ip) => ip
+            .segments()
+            .into_iter()
+            .take(bits.min(112) / 16)
+            .take_while(|group| *group != 0)
+            .map(|group| format!("{group:x}:"))
+            .collect(),
     };
+
     build_key(["addresses", network.as_str(), &parts.concat()])
 }
 
@@ -338,7 +357,8 @@ pub fn address_key(network: &NetworkName, ip: IpAddr) -> Vec<u8> {
     build_key(["addresses", network.as_str(), &ip.to_string()])
 }
 
-/// The key of an address that a host has on its link `name`. Earlier releases pass over it.
+/// Returns the key of an address that a host has on its link `name`. Earlier releases ignore such
+/// keys.
 pub fn host_own_interface_ip_key(
     space: &NetworkName,
     ip: IpAddr,
@@ -349,7 +369,8 @@ pub fn host_own_interface_ip_key(
     build_key(["addresses", space.as_str(), &ip, host, name.as_str()])
 }
 
-/// The range of [`address_key`] and of each [`host_own_interface_ip_key`] below it: `0` is the byte after `/`.
+/// Returns the key range that covers an [`address_key`] and each [`host_own_interface_ip_key`]
+/// below it. The range ends at `0`, the byte after `/`.
 pub fn owners_of_one_ip_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
     let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();
@@ -360,15 +381,17 @@ pub fn is_host_own_interface_ip_key(key: &[u8]) -> bool {
     split_key::<4>(key, "addresses").is_some()
 }
 
-/// The address space and the address in an [`address_key`] or a [`host_own_interface_ip_key`].
+/// Extracts the address space and the IP address from an [`address_key`] or a
+/// [`host_own_interface_ip_key`].
 pub fn parse_network_and_ip(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
-    let of_host = || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
-    let [network, ip] = split_key(key, "addresses").or_else(of_host)?;
+    let split_host_address_key =
+        || split_key(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
+    let [network, ip] = split_key(key, "addresses").or_else(split_host_address_key)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
-/// The prefix of each [`freed_address_key`]. It lies among the addresses for the same reasons as
-/// [`services_ports_and_drains_prefix`].
+/// Returns the prefix of each [`freed_address_key`]. The prefix is under `addresses` for the same
+/// reasons as [`services_ports_and_drains_prefix`].
 pub fn freed_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", "~freed", ""])
 }
@@ -377,15 +400,17 @@ pub fn freed_address_key(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
     build_key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
 }
 
-/// The prefix of the shared keys about services. They lie among the addresses, which every host of a fabric may write
-/// and every agent follows. Each has three parts, so no release takes it for an address.
+/// Returns the prefix of the shared keys for services, fabric ports and drains. These keys are
+/// under `addresses`, which every host of a fabric may write and every agent watches. Each key has
+/// three parts there, so no release mistakes it for an address.
 pub fn services_ports_and_drains_prefix() -> Vec<u8> {
     let mut prefix = all_addresses_prefix();
     prefix.push(b':');
     prefix
 }
 
-/// No name of a network has a colon, so no network can have these keys.
+/// Builds a key under `addresses/:<KIND>`. Network names cannot contain a colon, so these keys
+/// cannot collide with a network's addresses.
 fn build_service_port_or_drain_key(kind: &str, rest: [&str; 2]) -> Vec<u8> {
     let rest = build_key(rest);
     [
@@ -406,11 +431,13 @@ pub fn tenant_services_prefix(tenant: &TenantName) -> Vec<u8> {
 
 pub fn parse_tenant_and_service_name(key: &[u8]) -> Option<(TenantName, ServiceName)> {
     let [kind, tenant, name] = split_key(key, "addresses")?;
-    let both = tenant.parse().ok().zip(name.parse().ok());
-    both.filter(|_| kind == ":services")
+    if kind != ":services" {
+        return None;
+    }
+    Some((tenant.parse().ok()?, name.parse().ok()?))
 }
 
-/// The ports that every host opens.
+/// Returns the key of the record of ports that are published on every host of the fabric.
 pub fn fabric_ports_key() -> Vec<u8> {
     build_service_port_or_drain_key("fabric", ["ports", "all"])
 }
@@ -424,8 +451,10 @@ pub fn drained_host_key(host: &str) -> Vec<u8> {
 }
 
 pub fn parse_drained_host(key: &[u8]) -> Option<String> {
-    let [_, _, host] =
-        split_key(key, "addresses").filter(|_| key.starts_with(&drained_hosts_prefix()))?;
+    if !key.starts_with(&drained_hosts_prefix()) {
+        return None;
+    }
+    let [_, _, host] = split_key(key, "addresses")?;
     Some(host)
 }
 
@@ -441,9 +470,9 @@ pub fn target_attachments_prefix(host: &str, target: &Target) -> Vec<u8> {
     build_key(["attachments", host, &target.to_stored_text(), ""])
 }
 
-pub fn attachment_key(of: &AttachmentId) -> Vec<u8> {
-    let target = of.target.to_stored_text();
-    build_key(["attachments", &of.host, &target, of.ifname.as_str()])
+pub fn attachment_key(id: &AttachmentId) -> Vec<u8> {
+    let target = id.target.to_stored_text();
+    build_key(["attachments", &id.host, &target, id.ifname.as_str()])
 }
 
 pub fn parse_attachment_id(key: &[u8]) -> Option<AttachmentId> {
@@ -458,25 +487,25 @@ pub fn host_link_users_prefix(host: &str) -> Vec<u8> {
     build_key(["users", host, ""])
 }
 
-/// The attachments that use one link of a host: an index, so that the last one to go
-/// is known without reading all of them.
+/// Returns the prefix of the index of attachments that use one link of a host. The index shows when
+/// the last user is removed, without reading every attachment.
 pub fn link_users_prefix(host: &str, link: &IfName) -> Vec<u8> {
     build_key(["users", host, link.as_str(), ""])
 }
 
-pub fn link_user_key(of: &AttachmentId, link: &IfName) -> Vec<u8> {
-    let target = of.target.to_stored_text();
+pub fn link_user_key(id: &AttachmentId, link: &IfName) -> Vec<u8> {
+    let target = id.target.to_stored_text();
     build_key([
         "users",
-        &of.host,
+        &id.host,
         link.as_str(),
         &target,
-        of.ifname.as_str(),
+        id.ifname.as_str(),
     ])
 }
 
 pub fn is_user_key_of_link(key: &[u8], link: &IfName) -> bool {
-    split_key::<4>(key, "users").is_some_and(|[_, of, ..]| of == link.as_str())
+    split_key::<4>(key, "users").is_some_and(|[_, key_link, ..]| key_link == link.as_str())
 }
 
 pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
@@ -484,7 +513,7 @@ pub fn parse_link_user(key: &[u8]) -> Option<AttachmentId> {
     parts_to_attachment_id([host, target, ifname])
 }
 
-/// The ports of all hosts' bridges that are their own interfaces.
+/// Returns the prefix of the records of NICs that are bridge ports, for all hosts.
 pub fn all_nic_ports_prefix() -> Vec<u8> {
     build_key(["ports", ""])
 }
@@ -501,7 +530,7 @@ pub fn bridge_port_key(host: &str, bridge: &IfName, nic: &IfName) -> Vec<u8> {
     build_key(["ports", host, bridge.as_str(), nic.as_str()])
 }
 
-/// The routes of a host to containers of others.
+/// Returns the prefix of a host's direct routes to containers on other hosts.
 pub fn direct_routes_prefix(host: &str) -> Vec<u8> {
     build_key(["routes", host, ""])
 }
@@ -514,7 +543,7 @@ pub fn all_bridges_prefix() -> Vec<u8> {
     build_key(["bridges", ""])
 }
 
-/// The bridges of a host that topologies made.
+/// Returns the prefix of one host's bridge records.
 pub fn one_host_bridges_prefix(host: &str) -> Vec<u8> {
     build_key(["bridges", host, ""])
 }
@@ -551,21 +580,22 @@ pub fn compose_service_key(host: &str, project: &ComposeName, service: &ComposeN
     build_key(["compose", host, project.as_str(), service.as_str()])
 }
 
-/// Stands for a service in the key of a project's hooks. That key lies among the provider's, because a host cannot
-/// write below a prefix that it did not get when it joined its fabric.
+/// The placeholder for the service name in the key of a project's hooks. That key is stored among
+/// the Compose provider's keys, because a host can write only under the prefixes that it was
+/// granted when it joined its fabric.
 pub const COMPOSE_HOOKS_KEY_PART: &str = "_hooks";
 
 pub fn compose_hooks_key(host: &str, project: &ComposeName) -> Vec<u8> {
     build_key(["compose", host, project.as_str(), COMPOSE_HOOKS_KEY_PART])
 }
 
-/// The project in a [`compose_hooks_key`] of this host.
+/// Extracts the project from a [`compose_hooks_key`] that belongs to `host`.
 pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
     let [owner, project, service] = split_key(key, "compose")?;
-    project
-        .parse()
-        .ok()
-        .filter(|_| owner == host && service == COMPOSE_HOOKS_KEY_PART)
+    if owner != host || service != COMPOSE_HOOKS_KEY_PART {
+        return None;
+    }
+    project.parse().ok()
 }
 
 pub fn all_docker_networks_prefix() -> Vec<u8> {
@@ -584,7 +614,7 @@ pub fn all_veth_peers_prefix() -> Vec<u8> {
     build_key(["peers", ""])
 }
 
-/// The index from the far ends of veth pairs in one target to their attachments.
+/// Returns the prefix of the index that maps the veth peer ends in one target to their attachments.
 pub fn target_veth_peers_prefix(host: &str, target: &Target) -> Vec<u8> {
     build_key(["peers", host, &target.to_stored_text(), ""])
 }
@@ -609,12 +639,14 @@ mod tests {
             target: "/proc/1/ns/net".parse().unwrap(),
             ifname: "eth1".parse().unwrap(),
         };
+
         let key = String::from_utf8(attachment_key(&owner)).unwrap();
         assert_eq!(
             key,
             "/netpipe/v1/attachments/a%2Fb/%2Fproc%2F1%2Fns%2Fnet/eth1"
         );
         assert_eq!(parse_attachment_id(key.as_bytes()).as_ref(), Some(&owner));
+
         let user = link_user_key(&owner, &"nic0.10".parse().unwrap());
         assert_eq!(parse_link_user(&user), Some(owner));
         assert_eq!(parse_attachment_id(format!("{key}/x").as_bytes()), None);
@@ -624,9 +656,10 @@ mod tests {
     fn a_host_is_read_from_any_of_its_keys() {
         let [attachments, ..] = per_host_kind_prefixes();
         let key = target_attachments_prefix("a/b", &"web".parse().unwrap());
-        let (host, own) = parse_host_name_and_prefix(&attachments, &key).unwrap();
+        let (host, host_prefix) = parse_host_name_and_prefix(&attachments, &key).unwrap();
+
         assert_eq!(host, "a/b");
-        assert_eq!(own, one_host_attachments_prefix(&host));
+        assert_eq!(host_prefix, one_host_attachments_prefix(&host));
         assert_eq!(
             parse_host_name_and_prefix(&attachments, b"/other/key"),
             None

@@ -1,4 +1,4 @@
-//! The lease of an attachment, from a DHCP server or a router.
+//! An attachment's address leases, from DHCP servers or from router advertisements.
 
 use std::net::IpAddr;
 
@@ -13,12 +13,12 @@ use netpipe_spec::{AddressSpec, DhcpOptions, RouteSpec};
 pub enum LeaseKind {
     Dhcp,
     Dhcp6,
-    /// The routers of the link.
+    /// An address derived from the router advertisements on the link (SLAAC).
     Slaac,
 }
 
 impl LeaseKind {
-    /// The word for it, which is an ADDRESS too.
+    /// Returns the kind's keyword, which is also its ADDRESS argument.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Dhcp => "dhcp",
@@ -47,7 +47,7 @@ impl std::fmt::Display for LeaseKind {
     }
 }
 
-/// A time that does not end, in seconds (RFC 2131 section 3.3, RFC 8415 section 7.7).
+/// The lease time that means "never expires" (RFC 2131 section 3.3, RFC 8415 section 7.7).
 pub const INFINITE_LEASE_SECS: u32 = u32::MAX;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,27 +56,29 @@ pub struct AddressLease {
     pub address: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub server: Option<IpAddr>,
-    /// The client's identity for the server: the client id, or the DUID, in hex octets.
+    /// The identity that the client presents to the server: the client ID or the DUID, in hex
+    /// octets.
     pub client: String,
-    /// The number of the association at a DHCPv6 server.
+    /// The ID of the identity association (IAID) at a DHCPv6 server.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub iaid: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub server_id: Option<String>,
-    /// When it was given or last renewed, in seconds since 1970.
+    /// When the lease was obtained or last renewed, in seconds since 1970.
     pub obtained: u64,
-    /// How many seconds it is valid from then on.
+    /// How many seconds after `obtained` the lease expires.
     pub seconds: u32,
-    /// How many of them it is preferred, of IPv6.
+    /// For IPv6, how many seconds after `obtained` the address stays preferred.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub preferred: Option<u32>,
-    /// After how many it is to be renewed at its server.
+    /// How many seconds after `obtained` the lease is to be renewed with its server (T1).
     pub renew: u32,
-    /// After how many it is to be renewed at any server.
+    /// How many seconds after `obtained` the lease is to be renewed with any server (T2).
     pub rebind: u32,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub routers: Vec<IpAddr>,
-    /// The router that the attachment's default route leads to, if it carries one.
+    /// The router that the attachment's default route points to, if the lease added a default
+    /// route.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub default_via: Option<IpAddr>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
@@ -92,45 +94,47 @@ pub struct AddressLease {
 }
 
 impl AddressLease {
-    /// How many seconds of `length`, counted from when it was obtained, are left at a time.
-    /// A clock that went backwards gives no more than it had.
-    pub fn remaining_secs_of(&self, length: u32, at: u64) -> u32 {
+    /// Returns how many of `length` seconds, counted from `obtained`, remain at the time `now`. If
+    /// the clock has gone backwards, the result is still at most `length`.
+    pub fn remaining_secs_of(&self, length: u32, now: u64) -> u32 {
         if length == INFINITE_LEASE_SECS {
             return INFINITE_LEASE_SECS;
         }
-        let passed = at.saturating_sub(self.obtained);
-        u32::try_from(u64::from(length).saturating_sub(passed)).unwrap_or(INFINITE_LEASE_SECS - 1)
+
+        let elapsed = now.saturating_sub(self.obtained);
+        u32::try_from(u64::from(length).saturating_sub(elapsed)).unwrap_or(INFINITE_LEASE_SECS - 1)
     }
 
-    pub fn remaining_secs(&self, at: u64) -> u32 {
-        self.remaining_secs_of(self.seconds, at)
+    pub fn remaining_secs(&self, now: u64) -> u32 {
+        self.remaining_secs_of(self.seconds, now)
     }
 
-    pub fn is_expired(&self, at: u64) -> bool {
-        self.remaining_secs(at) == 0
+    pub fn is_expired(&self, now: u64) -> bool {
+        self.remaining_secs(now) == 0
     }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpConfigAndLeases {
+    /// The kinds of lease that the attachment requests.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub asks: Vec<LeaseKind>,
-    /// Those of them that are only being added: a crash takes them back.
+    /// The kinds of lease that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
     #[serde(skip_serializing_if = "DhcpOptions::is_default", default)]
     pub told: DhcpOptions,
-    /// The host name that the container was given, which servers get unless `told` has one.
+    /// The container's host name, which is sent to servers unless `options` has a host name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub hostname: Option<netpipe_spec::DhcpHostname>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub leases: Vec<AddressLease>,
-    /// Whether they are to be there at all times, after a restart too. Without an agent, a process in
-    /// the background renews them.
+    /// Whether the leases must be kept at all times, also across a restart. If no agent runs, a
+    /// background process renews them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub held: bool,
-    /// Whether the check for other users of an address is off, of one that a server gave or that a
-    /// repair gives again.
+    /// Whether to skip probing for other users of an address that a server assigns or that a repair
+    /// restores.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unprobed: bool,
 }
@@ -140,27 +144,36 @@ impl DhcpConfigAndLeases {
         *self == Self::default()
     }
 
-    /// Whether `dhcp release` has given them back. A lease that has merely expired stays in the record.
+    /// Returns whether `dhcp release` has released the DHCP leases. A lease that has merely expired
+    /// stays in the record.
     pub fn is_released(&self) -> bool {
-        !self.held && self.leases.iter().all(|one| one.kind == LeaseKind::Slaac)
+        !self.held
+            && self
+                .leases
+                .iter()
+                .all(|lease| lease.kind == LeaseKind::Slaac)
     }
 
-    /// Whether a server has to be asked from time to time. The kernel follows routers by itself.
+    /// Returns whether a DHCP server must be contacted periodically. SLAAC needs no renewal,
+    /// because the kernel follows router advertisements itself.
     pub fn needs_renewal(&self) -> bool {
         self.asks.iter().any(|kind| *kind != LeaseKind::Slaac) && !self.is_released()
     }
 
-    /// Whether an address is lost unless its lease is renewed.
+    /// Returns whether any address would be lost if its lease were not renewed.
     pub fn can_expire(&self) -> bool {
-        let ends =
-            |one: &AddressLease| one.kind != LeaseKind::Slaac && one.seconds != INFINITE_LEASE_SECS;
-        self.leases.iter().any(ends)
+        self.leases
+            .iter()
+            .any(|lease| lease.kind != LeaseKind::Slaac && lease.seconds != INFINITE_LEASE_SECS)
     }
 
-    /// Whether this address had a lease that has run out, so that the kernel has removed it.
-    pub fn is_address_expired(&self, address: &IpNetwork, at: u64) -> bool {
-        let mut own = self.leases.iter().filter(|one| one.address == *address);
-        own.any(|one| one.kind != LeaseKind::Slaac && one.is_expired(at))
+    /// Returns whether the DHCP lease of `address` has expired, in which case the kernel has
+    /// removed the address.
+    pub fn is_address_expired(&self, address: &IpNetwork, now: u64) -> bool {
+        self.leases
+            .iter()
+            .filter(|lease| lease.address == *address)
+            .any(|lease| lease.kind != LeaseKind::Slaac && lease.is_expired(now))
     }
 
     pub fn requests_ipv4(&self) -> bool {
@@ -181,19 +194,20 @@ impl DhcpConfigAndLeases {
 }
 
 impl AttachmentRecord {
-    /// The MTU of the end in the target: a DHCP server may have asked for a smaller one.
+    /// Returns the MTU of the interface in the target, which a DHCP server may have lowered.
     pub fn target_side_mtu(&self) -> u32 {
-        let mut asked = self.leasing.leases.iter().filter_map(|lease| lease.mtu);
-        asked.next().map_or(self.mtu, |mtu| mtu.min(self.mtu))
+        let leased_mtu = self.leasing.leases.iter().find_map(|lease| lease.mtu);
+        leased_mtu.map_or(self.mtu, |mtu| mtu.min(self.mtu))
     }
 
-    /// Its own addresses with those that were given for a time.
+    /// Returns the attachment's static addresses, followed by its leased addresses.
     pub fn static_and_leased_addresses(&self) -> Vec<IpNetwork> {
         let leased = self.leasing.addresses();
         self.addresses.iter().chain(leased).copied().collect()
     }
 
-    /// Whether it is being added to, so that a crash takes back no more than that.
+    /// Returns whether addresses or leases are being added to an existing attachment. Crash
+    /// recovery then rolls back only those additions.
     pub fn is_adding_addresses(&self) -> bool {
         !self.adding.is_empty() || !self.leasing.adding.is_empty()
     }
@@ -211,9 +225,10 @@ mod tests {
                 "seconds": 60, "renew": 30, "rebind": 52,
             });
             let leases = Vec::from_iter(has_lease.then_some(lease));
-            let all = serde_json::json!({ "asks": [kind], "leases": leases, "held": held });
-            serde_json::from_value(all).unwrap()
+            let json = serde_json::json!({ "asks": [kind], "leases": leases, "held": held });
+            serde_json::from_value(json).unwrap()
         };
+
         assert!(leasing("dhcp", true, false).needs_renewal());
         assert!(leasing("dhcp6", false, true).needs_renewal());
         assert!(!leasing("dhcp", false, false).needs_renewal());
@@ -227,6 +242,7 @@ mod tests {
             "seconds": 60, "renew": 30, "rebind": 52,
         }))
         .unwrap();
+
         assert_eq!(lease.kind, LeaseKind::Dhcp);
         assert_eq!(
             (
@@ -236,9 +252,11 @@ mod tests {
             ),
             (60, 1, 0)
         );
-        // A clock that was put back.
+
+        // A clock that was set back does not extend the lease.
         assert_eq!(lease.remaining_secs(10), 60);
         assert!(lease.is_expired(2000));
+
         let forever = AddressLease {
             seconds: INFINITE_LEASE_SECS,
             ..lease

@@ -1,5 +1,8 @@
-//! The records in the store, with their keys and queries; they change only by compare-and-swap. It must not know how
-//! records become links, routes or rules. No other crate knows their JSON.
+//! The records in the store, with their keys and queries. Records change only by compare-and-swap,
+//! and no other crate knows their JSON. This crate must not know how records become links, routes
+//! or rules.
+//!
+//! Start reading at `Registry::reserve_attachment`, and see `keys` for the layout of the store.
 
 mod access;
 pub mod address_conflict;
@@ -70,29 +73,33 @@ use segment::remaining_txn_compares;
 
 use record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 
-/// The attempts of a change while other processes change the same records.
+/// How many times a compare-and-swap is attempted while other processes keep changing the same
+/// records.
 pub const MAX_CAS_ATTEMPTS: u32 = 64;
 
+/// Reads and writes the records in a store, on behalf of one host.
 #[derive(Clone, Copy)]
 pub struct Registry<'a> {
     kv: &'a dyn Kv,
     host: &'a str,
     names: Option<&'a segment::LinkAltnameCache>,
     copy: Option<&'a dyn host_records::LocalCopyReader>,
-    /// Whether a tenant's address leaves a [`freed_address::FreedIpPreviousOwners`] behind.
+    /// Whether freeing a tenant's address writes a [`freed_address::FreedIpPreviousOwners`] record.
     notes_freed: bool,
 }
 
+/// An address that could not be reserved, because it already has an owner.
 #[derive(Debug)]
 pub struct AddressConflict {
     pub network: NetworkName,
     pub ip: IpAddr,
     pub held: AddressRecord,
+    /// The name of this host.
     pub host: String,
 }
 
 impl AddressConflict {
-    /// The same as an address of a host, if it is one.
+    /// Returns the conflicting address as a host's own address, if a host's link owns it.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
         let holder = self.held.holder.clone()?;
         let ip = self.ip;
@@ -105,39 +112,41 @@ impl From<AddressConflict> for Error {
         let AddressConflict {
             network,
             ip,
-            held,
+            held: existing,
             host,
         } = conflict;
-        let note = ReservationNote::from(held.note.as_deref().unwrap_or_default());
-        let network = held.of.as_ref().unwrap_or(&network);
-        let free = |of: &str, command: String| {
-            if of == host {
+
+        let note = ReservationNote::from(existing.note.as_deref().unwrap_or_default());
+        let network = existing.of.as_ref().unwrap_or(&network);
+        let free_hint = |owner_host: &str, command: String| {
+            if owner_host == host {
                 format!("specify another address, or free it: {command}")
             } else {
-                format!("specify another address, or free it on host `{of}`: {command}")
+                format!("specify another address, or free it on host `{owner_host}`: {command}")
             }
         };
-        let belongs = format!("belongs to {}", held.describe_owner());
-        let (holder, hint) = match (&held.holder, &held.owner, note) {
-            (Some(link), ..) => (belongs, free(&link.host, link.delete_command_hint())),
-            (.., ReservationNote::Docker(of, DockerContainerReservation { name, .. })) => (
+        let belongs_to = format!("belongs to {}", existing.describe_owner());
+
+        let (ownership, hint) = match (&existing.holder, &existing.owner, note) {
+            (Some(link), ..) => (belongs_to, free_hint(&link.host, link.delete_command_hint())),
+            (.., ReservationNote::Docker(owner_host, DockerContainerReservation { name, .. })) => (
                 format!("is of the container `{name}` of Docker on that network"),
-                free(of, "remove the container, then run `netpipe gc`".to_owned()),
+                free_hint(owner_host, "remove the container, then run `netpipe gc`".to_owned()),
             ),
             (_, Some(owner), _) => {
                 let command = format!("netpipe detach {} {}", owner.target, owner.ifname);
-                (belongs, free(&owner.host, command))
+                (belongs_to, free_hint(&owner.host, command))
             }
             (_, None, ReservationNote::Compose(service)) => (
                 format!("is reserved for the Compose service `{service}`"),
                 "specify another address, or take the service down: docker compose down".to_owned(),
             ),
             (_, None, ReservationNote::Service(_)) => (
-                belongs,
+                belongs_to,
                 "specify another address; `netpipe gc` frees this one once the service has no backends".to_owned(),
             ),
-            (_, None, ReservationNote::Other) if held.is_engine_reservation() => (
-                belongs,
+            (_, None, ReservationNote::Other) if existing.is_engine_reservation() => (
+                belongs_to,
                 "specify another address, or remove the container".to_owned(),
             ),
             (_, None, ReservationNote::Other) => (
@@ -145,18 +154,21 @@ impl From<AddressConflict> for Error {
                 format!("specify another address, or free it: netpipe ip release {network} {ip}"),
             ),
         };
-        let error = Self::conflict(format!("address {ip} of network `{network}` {holder}"));
-        let gone = held
-            .owner_host()
-            .filter(|other| *other != host)
-            .map(host_removal::host_del_hint);
-        gone.into_iter()
-            .fold(error.with_hint(hint), Self::with_hint)
+
+        let error = Self::conflict(format!("address {ip} of network `{network}` {ownership}"));
+        let error = error.with_hint(hint);
+        match existing.owner_host() {
+            Some(owner_host) if owner_host != host => {
+                error.with_hint(host_removal::host_del_hint(owner_host))
+            }
+            _ => error,
+        }
     }
 }
 
-/// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
-/// once the engine has moved it.
+/// Returns whether writing these records must wait for a disk sync. A link that its engine has yet
+/// to move needs no sync: a power cut removes the link, and its record is written again once the
+/// engine has moved the link.
 fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     if records.iter().all(|record| record.awaits_engine_move()) {
         DiskSyncMode::Later
@@ -169,7 +181,7 @@ fn concurrent_change_error() -> Error {
     Error::failed("other processes keep changing the same records").with_hint("try again")
 }
 
-/// Lists an attachment among the users of its link.
+/// Builds the write that adds an attachment to the index of its parent link's users.
 fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
     Op::put(
         keys::link_user_key(&record.owner, record.parent_link()),
@@ -182,8 +194,9 @@ fn build_attachment_update_txn(
     after: &AttachmentRecord,
 ) -> Result<(RecordGuard, Txn)> {
     let key = keys::attachment_key(&after.owner);
-    let read = RecordGuard::new(key.clone(), before)?;
+    let guard = RecordGuard::new(key.clone(), before)?;
     let mut ops = vec![Op::put(key, encode(after)?)];
+
     if before.parent_link() != after.parent_link() {
         ops.push(Op::delete(keys::link_user_key(
             &before.owner,
@@ -194,17 +207,20 @@ fn build_attachment_update_txn(
     if before.peer != after.peer {
         ops.extend(veth_index::build_update_ops(Some(before), after)?);
     }
-    Ok((read, Txn::unconditional(ops)))
+
+    Ok((guard, Txn::unconditional(ops)))
 }
 
-/// The transaction of a reservation: its conditions and its writes.
+/// The transaction that reserves attachments: the guards on existing records, and the remaining
+/// comparisons and writes.
 #[derive(Default)]
 struct ReservationTxn {
     read: Vec<RecordGuard>,
     txn: Txn,
 }
 
-/// How many operations of a transaction a reservation takes, of the 128 that etcd allows.
+/// Returns how many transaction operations reserving `record` takes, out of the 128 that etcd
+/// allows.
 pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
     2 + record.all_addresses().count() + usize::from(record.peer.is_some())
 }
@@ -220,53 +236,62 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// Adds a local copy of this host's records, which makes searches cheap.
+    /// Adds a local copy of this host's records, which makes searches cheaper than reading the
+    /// store.
     #[must_use]
-    pub fn with_local_copy(mut self, copy: &'a dyn host_records::LocalCopyReader) -> Self {
-        self.copy = Some(copy);
+    pub fn with_local_copy(mut self, local_copy: &'a dyn host_records::LocalCopyReader) -> Self {
+        self.copy = Some(local_copy);
         self
     }
 
-    /// Adds to a transaction what reserves an attachment and its `fresh` addresses.
+    /// Appends the comparisons and writes that reserve an attachment and its `new_ips`. `previous`
+    /// is the stored record that `record` replaces, if any.
     fn append_reservation_ops(
         &self,
         record: &AttachmentRecord,
-        known: Option<&AttachmentRecord>,
-        fresh: &[IpAddr],
-        all: &mut ReservationTxn,
+        previous: Option<&AttachmentRecord>,
+        new_ips: &[IpAddr],
+        reservation: &mut ReservationTxn,
     ) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
-        let compares = &mut all.txn.compares;
-        let ops = &mut all.txn.success;
-        match known {
+        let compares = &mut reservation.txn.compares;
+        let ops = &mut reservation.txn.success;
+
+        match previous {
             None => compares.push(Compare::key_missing(key.clone())),
-            Some(known) => all.read.push(RecordGuard::new(key.clone(), known)?),
+            Some(previous) => reservation
+                .read
+                .push(RecordGuard::new(key.clone(), previous)?),
         }
+
         ops.extend([
             Op::put(key, encode(record)?),
             build_link_user_put_op(record),
         ]);
-        if let Some(known) = known.filter(|known| known.parent_link() != record.parent_link()) {
+        if let Some(previous) =
+            previous.filter(|previous| previous.parent_link() != record.parent_link())
+        {
             ops.push(Op::delete(keys::link_user_key(
-                &known.owner,
-                known.parent_link(),
+                &previous.owner,
+                previous.parent_link(),
             )));
         }
-        ops.extend(veth_index::build_update_ops(known, record)?);
+        ops.extend(veth_index::build_update_ops(previous, record)?);
+
         let Some(network) = &record.network else {
             return Ok(());
         };
-        let owned = encode(&AddressRecord::new_owned_by(&record.owner))?;
-        for ip in fresh {
+        let owned_value = encode(&AddressRecord::new_owned_by(&record.owner))?;
+        for ip in new_ips {
             let key = keys::address_key(network, *ip);
-            let (as_seen, value) = match self.find_usable_reservation(record, *ip, &key)? {
-                Some(seen) => (
-                    seen.unchanged_guard(),
-                    encode(&seen.held.with_borrower(&record.owner))?,
+            let (guard, value) = match self.find_usable_reservation(record, *ip, &key)? {
+                Some(existing) => (
+                    existing.unchanged_guard(),
+                    encode(&existing.held.with_borrower(&record.owner))?,
                 ),
-                None => (Compare::key_missing(key.clone()), owned.clone()),
+                None => (Compare::key_missing(key.clone()), owned_value.clone()),
             };
-            compares.push(as_seen);
+            compares.push(guard);
             ops.push(Op::put(key, value));
         }
         Ok(())
@@ -276,65 +301,76 @@ impl<'a> Registry<'a> {
         fabric::get_and_decode_by_key(self.kv, key)
     }
 
-    /// The readable records below a prefix, each with the name that `parse` finds in its key.
+    /// Returns the records under `prefix`, each with the name that `parse` extracts from its key.
+    /// Records that cannot be decoded are skipped.
     fn list_readable_records<K, T: DeserializeOwned>(
         &self,
         prefix: &[u8],
         parse: fn(&[u8]) -> Option<K>,
     ) -> Result<Vec<(K, T)>> {
-        let pairs = self.kv.get_prefix(prefix)?.into_iter();
-        let all = pairs.filter_map(|it| Some((parse(&it.key)?, decode(&it.key, &it.value).ok()?)));
-        Ok(all.collect())
+        let pairs = self.kv.get_prefix(prefix)?;
+        Ok(pairs
+            .into_iter()
+            .filter_map(|pair| Some((parse(&pair.key)?, decode(&pair.key, &pair.value).ok()?)))
+            .collect())
     }
 
-    /// The pairs in several ranges. Only a shared store without a cache gets them as one transaction, which saves
-    /// round trips. A transaction would bypass a cache, and fails on a read-only embedded store.
+    /// Reads the key-value pairs of several ranges. Only a shared store without a cache reads them
+    /// in one transaction, which saves round trips. A transaction would bypass a cache, and fails
+    /// on a read-only embedded store.
     fn read_ranges(
         &self,
         requests: impl IntoIterator<Item = RangeRequest>,
     ) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
-        let mut found = Vec::new();
-        for part in requests.chunks(if self.copy.is_some() { MAX_TXN_OPS } else { 1 }) {
-            match part {
-                [one] => found.push(self.kv.range(one)?),
-                many => {
-                    found.extend(host_records::read_ranges_atomically(self.kv, many.to_vec())?.1);
+        let mut responses = Vec::new();
+        for batch in requests.chunks(if self.copy.is_some() { MAX_TXN_OPS } else { 1 }) {
+            match batch {
+                [request] => responses.push(self.kv.range(request)?),
+                batched_requests => {
+                    responses.extend(
+                        host_records::read_ranges_atomically(self.kv, batched_requests.to_vec())?.1,
+                    );
                 }
             }
         }
-        Ok(found.into_iter().flat_map(|range| range.kvs).collect())
+
+        Ok(responses.into_iter().flat_map(|range| range.kvs).collect())
     }
 
-    /// Describes the holder of an address, for an error.
+    /// Builds the conflict that describes the current owner of an address, for an error message.
     pub fn build_address_conflict(
         &self,
-        mut held: AddressRecord,
+        mut existing: AddressRecord,
         network: &NetworkName,
         ip: IpAddr,
     ) -> AddressConflict {
-        // The attachment may be in another network by now.
-        if let (Some(of), Some(owner)) = (&mut held.of, &held.owner)
+        // The owning attachment may have moved to another network since the address record was
+        // written.
+        if let (Some(owner_network), Some(owner)) = (&mut existing.of, &existing.owner)
             && let Ok(Some(record)) = self.attachment(owner)
         {
-            *of = record.network.unwrap_or_else(|| of.clone());
+            *owner_network = record.network.unwrap_or_else(|| owner_network.clone());
         }
+
         AddressConflict {
             network: network.clone(),
             ip,
-            held,
+            held: existing,
             host: self.host.to_owned(),
         }
     }
 
-    /// The attachments of one target of this host, for an operation that has to know all of
-    /// them; [`Registry::attachment_list_of_target`] is for the others.
+    /// Returns all attachments of one target on this host, and fails if any record is unreadable.
+    /// Callers that can skip unreadable records use [`Registry::attachment_list_of_target`].
     pub fn attachments_of_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let pairs = self
             .kv
             .get_prefix(&keys::target_attachments_prefix(self.host, target))?;
-        let records = pairs.iter().map(|pair| decode(&pair.key, &pair.value));
-        records.collect()
+        pairs
+            .iter()
+            .map(|pair| decode(&pair.key, &pair.value))
+            .collect()
     }
 
     pub fn attachment(&self, owner: &AttachmentId) -> Result<Option<AttachmentRecord>> {
@@ -357,119 +393,139 @@ impl<'a> Registry<'a> {
         Ok(owners.collect())
     }
 
+    /// Returns whether no attachment other than `owners` uses `link`.
     pub fn are_only_link_users(&self, owners: &[&AttachmentId], link: &IfName) -> Result<bool> {
-        let more = i64::try_from(owners.len() + 1).unwrap_or(i64::MAX);
+        let limit = i64::try_from(owners.len() + 1).unwrap_or(i64::MAX);
         let request =
-            RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(more);
-        let own: Vec<_> = owners
+            RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(limit);
+        let owner_keys: Vec<_> = owners
             .iter()
             .map(|owner| keys::link_user_key(owner, link))
             .collect();
         let users = self.kv.range(&request)?.kvs;
-        Ok(users.iter().all(|pair| own.contains(&pair.key)))
+        Ok(users.iter().all(|pair| owner_keys.contains(&pair.key)))
     }
 
-    /// The attachments of this host that use a link. Those whose record cannot be read are
-    /// left out.
+    /// Returns the attachments on this host that use `link`, skipping records that cannot be read.
     pub fn attachments_on_link(&self, link: &IfName) -> Result<Vec<AttachmentRecord>> {
         let owners = self.attachment_ids_on_link(link)?.into_iter();
         let records = owners.filter_map(|owner| self.attachment(&owner).ok().flatten());
         Ok(records.collect())
     }
 
-    /// Writes a pending record and reserves the addresses in `fresh`, all or none.
-    /// `known` is the record's state as the caller saw it: none for a new one.
+    /// Writes a pending record and reserves the addresses in `new_ips`, atomically. `previous` is
+    /// the stored record as the caller last read it, or `None` for a new attachment.
     ///
     /// # Errors
-    /// [`AddressConflict`] as the inner error if an address has another owner; failed if the
-    /// record is not as the caller saw it.
+    /// [`AddressConflict`] as the inner error if an address has another owner. The outer error if
+    /// the stored record no longer matches `previous`.
     pub fn reserve_attachment(
         &self,
         record: &AttachmentRecord,
-        known: Option<&AttachmentRecord>,
-        fresh: &[IpAddr],
+        previous: Option<&AttachmentRecord>,
+        new_ips: &[IpAddr],
     ) -> Result<Result<(), AddressConflict>> {
-        let mut all = ReservationTxn::default();
-        self.append_reservation_ops(record, known, fresh, &mut all)?;
-        if all.txn.success.len() > MAX_TXN_OPS {
-            // Requests are bounded; only `auto` in a network of very many subnets gets here.
-            let count = fresh.len();
-            let why = format!("{count} addresses are more than one attach can reserve");
+        let mut reservation = ReservationTxn::default();
+        self.append_reservation_ops(record, previous, new_ips, &mut reservation)?;
+        if reservation.txn.success.len() > MAX_TXN_OPS {
+            // A request's own addresses are limited, so only `auto` in a network with very many
+            // subnets gets here.
+            let count = new_ips.len();
+            let message = format!("{count} addresses are more than one attach can reserve");
             let hint = "pass --subnet to choose from fewer of the network's subnets";
-            return Err(Error::usage(why).with_hint(hint));
+            return Err(Error::usage(message).with_hint(hint));
         }
-        let free = remaining_txn_compares(&all);
-        let alone = self
-            .build_uniqueness_guards(&[(record, fresh)], free)?
+
+        let spare_compares = remaining_txn_compares(&reservation);
+        let uniqueness = self
+            .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
             .unwrap_or_default();
-        all.txn.compares.extend(alone.compares);
-        // More than there is room for are in the network's register alone.
-        if all.txn.success.len() + alone.ops.len() < MAX_TXN_OPS {
-            all.txn.success.extend(alone.ops);
+        reservation.txn.compares.extend(uniqueness.compares);
+        // If the extra writes do not fit into the transaction, the addresses are recorded only in
+        // the network's own address space.
+        if reservation.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS {
+            reservation.txn.success.extend(uniqueness.ops);
         }
+
         if self.commit_if_unchanged(
-            &all.read,
-            all.txn,
+            &reservation.read,
+            reservation.txn,
             disk_sync_mode_for_attachments(&[record]),
         )? {
             return Ok(Ok(()));
         }
+
         let Some(network) = &record.network else {
             return Err(concurrent_change_error());
         };
         // Check the other address spaces first: an address reserved here may be in use there.
-        if let Some(taken) = self.find_sibling_space_conflict(&[(record, fresh)])? {
-            return Ok(Err(taken));
+        if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
+            return Ok(Err(conflict));
         }
-        for ip in fresh {
-            if let Some(held) = self.address_record(network, *ip)? {
-                return Ok(Err(self.build_address_conflict(held, network, *ip)));
+        for ip in new_ips {
+            if let Some(existing) = self.address_record(network, *ip)? {
+                return Ok(Err(self.build_address_conflict(existing, network, *ip)));
             }
         }
         Err(concurrent_change_error())
     }
 
-    /// Reserves many new attachments in one transaction, all or none; whether it did. The
-    /// caller bounds their number: see [`reservation_op_count`].
+    /// Reserves several new attachments in one transaction, all or none. Returns whether the
+    /// reservation succeeded. The caller must limit the number of records: see
+    /// [`reservation_op_count`].
     pub fn reserve_attachments(&self, records: &[&AttachmentRecord]) -> Result<bool> {
-        let of = |record: &AttachmentRecord| record.addresses.iter().map(|ip| ip.ip()).collect();
-        let ips: Vec<Vec<IpAddr>> = records.iter().map(|record| of(record)).collect();
-        let fresh = records.iter().copied().zip(ips.iter().map(Vec::as_slice));
-        let fresh: Vec<_> = fresh.collect();
-        let mut all = ReservationTxn::default();
-        for (record, fresh) in &fresh {
-            self.append_reservation_ops(record, None, fresh, &mut all)?;
+        let ips_by_record: Vec<Vec<IpAddr>> = records
+            .iter()
+            .map(|record| record.addresses.iter().map(|ip| ip.ip()).collect())
+            .collect();
+        let records_with_ips: Vec<_> = records
+            .iter()
+            .copied()
+            .zip(ips_by_record.iter().map(Vec::as_slice))
+            .collect();
+
+        let mut reservation = ReservationTxn::default();
+        for (record, new_ips) in &records_with_ips {
+            self.append_reservation_ops(record, None, new_ips, &mut reservation)?;
         }
-        let Some(alone) = self.build_uniqueness_guards(&fresh, remaining_txn_compares(&all))?
+
+        let Some(uniqueness) =
+            self.build_uniqueness_guards(&records_with_ips, remaining_txn_compares(&reservation))?
         else {
             return Ok(false);
         };
-        all.txn.compares.extend(alone.compares);
-        all.txn.success.extend(alone.ops);
-        if all.txn.success.len() > MAX_TXN_OPS {
+        reservation.txn.compares.extend(uniqueness.compares);
+        reservation.txn.success.extend(uniqueness.ops);
+        if reservation.txn.success.len() > MAX_TXN_OPS {
             return Ok(false);
         }
-        self.commit_if_unchanged(&all.read, all.txn, disk_sync_mode_for_attachments(records))
+
+        self.commit_if_unchanged(
+            &reservation.read,
+            reservation.txn,
+            disk_sync_mode_for_attachments(records),
+        )
     }
 
     pub fn activate_attachments(
         &self,
         records: &[&AttachmentRecord],
     ) -> Result<Vec<AttachmentRecord>> {
-        let mut read = Vec::new();
+        let mut guards = Vec::new();
         let mut ops = Vec::new();
-        let mut done = Vec::with_capacity(records.len());
+        let mut active_records = Vec::with_capacity(records.len());
         for record in records {
             let active = record.to_active();
             let key = keys::attachment_key(&record.owner);
-            read.push(RecordGuard::new(key.clone(), *record)?);
+            guards.push(RecordGuard::new(key.clone(), *record)?);
             ops.push(Op::put(key, encode(&active)?));
-            done.push(active);
+            active_records.push(active);
         }
+
         let succeeded =
-            self.commit_if_unchanged(&read, Txn::unconditional(ops), DiskSyncMode::Later)?;
+            self.commit_if_unchanged(&guards, Txn::unconditional(ops), DiskSyncMode::Later)?;
         succeeded
-            .then_some(done)
+            .then_some(active_records)
             .ok_or_else(concurrent_change_error)
     }
 
@@ -478,21 +534,24 @@ impl<'a> Registry<'a> {
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<()> {
-        let (read, txn) = build_attachment_update_txn(before, after)?;
-        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Now)?;
-        done.then_some(()).ok_or_else(concurrent_change_error)
+        let (guard, txn) = build_attachment_update_txn(before, after)?;
+        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)?;
+        committed.then_some(()).ok_or_else(concurrent_change_error)
     }
 
-    /// Marks a pending record as done and gives it back; what it replaces goes. The mark need not
-    /// survive a power cut, which takes the attachment itself along; the reservation is on disk
-    /// already.
+    /// Marks a pending record as active, frees whatever the attachment replaces, and returns the
+    /// active record. The write is not synced: a power cut destroys the attachment anyway, and the
+    /// reservation is already on disk.
     pub fn activate_attachment(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.to_active();
-        let (read, mut txn) = build_attachment_update_txn(record, &active)?;
+        let (guard, mut txn) = build_attachment_update_txn(record, &active)?;
         let superseded = self.build_free_replaced_txn(record)?;
         txn.compares.extend(superseded.compares);
         txn.success.extend(superseded.success);
-        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Later)?;
-        done.then_some(active).ok_or_else(concurrent_change_error)
+
+        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Later)?;
+        committed
+            .then_some(active)
+            .ok_or_else(concurrent_change_error)
     }
 }

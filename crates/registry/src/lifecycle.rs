@@ -1,5 +1,5 @@
-//! How far a recorded thing has come. Attachments, ports, direct routes, tunnels and services of
-//! Compose go through the same phases, which their records spell in different ways.
+//! The lifecycle phases of recorded objects. Attachments, ports, direct routes, tunnels and Compose
+//! services pass through the same phases, which their records encode in different fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,23 +12,28 @@ pub enum RecordState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecyclePhase {
-    /// Reserved; the kernel may have none, some or all of it. A crash takes it back.
+    /// The object is reserved, and may exist in the kernel fully, partly or not at all. Crash
+    /// recovery rolls it back.
     Pending,
-    /// An attachment gets more addresses: a crash takes back those alone.
+    /// Addresses are being added to an attachment. Crash recovery removes only those addresses.
     Extending,
-    /// An attachment changes in place, and stays in use. Any command that finds it finishes that.
+    /// An attachment is being changed in place, and stays in use. Any command that finds it in this
+    /// phase finishes the change.
     Updating,
-    /// An attachment takes the place of another one, which comes back unless this is completed.
+    /// An attachment is replacing another attachment, which is restored unless the replacement
+    /// completes.
     Replacing,
-    /// A repair makes it anew: a crash leaves the user's intent standing.
+    /// A repair is recreating the object. Crash recovery keeps the record, because it holds the
+    /// user's intent.
     Restoring,
     Active,
-    /// It is being removed, and any command that finds it finishes that.
+    /// The object is being removed. Any command that finds it in this phase finishes the removal.
     Leaving,
 }
 
 impl LifecyclePhase {
-    /// The word in tables and for programs; each kind of record has its own for the last phase.
+    /// Returns the phase's name for tables and machine-readable output. Each kind of record passes
+    /// its own name for `Leaving`.
     pub fn label(self, leaving: &'static str) -> &'static str {
         match self {
             Self::Leaving => leaving,
@@ -38,7 +43,7 @@ impl LifecyclePhase {
     }
 }
 
-/// The state of a port, direct route or tunnel, in the same fields of all records.
+/// The lifecycle fields that the records of ports, direct routes and tunnels have in common.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordLifecycle {
     pub state: RecordState,
@@ -47,7 +52,7 @@ pub struct RecordLifecycle {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub restoring: bool,
     pub boot_id: String,
-    /// The cookie of the host's network namespace; zero if not known.
+    /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
 }
@@ -83,7 +88,8 @@ impl RecordLifecycle {
         }
     }
 
-    /// The state of a record from before a reboot, until it is restored.
+    /// For a record that is being restored, returns its state before the restore began: active, but
+    /// from an earlier boot. Returns `None` in other phases.
     pub fn state_before_restore(&self) -> Option<Self> {
         (self.phase() == LifecyclePhase::Restoring).then(|| Self {
             boot_id: String::new(),
@@ -91,7 +97,8 @@ impl RecordLifecycle {
         })
     }
 
-    /// Whether both were made in one boot and host namespace.
+    /// Returns whether both objects were created in the same boot and the same host network
+    /// namespace.
     pub fn is_same_boot_and_netns(&self, other: &Self) -> bool {
         self.boot_id == other.boot_id && self.host_cookie == other.host_cookie
     }

@@ -1,4 +1,5 @@
-//! The other end in a record: the far end of a veth pair, or the NIC's state on the host.
+//! The parts of an attachment's record that describe its other side: the peer end of a veth pair,
+//! or a moved NIC's original state on the host.
 
 use std::path::PathBuf;
 
@@ -22,13 +23,14 @@ pub struct VethPeerRecord {
     pub mac: Mac,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
-    /// The network namespace of a container whose engine is not asked.
+    /// The network namespace of the peer's container, if netpipe does not query that container's
+    /// engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sandbox: Option<Target>,
-    /// The socket of the engine that knows the container.
+    /// The socket of the engine that runs the peer's container.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub engine: Option<String>,
-    /// Where that engine describes its containers.
+    /// The path at which the peer's engine stores its containers' metadata.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
     pub netns_cookie: u64,
@@ -45,7 +47,7 @@ pub struct VethPeerRecord {
 }
 
 impl VethPeerRecord {
-    /// Its owner in the records of that host.
+    /// Returns the ID that identifies the peer end as an attachment on `host`.
     pub fn attachment_id(&self, host: &str) -> AttachmentId {
         AttachmentId {
             host: host.to_owned(),
@@ -55,13 +57,15 @@ impl VethPeerRecord {
     }
 }
 
-/// The state of a NIC of the host before it moved into a target, which its return restores.
+/// The state of a host NIC before it moved into a target. This state is restored when the NIC
+/// returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalNicState {
     #[serde(skip_serializing_if = "String::is_empty", default)]
     pub alias: String,
-    /// The kind, if it is virtual: the kernel destroys such a one with its namespace, and
-    /// moves any other back (`default_device_exit_net` in net/core/dev.c).
+    /// The link kind, if the NIC is virtual. When a namespace is deleted, the kernel destroys its
+    /// virtual links, and moves physical links back to the host (`default_device_exit_net` in
+    /// net/core/dev.c).
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub kind: Option<String>,
     pub mac: Mac,
@@ -71,8 +75,8 @@ pub struct OriginalNicState {
     pub addresses: Vec<RawAddress>,
     #[serde(default, with = "stored_format")]
     pub routes: Vec<RawRoute>,
-    /// Those of them that stood beside others of the same destination and metric, the first
-    /// one first.
+    /// The NIC's routes that shared their destination and metric with other routes, in their
+    /// original order.
     #[serde(skip_serializing_if = "Vec::is_empty", default, with = "stored_format")]
     pub beside: Vec<RawRoute>,
     #[serde(
@@ -81,13 +85,14 @@ pub struct OriginalNicState {
         deserialize_with = "stored_format::deserialize_raw_sysctls"
     )]
     pub settings: Vec<Sysctl>,
-    /// The radio it belongs to, if it is wireless: that moves as a whole.
+    /// The index of the NIC's radio, if the NIC is wireless. A wireless NIC moves together with its
+    /// whole radio.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub radio: Option<u32>,
 }
 
 impl OriginalNicState {
-    /// The NIC as the host has it once it is home, under that name.
+    /// Returns the link that the NIC will be once it is back on the host under `name`.
     pub fn to_link(&self, name: &IfName) -> Link {
         Link {
             name: name.to_string(),
@@ -101,10 +106,10 @@ impl OriginalNicState {
 }
 
 impl AttachmentRecord {
-    /// For a veth pair between two targets, the attachment as its far end sees it.
+    /// For a veth pair between two targets, returns the attachment as seen from the peer's end.
     pub fn peer_view(&self) -> Option<Self> {
         let peer = self.peer.as_ref()?;
-        let near = VethPeerRecord {
+        let this_end = VethPeerRecord {
             target: self.owner.target.clone(),
             ifname: self.owner.ifname.clone(),
             mac: self.mac,
@@ -117,6 +122,7 @@ impl AttachmentRecord {
             shape: self.shape,
             saved: Vec::new(),
         };
+
         Some(Self {
             owner: peer.attachment_id(&self.owner.host),
             container: peer.container.clone(),
@@ -141,24 +147,26 @@ impl AttachmentRecord {
                 sysctls: peer.saved.clone(),
             },
             replaces: None,
-            peer: Some(near),
+            peer: Some(this_end),
             ..self.clone()
         })
     }
 
-    /// Whether the host has something of it although its target is gone.
+    /// Returns whether the attachment leaves a link on the host to clean up, even after its target
+    /// has disappeared.
     pub fn has_host_side_link(&self) -> bool {
         self.kind == LinkKind::Phys || self.host_end().is_ok()
     }
 
-    /// The addresses of both ends, those given for a time among them.
+    /// Returns the addresses of both ends, including leased addresses.
     pub fn all_addresses(&self) -> impl Iterator<Item = &IpNetwork> {
-        let far = self.peer.iter().flat_map(|peer| &peer.addresses);
+        let peer_addresses = self.peer.iter().flat_map(|peer| &peer.addresses);
         let leased = self.leasing.addresses();
-        self.addresses.iter().chain(leased).chain(far)
+        self.addresses.iter().chain(leased).chain(peer_addresses)
     }
 
-    /// Its link as users see it; for a veth pair between two targets, the far end.
+    /// Returns the attachment's link as shown to users. For a veth pair between two targets, that
+    /// is the peer's end.
     pub fn link_label(&self) -> String {
         match (&self.peer, self.kind, &self.network) {
             (Some(peer), ..) => format!("{}:{}/{}", LinkKind::Veth, peer.target, peer.ifname),
@@ -168,18 +176,18 @@ impl AttachmentRecord {
     }
 }
 
-/// The text between the owner and the old name in the alias of a NIC that moved.
+/// The text between the owner mark and the original name in the alias of a moved NIC.
 pub const OLD_NAME_SEPARATOR: &str = " was ";
 
-/// The alias of a NIC of the host that is in a target: whose it is, and what it was. Where
-/// both do not fit, the owner is shortened.
+/// Builds the alias of a host NIC that has moved into a target, from the owner mark and the NIC's
+/// original name. The owner mark is shortened if both do not fit.
 pub fn format_alias_with_owner_and_old_name(mark: &str, name: &IfName) -> String {
-    let rest = format!("{OLD_NAME_SEPARATOR}{name}");
-    let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - rest.len());
-    format!("{owner}{rest}")
+    let suffix = format!("{OLD_NAME_SEPARATOR}{name}");
+    let owner = truncate_with_digest(mark.to_owned(), MAX_OWNER_MARK_BYTES - suffix.len());
+    format!("{owner}{suffix}")
 }
 
-/// The name that a NIC had before it moved, by its alias.
+/// Extracts a moved NIC's original name from its alias.
 pub fn parse_original_nic_name(alias: &str) -> Option<IfName> {
     let (_, name) = alias
         .strip_prefix(OWNER_MARK_PREFIX)?
@@ -197,10 +205,12 @@ mod tests {
         let alias = format_alias_with_owner_and_old_name("netpipe:abc/h1/netns:blue/eth0", &name);
         assert_eq!(alias, "netpipe:abc/h1/netns:blue/eth0 was eth1");
         assert_eq!(parse_original_nic_name(&alias), Some(name.clone()));
+
         let long =
             format_alias_with_owner_and_old_name(&format!("netpipe:{}", "é".repeat(200)), &name);
         assert!(long.len() <= 254);
         assert_eq!(parse_original_nic_name(&long), Some(name));
+
         for other in ["", "eth0 was eth1", "netpipe:abc", "netpipe:a was b/c"] {
             assert_eq!(parse_original_nic_name(other), None, "{other}");
         }

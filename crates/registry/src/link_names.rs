@@ -1,4 +1,5 @@
-//! The names and default VLANs of this host's links, by which two spellings are one segment.
+//! A cache of the alternative names and default VLANs of this host's links, used to recognise
+//! different spellings of the same segment.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -9,8 +10,8 @@ use crate::segment::Segment;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, PortVlans, VlanId};
 use netpipe_sys::link::Link;
 
-/// The alternative names of this host's links, as far as they were looked up, and the networks that
-/// may belong to their segments.
+/// The alternative names of the host links that have been looked up so far, and the decoded
+/// networks that may belong to their segments.
 #[derive(Debug, Default)]
 pub struct LinkAltnameCache {
     links: RefCell<LinkNameMaps>,
@@ -19,16 +20,16 @@ pub struct LinkAltnameCache {
 
 #[derive(Debug, Default)]
 struct LinkNameMaps {
-    /// By the kernel's name.
+    /// Each link's alternative names and default VLAN, by the link's primary name.
     known: HashMap<IfName, AltnamesAndPvid>,
-    /// The kernel's name by each other one.
+    /// The primary name of each alternative name.
     others: HashMap<IfName, IfName>,
 }
 
 #[derive(Debug)]
 struct AltnamesAndPvid {
     others: Vec<IfName>,
-    /// The VLAN that ports of the bridge are in unless they are put into another.
+    /// For a bridge, the VLAN that its ports are in by default.
     pvid: Option<VlanId>,
 }
 
@@ -37,41 +38,55 @@ impl LinkAltnameCache {
         let Ok(name) = link.name.parse::<IfName>() else {
             return;
         };
-        let others = link.other_names.iter().filter_map(|name| name.parse().ok());
-        let others: Vec<IfName> = others.collect();
+        let altnames: Vec<IfName> = link
+            .other_names
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .collect();
+
         let links = &mut *self.links.borrow_mut();
-        let named = others.iter().map(|other| (other.clone(), name.clone()));
-        links.others.extend(named);
-        let pvid = link.default_pvid;
-        links.known.insert(name, AltnamesAndPvid { others, pvid });
+        links.others.extend(
+            altnames
+                .iter()
+                .map(|altname| (altname.clone(), name.clone())),
+        );
+        links.known.insert(
+            name,
+            AltnamesAndPvid {
+                others: altnames,
+                pvid: link.default_pvid,
+            },
+        );
     }
 
-    /// Whether it is the kernel's name of a link that was looked up.
+    /// Returns whether `name` is the primary name of a link that has been looked up.
     pub fn is_primary_name(&self, name: &IfName) -> bool {
         self.links.borrow().known.contains_key(name)
     }
 
-    /// Whether it is another name of a link that was looked up.
+    /// Returns whether `name` is an alternative name of a link that has been looked up.
     pub fn is_altname(&self, name: &IfName) -> bool {
         self.links.borrow().others.contains_key(name)
     }
 
-    /// All names of a link, the kernel's first.
+    /// Returns all names of a link, with the primary name first.
     pub fn name_and_altnames(&self, name: &IfName) -> Vec<IfName> {
         let links = self.links.borrow();
-        let known = links.known.get(name);
-        let others = known.into_iter().flat_map(|known| &known.others);
-        std::iter::once(name).chain(others).cloned().collect()
+        let entry = links.known.get(name);
+        let altnames = entry.into_iter().flat_map(|entry| &entry.others);
+        std::iter::once(name).chain(altnames).cloned().collect()
     }
 
-    /// The VLAN of a link's untagged ports. A link that is not there will be a new bridge.
+    /// Returns the VLAN of a bridge's untagged ports. An unknown link is assumed to become a new
+    /// bridge, with VLAN 1.
     fn default_pvid(&self, name: &IfName) -> Option<VlanId> {
         let links = self.links.borrow();
-        let known = links.known.get(name);
-        known.map_or(VlanId::new(1), |known| known.pvid)
+        let entry = links.known.get(name);
+        entry.map_or(VlanId::new(1), |entry| entry.pvid)
     }
 
-    /// A segment by the kernel's name of its link, and without the VLAN if that is the ports' default.
+    /// Normalises a segment: uses its link's primary name, and drops the VLAN if that is the ports'
+    /// default VLAN.
     pub(super) fn canonical_segment(&self, segment: &Segment) -> Segment {
         let links = self.links.borrow();
         let link = links.others.get(&segment.link).unwrap_or(&segment.link);
@@ -83,7 +98,8 @@ impl LinkAltnameCache {
         )
     }
 
-    /// Whether an attachment is on the bridge and VLAN of a network with port security, in any address space.
+    /// Returns whether an attachment is on the bridge and VLAN of a network with port security,
+    /// whichever network its addresses are registered in.
     pub fn is_on_port_security_network(
         &self,
         record: &AttachmentRecord,
@@ -92,32 +108,34 @@ impl LinkAltnameCache {
         let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
             return false;
         };
-        let secured = self.canonical_segment(&Segment::new(bridge, spec.vlan));
-        let is_there = |vlan| self.canonical_segment(&Segment::new(&record.link, vlan)) == secured;
+
+        let secured_segment = self.canonical_segment(&Segment::new(bridge, spec.vlan));
+        let is_on_segment =
+            |vlan| self.canonical_segment(&Segment::new(&record.link, vlan)) == secured_segment;
         match &record.vlan {
-            Some(own) => PortVlans::from(own)
+            Some(vlan_mode) => PortVlans::from(vlan_mode)
                 .all_vlans()
                 .ids()
                 .map(Some)
-                .any(is_there),
-            None => is_there(None),
+                .any(is_on_segment),
+            None => is_on_segment(None),
         }
     }
 
-    /// The address spaces that are named after the link of a canonical segment.
+    /// Returns the address spaces that are named after any name of a canonical segment's link.
     pub(super) fn link_address_spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
-        let mut all = Vec::new();
+        let mut spaces = Vec::new();
         for name in self.name_and_altnames(&segment.link) {
-            let own = NetworkName::default_for_link(&name, segment.vlan);
-            all.extend([own.with_host_suffix(host), own]);
+            let link_space = NetworkName::default_for_link(&name, segment.vlan);
+            spaces.extend([link_space.with_host_suffix(host), link_space]);
             if segment.vlan.is_none() {
-                all.push(NetworkName::for_host_addresses(&name));
-                all.push(NetworkName::default_for_link(
+                spaces.push(NetworkName::for_host_addresses(&name));
+                spaces.push(NetworkName::default_for_link(
                     &name,
                     self.default_pvid(&segment.link),
                 ));
             }
         }
-        all
+        spaces
     }
 }

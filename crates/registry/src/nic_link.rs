@@ -1,4 +1,5 @@
-//! The record of a link on a NIC.
+//! The record of a macvlan or ipvlan on a host NIC, and the host shim that lets the host reach such
+//! links.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,14 +15,15 @@ pub struct MacvlanOrIpvlanRecord {
     pub sources: Vec<Mac>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub svlan: Option<VlanId>,
-    /// The link of the host that it is on: the NIC, or the VLAN of it.
+    /// The host link that the subinterface is created on: the NIC, or the NIC's VLAN link.
     pub parent: IfName,
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub host_shim: bool,
 }
 
 impl AttachmentRecord {
-    /// The link of the host that it uses: what a NIC's VLAN is counted by.
+    /// Returns the host link that the attachment sits on, and among whose users it is counted: the
+    /// bridge, the NIC, or the NIC's VLAN link.
     pub fn parent_link(&self) -> &IfName {
         match &self.nic {
             Some(nic) => &nic.parent,
@@ -33,13 +35,15 @@ impl AttachmentRecord {
         self.nic.as_ref().map(|nic| nic.mode)
     }
 
-    /// Whether its MAC is the NIC's own, which proves nothing.
+    /// Returns whether the interface uses its parent NIC's MAC, in which case the MAC cannot
+    /// identify the interface.
     pub fn shares_parent_mac(&self) -> bool {
         self.nic_mode()
             .is_some_and(NicSubinterfaceMode::shares_parent_mac)
     }
 
-    /// Whether neighbours can be told of it, and are to be.
+    /// Returns whether the addresses are to be announced to neighbours: announcing is enabled, and
+    /// the link's mode has ARP.
     pub fn should_announce_addresses(&self) -> bool {
         self.announce && !self.nic_mode().is_some_and(NicSubinterfaceMode::is_routed)
     }
@@ -54,10 +58,11 @@ impl AttachmentRecord {
     }
 }
 
-/// The host's own link on a NIC, which reaches those of its containers there.
+/// The host's own subinterface on a NIC, through which the host reaches its containers on that NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostShim {
-    /// Its name: `nh` and 12 hex digits, so that no NIC's name is too long for it.
+    /// The shim's name: `nh` and 12 hex digits of a hash, so that the length of the NIC's name does
+    /// not matter.
     pub name: IfName,
     pub parent: IfName,
     pub mode: NicSubinterfaceMode,
@@ -78,6 +83,7 @@ impl HostShim {
     ) -> Result<Self> {
         let mark = host_shim_owner_mark(store, host);
         let seed = format!("{mark} {parent}");
+
         Ok(Self {
             name: IfName::with_hash_suffix("nh", 6, &seed)?,
             parent: parent.clone(),
@@ -96,7 +102,8 @@ pub fn host_shim_owner_mark(store: Option<StoreId>, host: &str) -> String {
     )
 }
 
-/// The alias of a NIC's VLAN that an attachment had made: it goes with its last one.
+/// Returns the owner mark of a NIC's VLAN link that was created for an attachment. Such a link is
+/// deleted with its last attachment.
 pub fn auto_vlan_owner_mark(store: Option<StoreId>) -> String {
     let store = store.map(|id| id.to_string()).unwrap_or_default();
     format!("{OWNER_MARK_PREFIX}vlan:auto:{store}")

@@ -1,4 +1,4 @@
-//! Choosing the next free address of a network.
+//! Chooses free addresses in a network, for `auto`.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -12,46 +12,52 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// The most candidates looked at in one subnet: a /16 of IPv4.
+/// The maximum number of addresses considered in one IPv6 range, which is as many as an IPv4 /16
+/// has.
 const MAX_IPV6_CANDIDATES: u128 = 1 << 16;
 
-/// After so many lost addresses the choice grows no more: 1,024.
+/// Each lost race doubles the number of free addresses that the random choice is made from, up to
+/// 2^10 = 1,024.
 const MAX_RANDOM_SPREAD_BITS: u32 = 10;
 
-/// The first read of an address space asks for this many addresses, and learns how many there are.
+/// The limit of the first read of an address space. That read mainly serves to learn the total
+/// number of addresses.
 const FIRST_READ_LIMIT: i64 = 4;
 
-/// Up to this many taken addresses are all read, so the lowest free one is known. Any /24 has fewer.
+/// An address space with at most this many used addresses is read in full, so that the lowest free
+/// address is known. Any /24 qualifies.
 const MAX_FULL_READ_ADDRESSES: i64 = 256;
 
-/// Among more, this many candidates are looked up at once, in at most so many rounds.
+/// In a larger address space, the number of random candidates looked up per round.
 const LOOKUPS_PER_ROUND: usize = 6;
+/// The number of rounds of random lookups before falling back to reading all addresses.
 const MAX_LOOKUP_ROUNDS: usize = 4;
 
-/// The addresses that `auto` chooses from.
+/// The addresses from which `auto` chooses, and the addresses that it must avoid.
 pub struct AddressPool<'a> {
     pub name: &'a NetworkName,
-    /// Other address spaces, whose addresses are taken too.
+    /// The other address spaces on the same segment, whose addresses are unavailable too.
     pub beside: &'a [NetworkName],
     pub network: &'a NetworkSpec,
-    /// Addresses known to be taken outside the registry, such as the bridge's.
+    /// Addresses known to be in use outside the registry, such as the bridge's addresses.
     pub used: &'a [IpAddr],
-    /// The owner whose current addresses may be reused.
+    /// The attachment whose current addresses may be chosen again, if any.
     pub own: Option<&'a AttachmentId>,
-    /// Whether the highest free address is chosen: for a service, or because the store may lack some of the lowest.
+    /// Whether to choose the highest free address: for a service, or because the store may have
+    /// lost records of the lowest addresses.
     pub from_top: bool,
 }
 
-/// Taken addresses, as far as they were read.
+/// The used addresses that have been read so far.
 #[derive(Clone, Default)]
 struct KnownUsedAddresses<'a> {
     taken: HashSet<IpAddr>,
-    /// The address spaces that were not read, each with its number of addresses.
+    /// The address spaces that were too large to read in full, each with its number of addresses.
     large: Vec<(&'a NetworkName, i64)>,
 }
 
 impl<'a> AddressPool<'a> {
-    /// The pool of one address space, for a new owner.
+    /// Creates the pool of a single address space, for a new owner.
     pub fn new(name: &'a NetworkName, network: &'a NetworkSpec, used: &'a [IpAddr]) -> Self {
         Self {
             name,
@@ -63,17 +69,17 @@ impl<'a> AddressPool<'a> {
         }
     }
 
-    /// One free address of each of the network's subnets. Nothing is reserved yet: the caller does that
-    /// by compare-and-swap and comes back if it was too late. After each chosen address that was `lost`
-    /// to another host, the choice is among more of them, so that many hosts at once do not all try
-    /// the same one.
+    /// Chooses one free address from each of the network's subnets. Nothing is reserved yet: the
+    /// caller reserves the addresses by compare-and-swap, and calls again if another host was
+    /// faster. With each of these `lost_races`, the choice is made at random among more addresses,
+    /// so that concurrent hosts do not all try the same address.
     ///
     /// # Errors
-    /// A usage error if the network has no subnet, a conflict if one is full.
+    /// A usage error if the network has no subnet, and a conflict if a subnet is full.
     pub fn find_free_addresses(
         &self,
         registry: &Registry<'_>,
-        lost: u32,
+        lost_races: u32,
     ) -> Result<Vec<IpNetwork>> {
         let Self { name, network, .. } = self;
         if network.subnets.is_empty() {
@@ -85,8 +91,9 @@ impl<'a> AddressPool<'a> {
                 ),
             );
         }
-        let mut known = KnownUsedAddresses::default();
-        known
+
+        let mut known_used = KnownUsedAddresses::default();
+        known_used
             .taken
             .extend(self.used.iter().chain(&network.gateways));
         for space in self.beside.iter().chain([self.name]) {
@@ -94,78 +101,93 @@ impl<'a> AddressPool<'a> {
                 registry,
                 space,
                 &keys::network_addresses_prefix(space),
-                &mut known,
+                &mut known_used,
             )?;
         }
-        let free = |subnet: &IpNetwork| {
-            let free = self.find_free_in_subnet(registry, *subnet, known.clone(), lost)?;
+
+        let choose_in_subnet = |subnet: &IpNetwork| {
+            let free =
+                self.find_free_in_subnet(registry, *subnet, known_used.clone(), lost_races)?;
             free.ok_or_else(|| {
-                let full = Error::conflict(format!(
+                let error = Error::conflict(format!(
                     "subnet {subnet} of network `{name}` has no free address"
                 ));
-                let full = full.with_hint(format!("see `netpipe ip list {name}`, or add a subnet"));
-                registry.add_offline_host_hints(name, full)
+                let error =
+                    error.with_hint(format!("see `netpipe ip list {name}`, or add a subnet"));
+                registry.add_offline_host_hints(name, error)
             })
         };
-        network.subnets.iter().map(free).collect()
+        network.subnets.iter().map(choose_in_subnet).collect()
     }
 
     fn find_free_in_subnet(
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
-        mut known: KnownUsedAddresses<'a>,
-        lost: u32,
+        mut known_used: KnownUsedAddresses<'a>,
+        lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        for (space, _) in std::mem::take(&mut known.large) {
+        for (space, _) in std::mem::take(&mut known_used.large) {
             let prefix = keys::subnet_addresses_prefix(space, subnet);
-            self.read_used_addresses(registry, space, &prefix, &mut known)?;
+            self.read_used_addresses(registry, space, &prefix, &mut known_used)?;
         }
-        if !known.large.is_empty()
+
+        if !known_used.large.is_empty()
             && !self.from_top
-            && let Some(free) = self.find_free_by_sampling(registry, subnet, &known, lost)?
+            && let Some(free) =
+                self.find_free_by_sampling(registry, subnet, &known_used, lost_races)?
         {
             return Ok(Some(free));
         }
-        // The subnet is nearly full.
-        for (space, _) in &known.large {
-            let all = registry
+
+        // Sampling was skipped, or failed because the subnet is nearly full. Read all of the
+        // subnet's addresses.
+        for (space, _) in &known_used.large {
+            let response = registry
                 .kv
                 .range(&self.build_range_request(&keys::subnet_addresses_prefix(space, subnet)))?;
-            known.taken.extend(self.addresses_used_by_others(&all.kvs));
+            known_used
+                .taken
+                .extend(self.addresses_used_by_others(&response.kvs));
         }
-        let among = 1 << lost.min(MAX_RANDOM_SPREAD_BITS);
-        let all = self.free_candidates(subnet, &known);
+
+        let spread = 1 << lost_races.min(MAX_RANDOM_SPREAD_BITS);
+        let candidates = self.free_candidates(subnet, &known_used);
         let free: Vec<_> = if self.from_top {
-            all.rev().take(among).collect()
+            candidates.rev().take(spread).collect()
         } else {
-            all.take(among).collect()
+            candidates.take(spread).collect()
         };
-        Ok(random_usize().checked_rem(free.len()).map(|one| free[one]))
+        Ok(random_usize()
+            .checked_rem(free.len())
+            .map(|index| free[index]))
     }
 
-    /// Reads the taken addresses below a prefix, unless they are too many.
+    /// Adds the used addresses under `prefix` to `known_used`. If there are too many, only records
+    /// the address space as unread.
     fn read_used_addresses(
         &self,
         registry: &Registry<'_>,
         space: &'a NetworkName,
         prefix: &[u8],
-        known: &mut KnownUsedAddresses<'a>,
+        known_used: &mut KnownUsedAddresses<'a>,
     ) -> Result<()> {
         let request = self.build_range_request(prefix);
-        let mut found = registry
+        let mut response = registry
             .kv
             .range(&request.clone().with_limit(FIRST_READ_LIMIT))?;
-        if found.count > MAX_FULL_READ_ADDRESSES {
-            known.large.push((space, found.count));
+
+        if response.count > MAX_FULL_READ_ADDRESSES {
+            known_used.large.push((space, response.count));
             return Ok(());
         }
-        if found.more {
-            found = registry.kv.range(&request)?;
+        if response.more {
+            response = registry.kv.range(&request)?;
         }
-        known
+
+        known_used
             .taken
-            .extend(self.addresses_used_by_others(&found.kvs));
+            .extend(self.addresses_used_by_others(&response.kvs));
         Ok(())
     }
 
@@ -176,66 +198,84 @@ impl<'a> AddressPool<'a> {
         }
     }
 
-    /// The addresses of these records, but for those that may be chosen again.
+    /// Returns the addresses of these records, except the addresses that `reusing_owner` may choose
+    /// again.
     fn addresses_used_by_others(&self, pairs: &[KeyValue]) -> Vec<IpAddr> {
         let is_own = |pair: &KeyValue| {
-            let held = decode::<AddressRecord>(&pair.key, &pair.value);
-            held.is_ok_and(|held| held.owner.as_ref() == self.own && !held.is_reservation())
+            let record = decode::<AddressRecord>(&pair.key, &pair.value);
+            record.is_ok_and(|record| record.owner.as_ref() == self.own && !record.is_reservation())
         };
-        let others = pairs
+
+        pairs
             .iter()
-            .filter(|pair| self.own.is_none() || !is_own(pair));
-        let ips = others.filter_map(|pair| keys::parse_network_and_ip(&pair.key));
-        ips.map(|(_, ip)| ip).collect()
+            .filter(|pair| self.own.is_none() || !is_own(pair))
+            .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
+            .map(|(_, ip)| ip)
+            .collect()
     }
 
-    /// Finds a free address by looking up single ones: the owner's, the one after N taken addresses,
-    /// which is the lowest free one unless there are gaps, and then random ones of the first 2N, of
-    /// which at least half are free.
+    /// Finds a free address by looking up single candidates, where N addresses are in use. It tries
+    /// the owner's current addresses, then the address after the first N, which is the lowest free
+    /// address unless there are gaps. Last come random addresses among the first 2N, of which at
+    /// least half are free.
     fn find_free_by_sampling(
         &self,
         registry: &Registry<'_>,
         subnet: IpNetwork,
-        known: &KnownUsedAddresses<'_>,
-        lost: u32,
+        known_used: &KnownUsedAddresses<'_>,
+        lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        let count: i64 = known.large.iter().map(|(_, count)| count).sum();
-        let count = usize::try_from(count).unwrap_or(0);
-        let near: Vec<_> = self
-            .free_candidates(subnet, known)
-            .take(2 * count)
+        let used_count: i64 = known_used
+            .large
+            .iter()
+            .map(|(_, used_count)| used_count)
+            .sum();
+        let used_count = usize::try_from(used_count).unwrap_or(0);
+        let candidates: Vec<_> = self
+            .free_candidates(subnet, known_used)
+            .take(2 * used_count)
             .collect();
-        let record = self.own.map(|own| registry.attachment(own)).transpose()?;
-        let mut first = record.flatten().map_or_else(Vec::new, |own| own.addresses);
-        first.retain(|address| near.contains(address));
-        first.extend(near.get(count).filter(|_| lost == 0));
-        let random = |_| {
-            let places =
-                (0..LOOKUPS_PER_ROUND).filter_map(|_| random_usize().checked_rem(near.len()));
-            places.map(|place| near[place]).collect()
+
+        let record = self
+            .own
+            .map(|owner| registry.attachment(owner))
+            .transpose()?;
+        let mut first_batch = record
+            .flatten()
+            .map_or_else(Vec::new, |record| record.addresses);
+        first_batch.retain(|address| candidates.contains(address));
+        first_batch.extend(candidates.get(used_count).filter(|_| lost_races == 0));
+
+        let random_batch = |_| {
+            let lookups =
+                (0..LOOKUPS_PER_ROUND).filter_map(|_| random_usize().checked_rem(candidates.len()));
+            lookups.map(|index| candidates[index]).collect()
         };
-        for tried in std::iter::once(first).chain((0..MAX_LOOKUP_ROUNDS).map(random)) {
-            let places = tried.iter().flat_map(|address| {
-                let spaces = known.large.iter();
+        for batch in std::iter::once(first_batch).chain((0..MAX_LOOKUP_ROUNDS).map(random_batch)) {
+            let lookups = batch.iter().flat_map(|address| {
+                let spaces = known_used.large.iter();
                 spaces.map(|(space, _)| (*space, address.ip()))
             });
-            let taken = self.addresses_used_by_others(&registry.read_address_entries(places)?);
-            if let Some(free) = tried.iter().find(|one| !taken.contains(&one.ip())) {
+            let used = self.addresses_used_by_others(&registry.read_address_entries(lookups)?);
+            if let Some(free) = batch.iter().find(|address| !used.contains(&address.ip())) {
                 return Ok(Some(*free));
             }
         }
         Ok(None)
     }
 
-    /// The addresses of a subnet that are not known to be taken, lowest first.
+    /// Returns the assignable addresses of a subnet that are not known to be in use, lowest first.
     fn free_candidates(
         &self,
         subnet: IpNetwork,
-        known: &KnownUsedAddresses<'_>,
+        known_used: &KnownUsedAddresses<'_>,
     ) -> impl DoubleEndedIterator<Item = IpNetwork> {
         let exclude = &self.network.exclude;
         allocatable_addresses(subnet, &self.network.ranges)
-            .filter(|ip| !known.taken.contains(ip) && !exclude.iter().any(|no| no.contains(*ip)))
+            .filter(|ip| {
+                !known_used.taken.contains(ip)
+                    && !exclude.iter().any(|excluded| excluded.contains(*ip))
+            })
             .filter_map(move |ip| IpNetwork::new(ip, subnet.prefix()).ok())
             .filter(|address| check_assignable_address(*address).is_ok())
     }
@@ -245,18 +285,26 @@ fn random_usize() -> usize {
     RandomState::new().hash_one(()) as usize
 }
 
-/// The addresses of a subnet that may be handed out, lowest first.
+/// Returns the addresses of a subnet that `auto` may allocate, lowest first: the subnet's ranges,
+/// or the whole subnet if it has no range.
 fn allocatable_addresses(
     subnet: IpNetwork,
     ranges: &[AddressRange],
 ) -> impl DoubleEndedIterator<Item = IpAddr> {
-    let mine = ranges.iter().filter(|range| subnet.contains(range.first));
-    let mine: Vec<_> = mine.copied().collect();
-    let whole = AddressRange {
+    let subnet_ranges: Vec<_> = ranges
+        .iter()
+        .filter(|range| subnet.contains(range.first))
+        .copied()
+        .collect();
+    let whole_subnet = AddressRange {
         first: subnet.network(),
         last: subnet.broadcast(),
     };
-    let ranges = if mine.is_empty() { vec![whole] } else { mine };
+    let ranges = if subnet_ranges.is_empty() {
+        vec![whole_subnet]
+    } else {
+        subnet_ranges
+    };
     ranges.into_iter().flat_map(iter_ips_in_range)
 }
 
@@ -285,24 +333,27 @@ mod tests {
     use netpipe_spec::{NetworkName, NetworkSpec};
     use netpipe_store::{Kv, LocalKv, Op, Txn};
 
-    fn nth_address(nth: u32) -> IpAddr {
-        Ipv4Addr::from_bits(0x0a00_0000 + nth).into()
+    fn nth_address(offset: u32) -> IpAddr {
+        Ipv4Addr::from_bits(0x0a00_0000 + offset).into()
     }
 
-    /// Chooses in 10.0.0.0/22, of which these addresses are taken in the network and beside it.
-    fn find_free_address(taken: &[u32], beside: &[u32]) -> netpipe_base::Result<IpAddr> {
+    /// Chooses an address in 10.0.0.0/22, where the offsets in `used` are in use in the network,
+    /// and the offsets in `used_in_sibling` in a sibling address space.
+    fn find_free_address(used: &[u32], used_in_sibling: &[u32]) -> netpipe_base::Result<IpAddr> {
         let dir = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(dir.path()).unwrap();
         let [lab, br0]: [NetworkName; 2] = ["lab", "br0"].map(|name| name.parse().unwrap());
-        for (space, taken) in [(&lab, taken), (&br0, beside)] {
-            for part in taken.chunks(100) {
-                let keys = part
+
+        for (space, used) in [(&lab, used), (&br0, used_in_sibling)] {
+            for batch in used.chunks(100) {
+                let keys = batch
                     .iter()
-                    .map(|one| keys::address_key(space, nth_address(*one)));
+                    .map(|offset| keys::address_key(space, nth_address(*offset)));
                 kv.txn(&Txn::unconditional(keys.map(|key| Op::put(key, "{}"))))
                     .unwrap();
             }
         }
+
         let network = NetworkSpec {
             subnets: vec!["10.0.0.0/22".parse().unwrap()],
             ..NetworkSpec::default()
@@ -320,7 +371,11 @@ mod tests {
 
     #[test]
     fn a_free_address_is_found_however_many_are_taken() {
-        let all_but = |last, gap| (1..=last).filter(|one| *one != gap).collect::<Vec<_>>();
+        let all_but = |last, gap| {
+            (1..=last)
+                .filter(|offset| *offset != gap)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             find_free_address(&all_but(200, 77), &[]).unwrap(),
             nth_address(77)
@@ -333,11 +388,13 @@ mod tests {
             find_free_address(&[601], &all_but(600, 0)).unwrap(),
             nth_address(602)
         );
+
         let with_gap = find_free_address(&all_but(600, 77), &[]).unwrap();
         assert!(
             with_gap == nth_address(77) || with_gap > nth_address(600),
             "{with_gap}"
         );
+
         assert_eq!(
             find_free_address(&all_but(1022, 900), &[]).unwrap(),
             nth_address(900)
@@ -349,7 +406,7 @@ mod tests {
     #[test]
     fn the_prefix_of_a_subnet_has_all_its_addresses() {
         let lab = "lab".parse().unwrap();
-        for (subnet, start) in [
+        for (subnet, suffix) in [
             ("10.0.0.0/15", "10."),
             ("10.1.2.3/32", "10.1.2."),
             ("fd00::/64", "fd00:"),
@@ -358,7 +415,7 @@ mod tests {
             let prefix = keys::subnet_addresses_prefix(&lab, subnet.parse().unwrap());
             assert_eq!(
                 prefix,
-                [keys::network_addresses_prefix(&lab), start.into()].concat()
+                [keys::network_addresses_prefix(&lab), suffix.into()].concat()
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Interfaces of the host that are ports of its bridges, and what the bridges took of them.
+//! The records of host NICs that are bridge ports, with the configuration that moved to the bridge,
+//! and of direct routes.
 
 use std::net::IpAddr;
 
@@ -28,12 +29,13 @@ pub struct NicPortRecord {
     pub was_port: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub moved: Option<MovedNicConfig>,
-    /// The topology that added the port, and may prune it.
+    /// The topology that added the port, and that may prune the port later.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
 }
 
-/// The objects that a bridge took from its port, and their previous state.
+/// The addresses, routes and sysctls that moved from a NIC to its bridge, and the previous state of
+/// both links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedNicConfig {
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -44,21 +46,22 @@ pub struct MovedNicConfig {
     pub nic_mtu: Option<u32>,
     #[serde(default)]
     pub settings: Vec<Sysctl>,
-    /// The same settings as the bridge had them.
+    /// The bridge's previous values of the sysctls in `settings`.
     #[serde(default)]
     pub saved: Vec<Sysctl>,
-    /// The addresses, in the kernel's order.
+    /// The moved addresses, in the kernel's order.
     #[serde(default, with = "stored_format")]
     pub addresses: Vec<RawAddress>,
-    /// The addresses of fe80::/10 that both have.
+    /// The link-local addresses (fe80::/10), which are copied so that both the NIC and the bridge
+    /// have them.
     #[serde(default, with = "stored_format")]
     pub copied: Vec<RawAddress>,
-    /// The routes in the order in which they are made: those without a next hop first, for
-    /// they make the others' next hops reachable, and of those alike the first one last, for
-    /// each comes before those that are there.
+    /// The moved routes, in creation order. Routes without a next hop come first, because they make
+    /// the other next hops reachable. Routes with the same destination and metric are in reverse
+    /// order, because each new route is inserted before the existing routes.
     #[serde(default, with = "stored_format")]
     pub routes: Vec<RawRoute>,
-    /// The routes to subnets that the kernel makes with addresses.
+    /// The subnet routes that the kernel creates together with the addresses.
     #[serde(default, with = "stored_format")]
     pub connected: Vec<RawRoute>,
 }
@@ -69,12 +72,12 @@ impl KeyedRecord for NicPortRecord {
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let holder = HostLinkId {
+        let link_id = HostLinkId {
             link: self.bridge.clone(),
             ..HostLinkId::new(&self.host, HostLinkKind::Port, &self.nic)
         };
-        let all = self.moved.iter().flat_map(|moved| &moved.addresses);
-        holder.to_host_addresses(all.map(|address| address.ip))
+        let addresses = self.moved.iter().flat_map(|moved| &moved.addresses);
+        link_id.to_host_addresses(addresses.map(|address| address.ip))
     }
 }
 
@@ -85,20 +88,23 @@ pub struct DirectRouteRecord {
     pub subnet: IpNetwork,
     pub via: IpAddr,
     pub dev: IfName,
-    /// Whether the user named that interface.
+    /// Whether the user specified `dev` explicitly.
     #[serde(default)]
     pub pinned: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub metric: Option<u32>,
     #[serde(flatten)]
     pub lifecycle: RecordLifecycle,
-    /// Whether the route was there before, and stays.
+    /// Whether the route existed before netpipe recorded it, in which case removing the record
+    /// leaves the route.
     #[serde(default)]
     pub adopted: bool,
-    /// The sysctls that earlier releases keep set. This one derives them from the interfaces.
+    /// The sysctls that earlier releases keep set for the route. This release derives the sysctls
+    /// from the interfaces instead.
     #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub settings: Vec<Sysctl>,
-    /// The values of settings before the first route, in the order in which they are restored.
+    /// The sysctls' values before the first direct route was added, in the order in which they are
+    /// restored.
     #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub saved: Vec<Sysctl>,
     #[serde(default)]

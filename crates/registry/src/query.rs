@@ -1,8 +1,8 @@
 //! Finds records by their contents.
 //!
-//! A host may have thousands of records, and decoding one costs far more than searching its text. So a query first
-//! looks for a word in the JSON, and then decodes and checks only the records that have the word. No other file
-//! searches the JSON of records.
+//! A host may have thousands of records, and decoding a record costs far more than searching its
+//! text. A query therefore first searches the raw JSON for a substring, and then decodes and checks
+//! only the records that contain it. No other file searches the JSON of records.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -20,32 +20,34 @@ use netpipe_store::{KeyValue, RangeRequest};
 /// A property by which attachments are selected.
 #[derive(Debug, Clone, Copy)]
 pub enum AttachmentFilter<'a> {
-    /// It is a backend, or replaces one.
+    /// The attachment is a service backend, or replaces an attachment that is.
     Services,
-    /// It has a listing for discovery.
+    /// The attachment is listed in the discovery API.
     Listing,
     Network(&'a NetworkName),
     PublishedPorts,
-    /// Ports that every host of the fabric opens.
+    /// The attachment publishes ports on every host of the fabric.
     FabricPorts,
-    /// A list `in` of its own.
+    /// The attachment has its own inbound access list.
     InboundList,
     AnyTenant,
     Tenant(&'a TenantName),
     DockerNetwork,
-    /// See [`AttachmentRecord::short_container_id`].
+    /// The container has this [`AttachmentRecord::short_container_id`].
     ShortId(&'a str),
-    /// The id of its container begins with this text. Links of engines' networks have an `EngineId` instead.
+    /// The container's ID starts with this text. Links in an engine's network have an `EngineId`
+    /// instead.
     ContainerId(&'a str),
-    /// The id by which an engine's network knows its container; for Docker, that of the endpoint.
+    /// The engine's network knows the container by this ID. For Docker, this is the endpoint ID.
     EngineId(&'a str),
-    /// Any id or name of its container, or the id of the container at its far end, begins with this text.
+    /// Any ID or name of the container, or the ID of its veth peer's container, starts with this
+    /// text.
     AnyId(&'a str),
     Sandbox(&'a Target),
-    /// The boot and the cookie of its network namespace.
+    /// The attachment is in the network namespace with this boot ID and cookie.
     Netns(&'a str, u64),
     Mac(Mac),
-    /// The name of its end on the host or in a router.
+    /// The attachment's veth end on the host or in a router has this name.
     HostEnd(&'a str),
     Uplink(&'a IfName),
 }
@@ -53,12 +55,16 @@ pub enum AttachmentFilter<'a> {
 impl AttachmentFilter<'_> {
     pub fn matches(self, record: &AttachmentRecord) -> bool {
         let container = record.container.as_deref();
-        let engine_id = record.engine_network.as_ref().map(|it| &*it.container);
-        let mut ends = record.host_ifname.iter().chain(&record.router_port);
+        let engine_id = record
+            .engine_network
+            .as_ref()
+            .map(|network| &*network.container);
+        let mut host_ends = record.host_ifname.iter().chain(&record.router_port);
+
         match self {
             Self::Services => {
                 let replaced = record.replaces.as_ref();
-                record.backend.is_some() || replaced.is_some_and(|it| self.matches(it))
+                record.backend.is_some() || replaced.is_some_and(|previous| self.matches(previous))
             }
             Self::Listing => record.listing.is_some(),
             Self::Network(name) => record.network.as_ref() == Some(name),
@@ -69,24 +75,35 @@ impl AttachmentFilter<'_> {
             Self::Tenant(name) => record.tenant.as_ref() == Some(name),
             Self::DockerNetwork => record.is_docker_endpoint(),
             Self::ShortId(id) => record.short_container_id() == Some(id),
-            Self::ContainerId(start) => container.is_some_and(|id| id.starts_with(start)),
+            Self::ContainerId(prefix) => container.is_some_and(|id| id.starts_with(prefix)),
             Self::EngineId(id) => engine_id == Some(id),
-            Self::AnyId(start) => {
-                let far = record.peer.as_ref().and_then(|it| it.container.as_deref());
-                let ids = [container, engine_id, far, record.target_dns_name()].into_iter();
-                let names = record.dns.iter().flat_map(|dns| &dns.names);
-                let mut all = ids.flatten().chain(names.map(|name| name.as_str()));
-                all.any(|id| id.starts_with(start))
+            Self::AnyId(prefix) => {
+                let peer_container = record
+                    .peer
+                    .as_ref()
+                    .and_then(|peer| peer.container.as_deref());
+                let dns_names = record.dns.iter().flat_map(|dns| &dns.names);
+                [
+                    container,
+                    engine_id,
+                    peer_container,
+                    record.target_dns_name(),
+                ]
+                .into_iter()
+                .flatten()
+                .chain(dns_names.map(|name| name.as_str()))
+                .any(|id| id.starts_with(prefix))
             }
             Self::Sandbox(sandbox) => record.sandbox.as_ref() == Some(sandbox),
             Self::Netns(boot_id, cookie) => record.is_in_netns(boot_id, cookie),
             Self::Mac(mac) => record.mac == mac,
-            Self::HostEnd(name) => ends.any(|end| end.as_str() == name),
+            Self::HostEnd(name) => host_ends.any(|end| end.as_str() == name),
             Self::Uplink(link) => record.parent_link() == link,
         }
     }
 
-    /// Text that the JSON of every accepted record contains. Other records may contain it too.
+    /// Returns a substring that the JSON of every matching record contains. Records that do not
+    /// match may contain it too.
     fn json_search_text(self) -> Cow<'static, str> {
         match self {
             Self::Services => "\"backend\":{".into(),
@@ -110,82 +127,100 @@ impl AttachmentFilter<'_> {
         }
     }
 
-    /// The attachment in a key and its value, if it is readable and has this property.
+    /// Decodes an attachment's record, and returns it if it is readable and matches this filter.
     pub fn decode_if_matches(self, key: &[u8], value: &[u8]) -> Option<AttachmentRecord> {
-        let record = raw_json_contains(value, &self.json_search_text())
-            .then(|| decode_attachment(key, value))?;
-        record.ok().filter(|record| self.matches(record))
+        if !raw_json_contains(value, &self.json_search_text()) {
+            return None;
+        }
+        decode_attachment(key, value)
+            .ok()
+            .filter(|record| self.matches(record))
     }
 }
 
-/// The text as it stands inside a string of JSON.
+/// Escapes `text` as it would appear inside a JSON string, without the quotes.
 fn escape_json(text: &str) -> String {
     let quoted = serde_json::Value::from(text).to_string();
     quoted[1..quoted.len() - 1].to_owned()
 }
 
-fn raw_json_contains(value: &[u8], word: &str) -> bool {
-    std::str::from_utf8(value).is_ok_and(|text| text.contains(word))
+fn raw_json_contains(value: &[u8], search_text: &str) -> bool {
+    std::str::from_utf8(value).is_ok_and(|text| text.contains(search_text))
 }
 
-/// Tells without decoding that most attachments are no backends.
+/// Returns whether an attachment's raw JSON may describe a service backend. This rules out most
+/// attachments without decoding them.
 pub fn may_be_service_backend(value: &[u8]) -> bool {
     raw_json_contains(value, &AttachmentFilter::Services.json_search_text())
 }
 
-/// The same for listings.
+/// Returns whether an attachment's raw JSON may have a discovery listing. This rules out most
+/// attachments without decoding them.
 pub fn may_have_discovery_listing(value: &[u8]) -> bool {
     raw_json_contains(value, &AttachmentFilter::Listing.json_search_text())
 }
 
 impl Registry<'_> {
-    /// This host's readable attachments that have any of these properties.
-    pub fn find_attachments(&self, any: &[AttachmentFilter<'_>]) -> Result<Vec<AttachmentRecord>> {
-        let words = Vec::from_iter(any.iter().map(|one| one.json_search_text()));
+    /// Returns this host's readable attachments that match any of the `filters`.
+    pub fn find_attachments(
+        &self,
+        filters: &[AttachmentFilter<'_>],
+    ) -> Result<Vec<AttachmentRecord>> {
+        let search_texts = Vec::from_iter(filters.iter().map(|filter| filter.json_search_text()));
         let may_match = |pair: &KeyValue| {
-            words
+            search_texts
                 .iter()
-                .any(|word| raw_json_contains(&pair.value, word))
+                .any(|search_text| raw_json_contains(&pair.value, search_text))
         };
-        let accepts = |record: &AttachmentRecord| any.iter().any(|one| one.matches(record));
+        let accepts =
+            |record: &AttachmentRecord| filters.iter().any(|filter| filter.matches(record));
         self.search_attachments(&may_match, &accepts, usize::MAX)
     }
 
-    /// Whether [`Registry::find_attachments`] would find an attachment. The search ends at the first.
-    pub fn has_matching_attachment(&self, having: AttachmentFilter<'_>) -> Result<bool> {
-        let word = having.json_search_text();
-        let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &word);
-        let first = self.search_attachments(&may_match, &|record| having.matches(record), 1)?;
+    /// Returns whether any of this host's attachments matches `filter`. The search stops at the
+    /// first match.
+    pub fn has_matching_attachment(&self, filter: AttachmentFilter<'_>) -> Result<bool> {
+        let search_text = filter.json_search_text();
+        let may_match = |pair: &KeyValue| raw_json_contains(&pair.value, &search_text);
+        let first = self.search_attachments(&may_match, &|record| filter.matches(record), 1)?;
         Ok(!first.is_empty())
     }
 
-    /// This host's attachments that publish ports.
+    /// Returns this host's attachments that publish ports.
     pub fn attachments_publishing_ports(&self) -> Result<Vec<AttachmentRecord>> {
         self.find_attachments(&[AttachmentFilter::PublishedPorts])
     }
 
-    /// The attachments of all hosts that publish ports, and the unreadable ones that may. Reading them costs as much
-    /// as all attachments.
+    /// Returns the attachments of all hosts that publish ports, and the unreadable records that
+    /// may. This reads every attachment record.
     pub fn port_publishers_on_all_hosts(&self) -> Result<AttachmentList> {
-        let having = AttachmentFilter::PublishedPorts;
+        let filter = AttachmentFilter::PublishedPorts;
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
-        pairs.retain(|pair| raw_json_contains(&pair.value, &having.json_search_text()));
-        let mut all = AttachmentList::from_key_values(&pairs);
-        all.records.retain(|it| having.matches(it) && !it.detaching);
-        Ok(all)
+        pairs.retain(|pair| raw_json_contains(&pair.value, &filter.json_search_text()));
+
+        let mut list = AttachmentList::from_key_values(&pairs);
+        list.records
+            .retain(|record| filter.matches(record) && !record.detaching);
+        Ok(list)
     }
 
-    /// The attachments of all hosts that have an address in a network. No other attachment is read.
+    /// Returns the attachments of all hosts that have an address in `network`. No other attachment
+    /// record is read.
     ///
     /// # Errors
-    /// If one of them is unreadable.
+    /// Fails if one of these attachments is unreadable.
     pub fn list_members_with_address(
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
         let mut owners = BTreeSet::new();
-        for (_, _, held) in self.used_addresses(Some(network))? {
-            owners.extend(held.into_owners().into_iter().filter_map(|it| it.owner));
+        for (_, _, address_record) in self.used_addresses(Some(network))? {
+            owners.extend(
+                address_record
+                    .into_owners()
+                    .into_iter()
+                    .filter_map(|entry| entry.owner),
+            );
         }
 
         let mut members = Vec::new();
@@ -201,110 +236,133 @@ impl Registry<'_> {
         Ok(members)
     }
 
-    /// A network's attachments on all hosts, also those without an address. Reading them costs as much as all
-    /// attachments.
+    /// Returns the attachments of `network` on all hosts, including attachments without an address.
+    /// This reads every attachment record.
     ///
     /// # Errors
-    /// If one of them is unreadable.
+    /// Fails if a record that may belong to the network is unreadable.
     pub fn list_members_on_all_hosts(
         &self,
         network: &NetworkName,
     ) -> Result<Vec<AttachmentRecord>> {
-        let having = AttachmentFilter::Network(network);
-        let word = having.json_search_text();
+        let filter = AttachmentFilter::Network(network);
+        let search_text = filter.json_search_text();
+
         let mut members = Vec::new();
         for pair in self.kv.get_prefix(&keys::all_attachments_prefix())? {
-            if raw_json_contains(&pair.value, &word) {
+            if raw_json_contains(&pair.value, &search_text) {
                 members.push(decode_attachment(&pair.key, &pair.value)?);
             }
         }
-        members.retain(|member| having.matches(member));
+
+        members.retain(|member| filter.matches(member));
         Ok(members)
     }
 
-    /// Those of [`Registry::attachments_on_link`] that meet a condition.
+    /// Returns the attachments from [`Registry::attachments_on_link`] that satisfy `predicate`.
     pub fn find_attachments_on_link(
         &self,
         link: &IfName,
-        is_meant: impl Fn(&AttachmentRecord) -> bool,
+        predicate: impl Fn(&AttachmentRecord) -> bool,
     ) -> Result<Vec<AttachmentRecord>> {
         if self.copy.is_none() {
             return Ok(self
                 .attachments_on_link(link)?
                 .into_iter()
-                .filter(is_meant)
+                .filter(predicate)
                 .collect());
         }
-        // A link may have many users, so the copy's are decoded to spare the shared store from sending them all.
+
+        // A link may have many users. Filter the local copy first, so that the shared store need
+        // not send all of them.
         let is_user = |pair: &KeyValue| {
             let user = AttachmentFilter::Uplink(link).decode_if_matches(&pair.key, &pair.value);
-            user.is_some_and(|user| is_meant(&user))
+            user.is_some_and(|user| predicate(&user))
         };
         self.search_attachments(&is_user, &|_| true, usize::MAX)
     }
 
-    /// Finds up to `most` attachments of this host that pass both tests. With a local copy, the shared store sends
-    /// only the records that are newer than the copy, and those whose copy passes `may_match`.
+    /// Finds up to `limit` attachments of this host that pass both `may_match` and `accepts`. With
+    /// a local copy, the shared store sends only the records that are newer than the copy, and the
+    /// records whose copy passes `may_match`.
     fn search_attachments(
         &self,
         may_match: &dyn Fn(&KeyValue) -> bool,
         accepts: &dyn Fn(&AttachmentRecord) -> bool,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<AttachmentRecord>> {
-        let pick = |pairs: &[KeyValue]| {
-            let pairs = pairs.iter().filter(|pair| may_match(pair));
-            let records = pairs.filter_map(|pair| decode_attachment(&pair.key, &pair.value).ok());
-            Vec::from_iter(records.filter(accepts).take(most))
+        let decode_matches = |pairs: &[KeyValue]| {
+            pairs
+                .iter()
+                .filter(|pair| may_match(pair))
+                .filter_map(|pair| decode_attachment(&pair.key, &pair.value).ok())
+                .filter(accepts)
+                .take(limit)
+                .collect::<Vec<_>>()
         };
-        let all = RangeRequest::for_prefix(keys::one_host_attachments_prefix(self.host));
+
+        let request = RangeRequest::for_prefix(keys::one_host_attachments_prefix(self.host));
         let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
-            return Ok(pick(&self.kv.range(&all)?.kvs));
+            return Ok(decode_matches(&self.kv.range(&request)?.kvs));
         };
+
         let newer = self.kv.range(&host_records::with_modified_after_filter(
-            all.clone(),
+            request.clone(),
             since,
         ))?;
-        // The store was restored from a backup.
+        // A revision older than the copy's means that the store was restored from a backup, so the
+        // copy cannot be used.
         if newer.revision < since {
-            return Ok(pick(&self.kv.range(&all)?.kvs));
+            return Ok(decode_matches(&self.kv.range(&request)?.kvs));
         }
-        let mut found = pick(&newer.kvs);
-        let is_older = |key: &Vec<u8>| newer.kvs.binary_search_by_key(&key, |it| &it.key).is_err();
+
+        let mut records = decode_matches(&newer.kvs);
+        let is_unchanged = |key: &Vec<u8>| {
+            newer
+                .kvs
+                .binary_search_by_key(&key, |pair| &pair.key)
+                .is_err()
+        };
         let candidates = copied.into_iter().filter(may_match).map(|pair| pair.key);
-        for keys in Vec::from_iter(candidates.filter(is_older)).chunks(most.min(MAX_TXN_OPS)) {
-            if found.len() >= most {
+        for batch in Vec::from_iter(candidates.filter(is_unchanged)).chunks(limit.min(MAX_TXN_OPS))
+        {
+            if records.len() >= limit {
                 break;
             }
-            found.extend(pick(&host_records::get_given_keys_in_batches(
-                self.kv, keys,
+            records.extend(decode_matches(&host_records::get_given_keys_in_batches(
+                self.kv, batch,
             )?));
         }
-        found.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
-        Ok(found)
+
+        records.sort_by_cached_key(|record| keys::attachment_key(&record.owner));
+        Ok(records)
     }
 
-    /// The addresses of a network that stopped Docker containers of other hosts keep, each with its note: `asked`,
-    /// or else those of the containers with this name.
+    /// Returns the addresses in `network` that are kept for stopped Docker containers on other
+    /// hosts, each with its reservation note. Considers only `requested_ip` if given, and otherwise
+    /// the containers called `name`.
     pub fn remote_stopped_container_ips(
         &self,
         network: &NetworkName,
-        asked: Option<IpAddr>,
+        requested_ip: Option<IpAddr>,
         name: &str,
     ) -> Result<impl Iterator<Item = (IpAddr, String)>> {
-        let mut pairs = match asked {
+        let mut pairs = match requested_ip {
             Some(ip) => Vec::from_iter(self.kv.get(&keys::address_key(network, ip))?),
             None if name.is_empty() => Vec::new(),
             None => self
                 .kv
                 .get_prefix(&keys::network_addresses_prefix(network))?,
         };
-        let word = escape_json(name);
-        pairs.retain(|pair| asked.is_some() || raw_json_contains(&pair.value, &word));
+
+        let search_text = escape_json(name);
+        pairs.retain(|pair| requested_ip.is_some() || raw_json_contains(&pair.value, &search_text));
+
         Ok(pairs.into_iter().filter_map(move |pair| {
             let (_, ip) = keys::parse_network_and_ip(&pair.key)?;
             let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
-            let is_kept = matches!(ReservationNote::from(note.as_str()), ReservationNote::Docker(host, holder)
-                if host != self.host && !holder.uses && (asked.is_some() || holder.name == name));
+            let is_kept = matches!(ReservationNote::from(note.as_str()), ReservationNote::Docker(host, container)
+                if host != self.host && !container.uses && (requested_ip.is_some() || container.name == name));
             is_kept.then_some((ip, note))
         }))
     }
@@ -316,7 +374,8 @@ mod tests {
     use crate::record::encode;
     use netpipe_store::{Kv, LocalKv};
 
-    /// A record with all properties, one that only replaces it and so has its words, and one with few of them.
+    /// Returns three records: a plain record, a record whose JSON has every search text only
+    /// because it replaces the full record, and the full record, which matches every filter.
     fn sample_records() -> [AttachmentRecord; 3] {
         let text = r#"{"version":1,"host":"h","target":"web","ifname":"eth1","state":"active",
             "boot_id":"b","netns_cookie":4711,"kind":"bridge","link":"br7","host_ifname":"np1",
@@ -327,10 +386,12 @@ mod tests {
         full.set_services(&["api".parse().unwrap()]);
         full.publish = vec!["fabric:443:443".parse().unwrap()];
         full.inbound = Some("80 from db".parse().unwrap());
+
         let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth0","state":"active",
             "boot_id":"b","netns_cookie":1,"kind":"bridge","link":"br0",
             "mac":"02:00:00:00:00:02","mtu":1500}"#;
         let plain: AttachmentRecord = serde_json::from_str(text).unwrap();
+
         let mut replacing = plain.clone();
         replacing.owner.ifname = "eth2".parse().unwrap();
         replacing.replaces = Some(full.clone().into());
@@ -346,9 +407,10 @@ mod tests {
             let key = keys::attachment_key(&record.owner);
             kv.put(&key, &encode(record).unwrap()).unwrap();
         }
+
         let registry = Registry::new(&kv, "h");
         let full = &samples[2];
-        for having in [
+        for filter in [
             AttachmentFilter::Services,
             AttachmentFilter::PublishedPorts,
             AttachmentFilter::FabricPorts,
@@ -368,16 +430,16 @@ mod tests {
             AttachmentFilter::Uplink(&full.link),
         ] {
             let mut accepted = samples.to_vec();
-            accepted.retain(|record| having.matches(record));
+            accepted.retain(|record| filter.matches(record));
             assert!(accepted.contains(full) && !accepted.contains(&samples[0]));
             assert_eq!(
-                registry.find_attachments(&[having]).unwrap(),
+                registry.find_attachments(&[filter]).unwrap(),
                 accepted,
-                "{having:?}"
+                "{filter:?}"
             );
             assert!(
-                registry.has_matching_attachment(having).unwrap(),
-                "{having:?}"
+                registry.has_matching_attachment(filter).unwrap(),
+                "{filter:?}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! The records of netpipe: JSON values with a version.
+//! The encoding of netpipe's records as versioned JSON, the records of addresses and networks, and
+//! owner marks.
 
 use std::net::IpAddr;
 
@@ -19,7 +20,7 @@ use netpipe_spec::{
     escape_and_truncate,
 };
 
-/// In which network namespace a link is, or a step happens.
+/// The network namespace in which a link lives or a step runs: the host's or the target's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetnsSide {
     Host,
@@ -28,20 +29,21 @@ pub enum NetnsSide {
 
 pub const RECORD_VERSION: u32 = 1;
 
-/// The version of a network with access lists or an exit. Release 0.2.0 skips unknown fields, and would start containers in
-/// such a network without them.
+/// The record version of a network with access lists or an exit. Release 0.2.0 ignores unknown
+/// fields, and without this version would start the network's containers unprotected.
 const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 
-/// The same for port security and release 0.4.0.
+/// The record version of a network with port security, which release 0.4.0 would otherwise ignore.
 const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
 const VERSION_1_JSON_PREFIX: &[u8] = br#"{"version":1,"#;
 
-/// The alias of a bridge made by `netpipe bridge add`: it stays until `bridge del`.
+/// The owner mark of a bridge created by `netpipe bridge add`. Such a bridge stays until
+/// `bridge del`.
 pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
 
-/// The alias of a bridge that an attachment had made: it goes with its last port. Bridges
-/// of before stores had ids are marked without one.
+/// Returns the owner mark of a bridge that was created for an attachment, and is deleted with its
+/// last port. Bridges created before stores had IDs have a mark without an ID.
 pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
     match store {
         Some(id) => format!("{OWNER_MARK_PREFIX}bridge:auto:{id}"),
@@ -49,14 +51,15 @@ pub fn auto_bridge_owner_mark(store: Option<StoreId>) -> String {
     }
 }
 
-/// Whether an alias is that of a bridge which an attachment had made, of whichever store.
+/// Returns whether `alias` is the owner mark of an automatically created bridge, from any store.
 pub fn is_auto_bridge_mark(alias: &str) -> bool {
-    let unnamed = auto_bridge_owner_mark(None);
-    let rest = alias.strip_prefix(unnamed.as_str());
-    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
+    alias
+        .strip_prefix(auto_bridge_owner_mark(None).as_str())
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
-/// The alias of the host's end of an attachment, from its store and its owner's text.
+/// Builds the owner mark of an attachment's link from the store's ID and the attachment's ID as
+/// text.
 pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
     let alias = match store {
         Some(id) => format!("{OWNER_MARK_PREFIX}{id}/{owner}"),
@@ -65,31 +68,35 @@ pub fn format_owner_mark(store: Option<StoreId>, owner: &str) -> String {
     truncate_with_digest(alias, MAX_OWNER_MARK_BYTES)
 }
 
-/// The text itself if it fits into so many bytes, or else its start and a digest of the whole:
-/// names of containers and groups may differ at their very end only.
-pub(super) fn truncate_with_digest(text: String, longest: usize) -> String {
-    if text.len() <= longest {
+/// Returns `text` unchanged if it fits into `max_bytes`, and otherwise its start followed by a
+/// digest of the whole text. The digest is needed because names of containers and cgroups may
+/// differ only at their very end.
+pub(super) fn truncate_with_digest(text: String, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
         return text;
     }
+
     let digest = u128::from_be_bytes(Md5::digest(&text).into()) >> 64;
-    let start = text.floor_char_boundary(longest - DIGEST_SUFFIX_BYTES);
-    format!("{}~{digest:016x}", &text[..start])
+    let kept_len = text.floor_char_boundary(max_bytes - DIGEST_SUFFIX_BYTES);
+    format!("{}~{digest:016x}", &text[..kept_len])
 }
 
-/// Whether the owner in an alias may be shortened, so that it tells of none.
+/// Returns whether an alias is long enough to have been truncated, in which case it may not name
+/// its owner in full.
 pub fn mark_may_be_truncated(alias: &str) -> bool {
-    // A character that is left out for its last byte leaves up to three bytes unused.
+    // Truncating at a character boundary can leave up to three bytes unused.
     alias.len() + 3 >= MAX_OWNER_MARK_BYTES
 }
 
-/// The most bytes of an alias: it has to be shorter than IFALIASZ, 256, with a NUL at its end
-/// (`dev_set_alias` in net/core/dev.c).
+/// The maximum length of an interface alias. With its terminating NUL, an alias must be shorter
+/// than `IFALIASZ`, 256 (`dev_set_alias` in net/core/dev.c).
 pub const MAX_OWNER_MARK_BYTES: usize = 254;
 
-/// The replacement for the rest of a shortened mark: a sign and 16 hex digits.
+/// The length of the suffix of a truncated owner mark: `~` and 16 hex digits.
 const DIGEST_SUFFIX_BYTES: usize = 17;
 
-/// The owner of an address: one attachment of one host.
+/// Identifies one attachment by its host, target and interface name. Address records use it to name
+/// their owner.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttachmentId {
     pub host: String,
@@ -107,21 +114,24 @@ impl std::fmt::Display for AttachmentId {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressRecord {
     pub version: u32,
-    /// Its owner; none for a reserved address that nobody uses.
+    /// The attachment that owns the address. `None` for an unused reservation, or an address of a
+    /// host's link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub owner: Option<AttachmentId>,
-    /// Whether it was reserved before its owner took it, and stays reserved afterwards.
+    /// Whether the address was reserved before its owner took it, and so becomes a reservation
+    /// again when released.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub reserved: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
-    /// The address's own network, if this entry only blocks it in the address space of the link.
+    /// The network that the address really belongs to, if this entry only blocks the address in its
+    /// link's address space.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub of: Option<NetworkName>,
-    /// The next holder, if a store that had lost records gave the address out twice.
+    /// The address's next owner, if a store that had lost records allocated the address twice.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rival: Option<Box<AddressRecord>>,
-    /// The link that has it, if it is an address of a host.
+    /// The host's bridge, port or tunnel that has the address, if the address belongs to a host.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub holder: Option<HostLinkId>,
 }
@@ -130,23 +140,26 @@ pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     serde_json::to_vec(record).or_fail_with(|| "cannot write a record".into())
 }
 
-/// Reads a record. Values come from a store that others write too: they are hostile
-/// until every part has passed its own grammar.
+/// Decodes a record. Other programs can write to the store too, so a value is untrusted until every
+/// field has passed its own parser.
 ///
 /// # Errors
-/// If it is no such record, or a newer program's.
+/// Fails if the value is not a record of this type, or was written by a newer netpipe.
 pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<T> {
     #[derive(Deserialize)]
     struct VersionField {
         version: u32,
     }
-    let name = || escape_and_truncate(&String::from_utf8_lossy(key));
+
+    let key_text = || escape_and_truncate(&String::from_utf8_lossy(key));
     let unreadable = |error| {
-        Error::failed(format!("the record `{}` is not netpipe's", name()))
+        Error::failed(format!("the record `{}` is not netpipe's", key_text()))
             .with_cause(error)
             .with_hint("something else wrote it; delete it if nothing needs it")
     };
-    // To read a record twice would be a third of the time that reading it takes.
+
+    // Skip the separate parse of the version if the prefix shows version 1. That parse would take a
+    // third of the decoding time.
     let VersionField { version } = if value.starts_with(VERSION_1_JSON_PREFIX) {
         VersionField {
             version: RECORD_VERSION,
@@ -154,27 +167,31 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
     } else {
         serde_json::from_slice(value).map_err(unreadable)?
     };
+
     let is_network = || crate::keys::parse_network_name(key).is_some();
-    let newest = if version > RECORD_VERSION && is_network() {
+    let max_version = if version > RECORD_VERSION && is_network() {
         VERSION_WITH_PORT_SECURITY
     } else {
         RECORD_VERSION
     };
-    if version > newest {
-        return Err(
-            Error::failed(format!("the record `{}` is of version {version}", name())).with_hint(
-                format!("this netpipe knows up to version {newest}: upgrade it"),
-            ),
-        );
+    if version > max_version {
+        return Err(Error::failed(format!(
+            "the record `{}` is of version {version}",
+            key_text()
+        ))
+        .with_hint(format!(
+            "this netpipe knows up to version {max_version}: upgrade it"
+        )));
     }
+
     serde_json::from_slice(value).map_err(unreadable)
 }
 
-/// An address that no container gets while an engine's network is there.
+/// An address that is withheld from containers for as long as a container engine's network exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpExcludedForEngineNetwork {
     pub ip: IpAddr,
-    /// That network.
+    /// The engine's network that needs the address, as listed in the network's `users`.
     pub user: String,
 }
 
@@ -182,27 +199,32 @@ pub struct IpExcludedForEngineNetwork {
 pub struct NetworkRecord {
     #[serde(flatten, serialize_with = "serialize_network_with_version")]
     pub spec: NetworkSpec,
-    /// Its earlier settings, if it was changed under members that do not record what they have inherited.
+    /// The network's earlier settings, if it was changed while it had attachments that do not
+    /// record what they inherited.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub original: Option<Box<InheritedNetworkSettings>>,
-    /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
-    /// of a tenant have the same, so the tenant needs no record.
+    /// The tenant's number, which determines the name and addresses of the router's uplink. All
+    /// networks of a tenant store the same number, so tenants need no record.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub router: Option<u16>,
-    /// Its number among the tenant's networks of layer 2, which gives it its VNI in a fabric.
+    /// The network's number among its tenant's layer 2 networks, which determines its VNI in a
+    /// fabric.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub segment: Option<u8>,
-    /// Its tenant's limit on connections to the outside, unless that is the default. All networks of a tenant
-    /// have the same.
+    /// The tenant's limit on outbound connections, or `None` for the default. All networks of a
+    /// tenant store the same limit.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub max_connections: Option<u32>,
-    /// The networks of engines for which it was added; none if somebody registered it.
+    /// The container engines' networks for which this network was added. Empty if a user registered
+    /// the network.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub users: Vec<String>,
-    /// Those of its gateways and excluded addresses that are there for networks of engines.
+    /// The gateways and excluded addresses that the network has only because an engine's network
+    /// needs them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept_off: Vec<IpExcludedForEngineNetwork>,
-    /// What earlier releases read and write instead of [`SharedObjectOwnership::inherited`].
+    /// The flag that earlier releases read and write instead of
+    /// [`SharedObjectOwnership::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -211,7 +233,8 @@ pub struct NetworkRecord {
     pub sharing: SharedObjectOwnership,
 }
 
-/// A network's version follows from its contents, so that no writer can get it wrong.
+/// Serialises a network together with a version derived from its contents, so that no writer can
+/// store the wrong version.
 fn serialize_network_with_version<S: Serializer>(
     spec: &NetworkSpec,
     out: S,
@@ -222,6 +245,7 @@ fn serialize_network_with_version<S: Serializer>(
         #[serde(flatten)]
         spec: &'s NetworkSpec,
     }
+
     let version = match spec.has_access_lists_or_exit() {
         _ if spec.port_security => VERSION_WITH_PORT_SECURITY,
         true => VERSION_WITH_ACCESS_LISTS,
@@ -231,13 +255,15 @@ fn serialize_network_with_version<S: Serializer>(
 }
 
 impl NetworkRecord {
-    /// The user of a network that CNI's `ipMasq` has asked for.
+    /// The entry in `users` of a network that was added for CNI's `ipMasq`.
     pub const CNI_USER: &str = "cni";
 
-    /// The placeholder user of a network whose Docker pools are gone while it is still in use.
+    /// The placeholder entry in `users` of a network that is still in use after its Docker pools
+    /// were released.
     pub const PLACEHOLDER_USER: &str = "left";
 
-    /// The network in a key and its value; none for another key, or an unreadable value.
+    /// Decodes a network's name and record from a key-value pair. Returns `None` for another kind
+    /// of key, or an unreadable value.
     pub fn from_key_value(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
         Some((
             crate::keys::parse_network_name(key)?,
@@ -245,13 +271,15 @@ impl NetworkRecord {
         ))
     }
 
-    /// A network of Docker's that takes addresses from it is a user too.
+    /// Returns whether CNI is among the network's users. A Docker network that takes addresses from
+    /// the network may be a user too.
     pub fn is_for_cni(&self) -> bool {
         self.users.iter().any(|user| user == Self::CNI_USER)
     }
 
-    /// Whether Docker and Podman get a network of its name. One that was added for an engine goes with
-    /// that engine's last container, which another engine's network would prevent.
+    /// Returns whether Docker and Podman get a network with the same name. A network that was added
+    /// for one engine is not mirrored: it is deleted with that engine's last container, which
+    /// another engine's network would prevent.
     pub fn is_mirrored_to_engines(&self) -> bool {
         self.spec.is_managed() && self.users.is_empty()
     }
@@ -270,8 +298,10 @@ mod tests {
         let text = br#"{"version":2,"subnets":[],"gateways":[],"ranges":[],"exclude":[],"tenant":"a","in":"any"}"#;
         let mut record: NetworkRecord = decode(key, text).unwrap();
         assert_eq!(encode(&record).unwrap(), text);
+
         (record.spec.inbound, record.spec.exit) = (None, "wg0".parse().ok());
         assert!(encode(&record).unwrap().starts_with(br#"{"version":2,"#));
+
         record.spec.exit = None;
         assert!(encode(&record).unwrap().starts_with(VERSION_1_JSON_PREFIX));
         assert!(decode::<NetworkRecord>(key, br#"{"version":4}"#).is_err());
@@ -288,10 +318,12 @@ mod tests {
             rival: None,
             holder: None,
         };
+
         let value = encode(&record).unwrap();
         assert!(value.starts_with(VERSION_1_JSON_PREFIX));
         assert_eq!(decode::<AddressRecord>(b"k", &value).unwrap(), record);
-        // A second version is not overlooked.
+
+        // A second `version` key must not slip past the fast path for version 1.
         assert!(decode::<AddressRecord>(b"k", br#"{"version":1,"version":2}"#).is_err());
     }
 
@@ -303,14 +335,15 @@ mod tests {
             format_owner_mark(store, short),
             format!("netpipe:0123abcd/{short}")
         );
-        let of = |last: &str| {
+
+        let long_mark = |last: &str| {
             format_owner_mark(store, &format!("h1/netns:{}{last}/eth1", "é".repeat(120)))
         };
-        let one = of("a");
-        let other = of("b");
-        assert!(one != other && one == of("a"));
-        assert!(one.len() <= MAX_OWNER_MARK_BYTES && mark_may_be_truncated(&one));
-        assert!(one.starts_with("netpipe:0123abcd/h1/netns:é"));
+        let mark_a = long_mark("a");
+        let mark_b = long_mark("b");
+        assert!(mark_a != mark_b && mark_a == long_mark("a"));
+        assert!(mark_a.len() <= MAX_OWNER_MARK_BYTES && mark_may_be_truncated(&mark_a));
+        assert!(mark_a.starts_with("netpipe:0123abcd/h1/netns:é"));
         assert!(!mark_may_be_truncated(&format_owner_mark(store, short)));
     }
 
@@ -330,6 +363,7 @@ mod tests {
                 "{bad} was accepted"
             );
         }
+
         assert!(decode::<AddressRecord>(b"k", br#"{"version":1,"later":true}"#).is_ok());
     }
 }

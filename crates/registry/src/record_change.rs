@@ -1,4 +1,4 @@
-//! The changes of the records, as the subscribers of the cache get them.
+//! The record changes that the cache passes to its subscribers, with lazily decoded values.
 
 use std::cell::OnceCell;
 use std::net::IpAddr;
@@ -13,16 +13,16 @@ use crate::{attachment_list, keys};
 use netpipe_base::Result;
 use netpipe_spec::NetworkName;
 
-/// As [`netpipe_store::KvCacheEvent`], with typed records.
+/// A cache event like [`netpipe_store::KvCacheEvent`], but with typed records.
 pub enum RecordCacheEvent<'a> {
     Changed(&'a [u8], &'a RecordChange<'a>),
-    /// Any record may have changed.
+    /// The cache was reloaded, so any record may have changed.
     Listed,
     Lost,
     Resumed,
 }
 
-/// The change of one key.
+/// The change of one key, classified by the kind of record.
 pub enum RecordChange<'a> {
     OwnAttachment(RecordBeforeAndAfter<'a, AttachmentRecord>),
     /// An attachment of another host.
@@ -30,9 +30,9 @@ pub enum RecordChange<'a> {
     Address(NetworkName, IpAddr, RecordBeforeAndAfter<'a, AddressRecord>),
     Network(NetworkName, RecordBeforeAndAfter<'a, NetworkRecord>),
     Service(ServiceId, RecordBeforeAndAfter<'a, ServiceRecord>),
-    /// The drain of the host with this name.
+    /// The drain record of the named host.
     Drain(String, RecordBeforeAndAfter<'a, ()>),
-    /// The record of the ports that every host opens.
+    /// The record of the ports that are published on every host.
     FabricPorts,
     Agent(String, RecordBeforeAndAfter<'a, AgentRecord>),
     /// A record of the fabric, such as a host or a token.
@@ -46,7 +46,7 @@ pub struct RecordBeforeAndAfter<'a, T> {
     pub now: LazyRecord<'a, T>,
 }
 
-/// A record that may be absent. It is decoded when the first subscriber asks for it, and only then.
+/// A record that may be absent, and that is decoded only when a subscriber first reads it.
 pub struct LazyRecord<'a, T> {
     key: &'a [u8],
     pub bytes: Option<&'a [u8]>,
@@ -55,29 +55,35 @@ pub struct LazyRecord<'a, T> {
 }
 
 impl<'a> RecordChange<'a> {
-    /// The change of a key between two values, as the host `own` sees it.
-    pub fn new(own: &str, key: &'a [u8], before: Option<&'a [u8]>, now: Option<&'a [u8]>) -> Self {
-        let plain = RecordBeforeAndAfter::new(key, before, now, |_, _| Ok(()));
-        if key.starts_with(&keys::one_host_attachments_prefix(own)) {
+    /// Classifies the change of `key` from `before` to `now`, from the point of view of `own_host`.
+    pub fn new(
+        own_host: &str,
+        key: &'a [u8],
+        before: Option<&'a [u8]>,
+        now: Option<&'a [u8]>,
+    ) -> Self {
+        let untyped = RecordBeforeAndAfter::new(key, before, now, |_, _| Ok(()));
+
+        if key.starts_with(&keys::one_host_attachments_prefix(own_host)) {
             Self::OwnAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
         } else if key.starts_with(&keys::all_attachments_prefix()) {
             Self::OtherAttachment(RecordBeforeAndAfter::for_attachment(key, before, now))
         } else if let Some((network, ip)) = keys::parse_network_and_ip(key) {
-            Self::Address(network, ip, plain.with_record_type())
+            Self::Address(network, ip, untyped.with_record_type())
         } else if let Some(name) = keys::parse_network_name(key) {
-            Self::Network(name, plain.with_record_type())
+            Self::Network(name, untyped.with_record_type())
         } else if let Some(id) = keys::parse_tenant_and_service_name(key) {
-            Self::Service(id, plain.with_record_type())
+            Self::Service(id, untyped.with_record_type())
         } else if let Some(host) = keys::parse_drained_host(key) {
-            Self::Drain(host, plain)
+            Self::Drain(host, untyped)
         } else if let Some(host) = keys::parse_agent_key_host(key) {
-            Self::Agent(host, plain.with_record_type())
+            Self::Agent(host, untyped.with_record_type())
         } else if key == keys::fabric_ports_key() {
             Self::FabricPorts
         } else if key.starts_with(&keys::fabric_prefix()) {
             Self::Fabric
         } else {
-            Self::Other(plain)
+            Self::Other(untyped)
         }
     }
 }
@@ -87,12 +93,12 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         key: &'a [u8],
         before: Option<&'a [u8]>,
         now: Option<&'a [u8]>,
-        read: fn(&[u8], &[u8]) -> Result<T>,
+        decode_record: fn(&[u8], &[u8]) -> Result<T>,
     ) -> Self {
         let [before, now] = [before, now].map(|bytes| LazyRecord {
             key,
             bytes,
-            read,
+            read: decode_record,
             decoded: OnceCell::new(),
         });
         Self { before, now }
@@ -102,7 +108,8 @@ impl<'a, T> RecordBeforeAndAfter<'a, T> {
         RecordBeforeAndAfter::new(self.now.key, self.before.bytes, self.now.bytes, decode)
     }
 
-    /// Before and after the change; none where the record is absent or unreadable.
+    /// Returns the record before and after the change, with `None` where it is absent or
+    /// unreadable.
     pub fn before_and_after(&self) -> [Option<&T>; 2] {
         [self.before.get(), self.now.get()]
     }
@@ -113,7 +120,8 @@ impl<'a> RecordBeforeAndAfter<'a, AttachmentRecord> {
         Self::new(key, before, now, attachment_list::decode_attachment)
     }
 
-    /// As [`Self::before_and_after`], but only backends. Other attachments are not decoded.
+    /// Returns the record before and after the change, like [`Self::before_and_after`], but only
+    /// where it is a service backend. Other attachments are not decoded.
     pub fn backend_before_and_after(&self) -> [Option<&AttachmentRecord>; 2] {
         [self.before.get_if_backend(), self.now.get_if_backend()]
     }
@@ -124,22 +132,26 @@ impl<T> LazyRecord<'_, T> {
         self.bytes.is_some()
     }
 
-    /// None if the record is absent or unreadable.
+    /// Returns the decoded record, or `None` if it is absent or unreadable.
     pub fn get(&self) -> Option<&T> {
-        let read = || (self.read)(self.key, self.bytes?).ok().map(Box::new);
-        self.decoded.get_or_init(read).as_deref()
+        let decode_record = || (self.read)(self.key, self.bytes?).ok().map(Box::new);
+        self.decoded.get_or_init(decode_record).as_deref()
     }
 }
 
 impl LazyRecord<'_, AttachmentRecord> {
     pub fn get_if_backend(&self) -> Option<&AttachmentRecord> {
-        self.bytes.filter(|it| may_be_service_backend(it))?;
-        self.get().filter(|it| it.backend.is_some())
+        if !self.bytes.is_some_and(may_be_service_backend) {
+            return None;
+        }
+        self.get().filter(|record| record.backend.is_some())
     }
 
-    /// None unless it has a listing. Other attachments are not decoded.
+    /// Returns the attachment if it has a discovery listing. Other attachments are not decoded.
     pub fn get_if_has_listing(&self) -> Option<&AttachmentRecord> {
-        self.bytes.filter(|it| may_have_discovery_listing(it))?;
-        self.get().filter(|it| it.listing.is_some())
+        if !self.bytes.is_some_and(may_have_discovery_listing) {
+            return None;
+        }
+        self.get().filter(|record| record.listing.is_some())
     }
 }

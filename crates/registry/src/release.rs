@@ -1,4 +1,4 @@
-//! Giving back what an attachment holds.
+//! Deletes attachment records and frees their addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,33 +11,35 @@ use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
-/// How many addresses one transaction frees. etcd allows 128 operations: two for each address, and a few for the
-/// record and its entries in the indices.
+/// The maximum number of addresses freed in one transaction. etcd allows 128 operations: each
+/// address takes two, and the record and its index entries take a few more.
 const MAX_ADDRESSES_PER_TXN: usize = 62;
 
-/// The keys of an attachment's addresses and of what it replaces, each once.
+/// Returns the keys of an attachment's addresses, including the addresses of any record that it
+/// replaces.
 pub(super) fn attachment_address_keys(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
-    let own = attachment_address_spaces(record)
+    let own_keys = attachment_address_spaces(record)
         .into_iter()
         .flat_map(|space| {
             let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
             ips.map(move |ip| keys::address_key(&space, ip))
         });
-    let before = record
+    let replaced_keys = record
         .replaces
         .iter()
-        .flat_map(|before| attachment_address_keys(before));
-    own.chain(before).collect()
+        .flat_map(|replaced_keys| attachment_address_keys(replaced_keys));
+
+    own_keys.chain(replaced_keys).collect()
 }
 
 impl Registry<'_> {
-    /// Marks attachments as being taken down, all of them or none in each transaction, and
-    /// gives them as they are then; those that are gone are left out. The mark need not
-    /// survive a power cut, which takes the links along.
+    /// Marks attachments as detaching, and returns the updated records. Each batch is marked
+    /// atomically, and attachments without a record are skipped. The write is not synced, because a
+    /// power cut destroys the links anyway.
     pub fn mark_detaching(&self, owners: &[&AttachmentId]) -> Result<Vec<AttachmentRecord>> {
         let mut marked = Vec::with_capacity(owners.len());
-        for owners in owners.chunks(MAX_ADDRESSES_PER_TXN) {
-            marked.extend(self.mark_chunk_detaching(owners)?);
+        for batch in owners.chunks(MAX_ADDRESSES_PER_TXN) {
+            marked.extend(self.mark_chunk_detaching(batch)?);
         }
         Ok(marked)
     }
@@ -53,7 +55,8 @@ impl Registry<'_> {
                 };
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
                 if !record.detaching {
-                    // So many listings would not fit into one transaction.
+                    // Drop the discovery listing: a whole batch of listings would not fit into one
+                    // transaction.
                     (record.detaching, record.listing) = (true, None);
                     compares.push(Compare::mod_revision_equals(
                         pair.key.clone(),
@@ -63,6 +66,7 @@ impl Registry<'_> {
                 }
                 marked.push(record);
             }
+
             if ops.is_empty()
                 || self
                     .kv
@@ -75,22 +79,25 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Forgets an attachment and frees those of its addresses it still owns, in one
-    /// transaction: a record without its addresses would claim what others may have by
-    /// now. A record that is gone already is success.
+    /// Deletes an attachment's record and frees the addresses that it still owns. Both happen in
+    /// one transaction, because a record without its addresses would claim addresses that others
+    /// may have taken. Succeeds if the record has already been deleted.
     pub fn delete_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let keys = attachment_address_keys(record);
         for _ in 0..MAX_CAS_ATTEMPTS {
             let mut owned = self.read_owned_addresses(&keys, &record.owner)?;
-            // More than one transaction takes: the record stays until the last of them.
-            let last = owned.len() <= MAX_ADDRESSES_PER_TXN;
+            // If the addresses need several transactions, delete the record only in the last
+            // transaction.
+            let is_last_batch = owned.len() <= MAX_ADDRESSES_PER_TXN;
             owned.truncate(MAX_ADDRESSES_PER_TXN);
+
             let txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
-            let mut ops = self.freed_address_put_ops(record, owned.iter().map(|it| &it.key))?;
-            for seen in owned {
-                ops.push(seen.into_remove_owner_op(&record.owner)?);
+            let mut ops =
+                self.freed_address_put_ops(record, owned.iter().map(|entry| &entry.key))?;
+            for entry in owned {
+                ops.push(entry.into_remove_owner_op(&record.owner)?);
             }
-            if last {
+            if is_last_batch {
                 ops.push(Op::delete(keys::attachment_key(&record.owner)));
                 ops.push(Op::delete(keys::link_user_key(
                     &record.owner,
@@ -100,27 +107,30 @@ impl Registry<'_> {
                     ops.push(Op::delete(key));
                 }
             }
-            if self.kv.txn(&txn.then(ops))?.succeeded && last {
+
+            if self.kv.txn(&txn.then(ops))?.succeeded && is_last_batch {
                 return Ok(());
             }
         }
         Err(concurrent_change_error())
     }
 
-    /// The keys of [`attachment_address_keys`] that the record needs. Its addresses are in the link's address space on
-    /// this host only if its network is on another segment.
+    /// Returns the subset of [`attachment_address_keys`] that the record needs. An attachment's
+    /// addresses are recorded in its link's per-host address space only if its network is on
+    /// another segment.
     fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
         let mut keys = attachment_address_keys(record);
         if record.replaces.is_none() && !self.is_network_on_other_segment(record)? {
             keys.retain(|key| {
-                let of = keys::parse_network_and_ip(key).map(|(network, _)| network);
-                of == record.network
+                let key_network = keys::parse_network_and_ip(key).map(|(network, _)| network);
+                key_network == record.network
             });
         }
         Ok(keys)
     }
 
-    /// The entries that list an attachment, as the holder or as a rival.
+    /// Returns the address entries among `keys` that list `owner`, as the first owner or as a
+    /// rival.
     pub(super) fn read_owned_addresses(
         &self,
         keys: &BTreeSet<Vec<u8>>,
@@ -128,77 +138,84 @@ impl Registry<'_> {
     ) -> Result<Vec<VersionedAddressRecord>> {
         let mut owned = Vec::with_capacity(keys.len());
         for key in keys {
-            let seen = self.read_versioned_address(key)?;
-            owned.extend(seen.filter(|seen| seen.held.has_owner(owner)));
+            let entry = self.read_versioned_address(key)?;
+            owned.extend(entry.filter(|entry| entry.held.has_owner(owner)));
         }
         Ok(owned)
     }
 
-    /// The operations that release the addresses of the replaced attachment, as many as fit into
-    /// one transaction; `gc` frees the rest.
+    /// Builds the operations that free the addresses of the attachment that `record` replaces.
+    /// Addresses that do not fit into one transaction are left for `gc` to free.
     pub(super) fn build_free_replaced_txn(&self, record: &AttachmentRecord) -> Result<Txn> {
-        let Some(before) = &record.replaces else {
+        let Some(replaced) = &record.replaces else {
             return Ok(Txn::default());
         };
-        let mut kept = record.clone();
-        kept.replaces = None;
-        let gone = &attachment_address_keys(before) - &self.needed_address_keys(&kept)?;
-        let mut owned = self.read_owned_addresses(&gone, &record.owner)?;
+
+        let mut new_record = record.clone();
+        new_record.replaces = None;
+        let unneeded_keys =
+            &attachment_address_keys(replaced) - &self.needed_address_keys(&new_record)?;
+        let mut owned = self.read_owned_addresses(&unneeded_keys, &record.owner)?;
         owned.truncate(MAX_ADDRESSES_PER_TXN - 1);
-        let mut changes = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
-        changes.success = self.freed_address_put_ops(before, owned.iter().map(|it| &it.key))?;
-        for seen in owned {
-            changes
-                .success
-                .push(seen.into_remove_owner_op(&record.owner)?);
+
+        let mut txn = Txn::when(owned.iter().map(VersionedAddressRecord::unchanged_guard));
+        txn.success = self.freed_address_put_ops(replaced, owned.iter().map(|entry| &entry.key))?;
+        for entry in owned {
+            txn.success.push(entry.into_remove_owner_op(&record.owner)?);
         }
-        if before.peer.is_some()
-            && crate::veth_index::peer_index_key(before)
+
+        if replaced.peer.is_some()
+            && crate::veth_index::peer_index_key(replaced)
                 != crate::veth_index::peer_index_key(record)
         {
-            let entry = self.find_peer_index_entry(before)?;
+            let entry = self.find_peer_index_entry(replaced)?;
             if let Some((key, revision)) = entry {
                 let unchanged = Compare::mod_revision_equals(key.clone(), revision);
-                changes.compares.push(unchanged);
-                changes.success.push(Op::delete(key));
+                txn.compares.push(unchanged);
+                txn.success.push(Op::delete(key));
             }
         }
-        Ok(changes)
+        Ok(txn)
     }
 
-    /// The recorded addresses that the attachment should own, but does not: they are free, or have
-    /// another owner.
+    /// Returns the attachment's recorded addresses that it does not own in the store, because they
+    /// are free or have another owner.
     pub fn find_lost_addresses(&self, record: &AttachmentRecord) -> Result<Vec<IpAddr>> {
         let Some(network) = &record.network else {
             return Ok(Vec::new());
         };
+
         let mut owned =
             self.read_owned_addresses(&attachment_address_keys(record), &record.owner)?;
-        // A rival keeps the link that it has, but gets no new one beside the holder.
-        owned.retain(|seen| seen.held.owner.as_ref() == Some(&record.owner));
+        // An address counts as lost if the attachment is only a rival. A rival keeps its existing
+        // link, but gets no new link alongside the first owner.
+        owned.retain(|entry| entry.held.owner.as_ref() == Some(&record.owner));
+
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);
         Ok(ips
             .filter(|ip| {
                 let key = keys::address_key(network, *ip);
-                owned.iter().all(|seen| seen.key != key)
+                owned.iter().all(|entry| entry.key != key)
             })
             .collect())
     }
 
-    /// Frees addresses of an attachment, each only if the attachment owns it, and does not hold it
-    /// by what is recorded now.
+    /// Frees `addresses` of an attachment. Skips any address that the attachment does not own, or
+    /// that its currently stored record still lists.
     pub fn free_addresses(
         &self,
         record: &AttachmentRecord,
         addresses: &[ipnetwork::IpNetwork],
     ) -> Result<()> {
-        let now = self.attachment(&record.owner)?;
-        let kept = now.map(|now| self.needed_address_keys(&now)).transpose()?;
-        let kept = kept.unwrap_or_default();
+        let kept_keys = match self.attachment(&record.owner)? {
+            Some(current) => self.needed_address_keys(&current)?,
+            None => BTreeSet::new(),
+        };
+
         for space in attachment_address_spaces(record) {
             for address in addresses {
                 let key = keys::address_key(&space, address.ip());
-                if !kept.contains(&key) {
+                if !kept_keys.contains(&key) {
                     self.remove_address_owner(&key, &record.owner)?;
                 }
             }
@@ -206,33 +223,36 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Takes an address from an attachment that has no record any more, for a new owner.
-    pub fn free_abandoned_address(&self, taken: &crate::AddressConflict) -> Result<()> {
-        let key = keys::address_key(&taken.network, taken.ip);
-        let Some(owner) = &taken.held.owner else {
+    /// Frees an address whose owner no longer has an attachment record, so that a new owner can
+    /// take the address.
+    pub fn free_abandoned_address(&self, conflict: &crate::AddressConflict) -> Result<()> {
+        let key = keys::address_key(&conflict.network, conflict.ip);
+        let Some(owner) = &conflict.held.owner else {
             return Ok(());
         };
+
         self.remove_address_owner(&key, owner)?;
-        if let Some(network) = &taken.held.of {
-            self.remove_address_owner(&keys::address_key(network, taken.ip), owner)?;
+        if let Some(network) = &conflict.held.of {
+            self.remove_address_owner(&keys::address_key(network, conflict.ip), owner)?;
         }
         Ok(())
     }
 
-    /// Takes an address from one of its holders; whether it was one.
+    /// Removes `owner` from an address's owners. Returns whether it was among them.
     pub(super) fn remove_address_owner(&self, key: &[u8], owner: &AttachmentId) -> Result<bool> {
-        let mine = |held: &AddressRecord| held.has_owner(owner);
+        let is_owned = |record: &AddressRecord| record.has_owner(owner);
         if self.notes_freed
             && self
                 .read_versioned_address(key)?
-                .is_some_and(|it| mine(&it.held))
+                .is_some_and(|entry| is_owned(&entry.held))
         {
             self.record_freed_without_owner(key)?;
         }
+
         let freed = self.update_address_if(
             key,
-            mine,
-            |seen| seen.into_remove_owner_op(owner),
+            is_owned,
+            |entry| entry.into_remove_owner_op(owner),
             DiskSyncMode::Now,
         )?;
         Ok(freed.is_some())
@@ -278,6 +298,7 @@ mod tests {
         let record = sample_record(5);
         assert!(registry.reserve_attachments(&[&record]).unwrap());
         let before = current_revision(&kv);
+
         registry.delete_attachment(&record).unwrap();
         assert_eq!(current_revision(&kv), before + 1);
         assert!(kv.get_prefix(b"").unwrap().is_empty());
@@ -295,20 +316,22 @@ mod tests {
         let mut recreated = blue.clone();
         recreated.aliases = vec!["0123456789ab".parse().unwrap()];
         red.owner.target = "netns:red".parse().unwrap();
-        let back_after = |holder: &AttachmentRecord| {
-            assert!(registry.reserve_attachments(&[holder]).unwrap());
-            registry.delete_attachment(holder).unwrap();
-            let (freed, at) = registry
-                .freed_address_record(&tenant, holder.addresses[0].ip())
+
+        let previous_owners_after = |owner: &AttachmentRecord| {
+            assert!(registry.reserve_attachments(&[owner]).unwrap());
+            registry.delete_attachment(owner).unwrap();
+            let (freed, freed_revision) = registry
+                .freed_address_record(&tenant, owner.addresses[0].ip())
                 .unwrap()
                 .unwrap();
-            assert_eq!(at, current_revision(&kv));
-            [&recreated, &red].map(|it| freed.is_previous_owner(it))
+            assert_eq!(freed_revision, current_revision(&kv));
+            [&recreated, &red].map(|record| freed.is_previous_owner(record))
         };
-        assert_eq!(back_after(&blue), [true, false]);
-        assert_eq!(back_after(&blue), [true, false]);
-        assert_eq!(back_after(&red), [false; 2]);
-        assert_eq!(back_after(&red), [false; 2]);
+
+        assert_eq!(previous_owners_after(&blue), [true, false]);
+        assert_eq!(previous_owners_after(&blue), [true, false]);
+        assert_eq!(previous_owners_after(&red), [false; 2]);
+        assert_eq!(previous_owners_after(&red), [false; 2]);
     }
 
     #[test]
@@ -323,38 +346,41 @@ mod tests {
             .reserve_attachment(&after, Some(&before), &[])
             .unwrap()
             .unwrap();
+
         let network = before.network.as_ref().unwrap();
-        let freed = |nth: usize| {
-            let ip = before.addresses[nth].ip();
+        let try_free = |index: usize| {
+            let ip = before.addresses[index].ip();
             registry
                 .free_orphan_address(network, ip, &before.owner)
                 .unwrap()
         };
-        assert!(!freed(0) && !freed(1));
+        assert!(!try_free(0) && !try_free(1));
+
         after.replaces = None;
         kv.put(
             &crate::keys::attachment_key(&after.owner),
             &crate::record::encode(&after).unwrap(),
         )
         .unwrap();
-        assert!(!freed(0) && freed(1));
+        assert!(!try_free(0) && try_free(1));
     }
 
     #[test]
     fn the_record_outlives_the_addresses_that_take_several_changes() {
         let (_dir, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h");
-        let mut all = sample_record(200);
+        let mut extended = sample_record(200);
         let first = sample_record(100);
         assert!(registry.reserve_attachments(&[&first]).unwrap());
-        let fresh: Vec<_> = all.addresses[100..].iter().map(|ip| ip.ip()).collect();
+        let new_ips: Vec<_> = extended.addresses[100..].iter().map(|ip| ip.ip()).collect();
         registry
-            .reserve_attachment(&all, Some(&first), &fresh)
+            .reserve_attachment(&extended, Some(&first), &new_ips)
             .unwrap()
             .unwrap();
-        registry.delete_attachment(&all).unwrap();
+
+        registry.delete_attachment(&extended).unwrap();
         assert!(kv.get_prefix(b"").unwrap().is_empty());
-        all.addresses.truncate(1);
-        assert_eq!(registry.find_lost_addresses(&all).unwrap().len(), 1);
+        extended.addresses.truncate(1);
+        assert_eq!(registry.find_lost_addresses(&extended).unwrap().len(), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! An attachment whose interface gets another name, which all its records are under.
+//! Renames an attachment's interface in the store. All of an attachment's keys include the
+//! interface name, so all of them move.
 
 use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::record::{AttachmentRecord, encode};
@@ -8,35 +9,38 @@ use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
 impl Registry<'_> {
-    /// Puts `after`, which differs in the interface's name, in the place of `before`; its
-    /// addresses stay its own.
+    /// Replaces the record `before` with `after`, which has another interface name, and transfers
+    /// the addresses to the new ID.
     pub fn rename_attachment(
         &self,
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<()> {
-        let old = &before.owner;
-        let new = &after.owner;
-        let mut txn = Txn::when([Compare::key_missing(keys::attachment_key(new))]).then([
-            // First, so that watchers do not take the deletion for a disconnection.
-            Op::put(keys::attachment_key(new), encode(after)?),
-            Op::delete(keys::attachment_key(old)),
-            Op::delete(keys::link_user_key(old, before.parent_link())),
+        let old_id = &before.owner;
+        let new_id = &after.owner;
+        let mut txn = Txn::when([Compare::key_missing(keys::attachment_key(new_id))]).then([
+            // Write the new record first, so that watchers do not mistake the deletion for a
+            // disconnection.
+            Op::put(keys::attachment_key(new_id), encode(after)?),
+            Op::delete(keys::attachment_key(old_id)),
+            Op::delete(keys::link_user_key(old_id, before.parent_link())),
             crate::build_link_user_put_op(after),
         ]);
-        for seen in self.read_owned_addresses(&attachment_address_keys(before), old)? {
-            txn.compares.push(seen.unchanged_guard());
-            let mut holders = seen.held.into_owners();
-            for one in &mut holders {
-                if one.owner.as_ref() == Some(old) {
-                    one.owner = Some(new.clone());
+
+        for entry in self.read_owned_addresses(&attachment_address_keys(before), old_id)? {
+            txn.compares.push(entry.unchanged_guard());
+            let mut owners = entry.held.into_owners();
+            for address_owner in &mut owners {
+                if address_owner.owner.as_ref() == Some(old_id) {
+                    address_owner.owner = Some(new_id.clone());
                 }
             }
             txn.success
-                .push(address_conflict::build_set_owners_op(&seen.key, holders)?);
+                .push(address_conflict::build_set_owners_op(&entry.key, owners)?);
         }
-        let read = RecordGuard::new(keys::attachment_key(old), before)?;
-        let done = self.commit_if_unchanged(&[read], txn, DiskSyncMode::Now)?;
-        done.then_some(()).ok_or_else(concurrent_change_error)
+
+        let guard = RecordGuard::new(keys::attachment_key(old_id), before)?;
+        let committed = self.commit_if_unchanged(&[guard], txn, DiskSyncMode::Now)?;
+        committed.then_some(()).ok_or_else(concurrent_change_error)
     }
 }

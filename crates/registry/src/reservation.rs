@@ -1,8 +1,9 @@
 //! Reserved addresses, and the attachments that may use them.
 //!
-//! An address has one record throughout. While an attachment uses it, the record has the owner, the
-//! flag `reserved` and the note. A detach removes only the owner. If the reservation ends first,
-//! only the flag is removed, and the address is freed with its owner.
+//! An address keeps a single record throughout. While an attachment uses a reserved address, the
+//! record has the owner, the flag `reserved` and the note. A detach removes only the owner. If the
+//! reservation ends first, only the flag is removed, and the address is freed when its owner is
+//! detached.
 
 use std::net::IpAddr;
 
@@ -40,16 +41,17 @@ impl AddressRecord {
         self.owner.is_none() && self.holder.is_none() || self.reserved
     }
 
-    /// Whether it is an unused reservation of `ip reserve`, which only keeps containers from the address.
+    /// Returns whether this is an unused reservation made by `ip reserve`, which only keeps
+    /// containers from getting the address.
     pub fn is_manual_reservation(&self) -> bool {
-        let is_own = self
+        let has_netpipe_note = self
             .note
             .as_deref()
-            .is_some_and(|it| it.starts_with(OWNER_MARK_PREFIX));
-        self.owner.is_none() && self.holder.is_none() && !is_own
+            .is_some_and(|note| note.starts_with(OWNER_MARK_PREFIX));
+        self.owner.is_none() && self.holder.is_none() && !has_netpipe_note
     }
 
-    /// Whether an engine has reserved it for a container.
+    /// Returns whether a container engine has reserved the address for a container.
     pub fn is_engine_reservation(&self) -> bool {
         let note = self
             .note
@@ -70,28 +72,30 @@ impl AddressRecord {
         self
     }
 
-    /// The record after its owner has gone.
+    /// Returns the record that remains after the owner releases the address: the reservation, or
+    /// `None` if it was not reserved.
     fn without_owner(self) -> Option<Self> {
-        let left = Self {
+        let remaining = Self {
             owner: None,
             reserved: false,
             of: None,
             ..self
         };
-        self.reserved.then_some(left)
+        self.reserved.then_some(remaining)
     }
 
-    /// The record after its reservation has ended: an owner keeps it. The note stays, so that
-    /// whoever reserved the address finds it again.
+    /// Returns the record that remains after the reservation ends, or `None` if the address has no
+    /// owner. The note is kept, so that whoever reserved the address can find it again.
     fn without_reservation(self) -> Option<Self> {
-        let left = Self {
+        let remaining = Self {
             reserved: false,
             ..self
         };
-        left.owner.is_some().then_some(left)
+        remaining.owner.is_some().then_some(remaining)
     }
 }
 
+/// An address record with its key and the revision at which it was last modified.
 pub(super) struct VersionedAddressRecord {
     pub key: Vec<u8>,
     pub revision: Revision,
@@ -108,24 +112,29 @@ impl VersionedAddressRecord {
         Ok(Op::put(self.key, encode(&after)?))
     }
 
-    /// The change by which one of its holders, who may be a rival, leaves the address.
+    /// Builds the operation that removes `owner`, who may be a rival, from the address.
     pub fn into_remove_owner_op(self, owner: &AttachmentId) -> Result<Op> {
-        let left = |one: AddressRecord| {
-            if one.owner.as_ref() == Some(owner) {
-                one.without_owner()
+        let without_owner = |entry: AddressRecord| {
+            if entry.owner.as_ref() == Some(owner) {
+                entry.without_owner()
             } else {
-                Some(one)
+                Some(entry)
             }
         };
-        let holders = self.held.into_owners().into_iter().filter_map(left);
-        address_conflict::build_set_owners_op(&self.key, holders.collect())
+        let owners = self
+            .held
+            .into_owners()
+            .into_iter()
+            .filter_map(without_owner);
+        address_conflict::build_set_owners_op(&self.key, owners.collect())
     }
 
-    /// Ends the holder's reservation. If nothing is left of it, its rival has the address.
+    /// Builds the operation that ends the first owner's reservation. If that reservation was
+    /// unused, the address passes to the rival, if any.
     pub fn into_end_reservation_op(self) -> Result<Op> {
-        let mut holders = self.held.into_owners().into_iter();
-        let first = holders.next().and_then(AddressRecord::without_reservation);
-        address_conflict::build_set_owners_op(&self.key, first.into_iter().chain(holders).collect())
+        let mut owners = self.held.into_owners().into_iter();
+        let first = owners.next().and_then(AddressRecord::without_reservation);
+        address_conflict::build_set_owners_op(&self.key, first.into_iter().chain(owners).collect())
     }
 }
 
@@ -134,18 +143,19 @@ impl Registry<'_> {
         &self,
         key: &[u8],
     ) -> Result<Option<VersionedAddressRecord>> {
-        let pair = self.kv.get(key)?;
-        let seen = pair.map(|pair| {
-            Ok(VersionedAddressRecord {
-                held: decode(&pair.key, &pair.value)?,
-                revision: pair.mod_revision,
-                key: pair.key,
-            })
-        });
-        seen.transpose()
+        let Some(pair) = self.kv.get(key)? else {
+            return Ok(None);
+        };
+
+        Ok(Some(VersionedAddressRecord {
+            held: decode(&pair.key, &pair.value)?,
+            revision: pair.mod_revision,
+            key: pair.key,
+        }))
     }
 
-    /// The reservation of an address, if there is one and the attachment may use it.
+    /// Returns the reservation of `ip`, if the address is reserved and the attachment may use the
+    /// reservation.
     pub(super) fn find_usable_reservation(
         &self,
         record: &AttachmentRecord,
@@ -155,36 +165,40 @@ impl Registry<'_> {
         if !record.reserved.contains(&ip) {
             return Ok(None);
         }
-        // An engine's reservation is a container's address, whose link only an engine asks for.
-        let may_lend = |held: &AddressRecord| {
-            held.owner.is_none()
-                && held.service_name().is_none()
-                && (!held.is_engine_reservation() || record.engine_network.is_some())
+
+        // An engine's reservation belongs to one of its containers, so only a link that an engine
+        // requested may borrow it.
+        let may_borrow = |reservation: &AddressRecord| {
+            reservation.owner.is_none()
+                && reservation.service_name().is_none()
+                && (!reservation.is_engine_reservation() || record.engine_network.is_some())
         };
         Ok(self
             .read_versioned_address(key)?
-            .filter(|seen| may_lend(&seen.held)))
+            .filter(|stored| may_borrow(&stored.held)))
     }
 
-    /// Changes an address record by compare-and-swap if `mine` accepts it, and returns the earlier record.
+    /// Applies `change` to an address record by compare-and-swap, if the record satisfies
+    /// `predicate`. Returns the previous record if it was changed.
     pub(super) fn update_address_if(
         &self,
         key: &[u8],
-        mine: impl Fn(&AddressRecord) -> bool,
+        predicate: impl Fn(&AddressRecord) -> bool,
         change: impl Fn(VersionedAddressRecord) -> Result<Op>,
-        disk: DiskSyncMode,
+        sync_mode: DiskSyncMode,
     ) -> Result<Option<AddressRecord>> {
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let Some(seen) = self
+            let Some(stored) = self
                 .read_versioned_address(key)?
-                .filter(|seen| mine(&seen.held))
+                .filter(|stored| predicate(&stored.held))
             else {
                 return Ok(None);
             };
-            let was = seen.held.clone();
-            let txn = Txn::when([seen.unchanged_guard()]).then([change(seen)?]);
-            if self.commit_txn(&txn, disk)? {
-                return Ok(Some(was));
+
+            let previous = stored.held.clone();
+            let txn = Txn::when([stored.unchanged_guard()]).then([change(stored)?]);
+            if self.commit_txn(&txn, sync_mode)? {
+                return Ok(Some(previous));
             }
         }
         Err(concurrent_change_error())

@@ -1,16 +1,18 @@
-//! The notes of addresses. netpipe's own start with [`OWNER_MARK_PREFIX`], and say for whom an address is reserved.
+//! Parses and formats the notes on reserved addresses. netpipe's own notes start with
+//! [`OWNER_MARK_PREFIX`], and say for whom an address is reserved.
 
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, ServiceName};
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReservationNote<'a> {
-    /// A container of Docker's on that host.
+    /// The address is reserved for a Docker container on the named host.
     Docker(&'a str, DockerContainerReservation),
-    /// A service of Compose, as `HOST/PROJECT/SERVICE`.
+    /// The address is reserved for a Compose service, named as `HOST/PROJECT/SERVICE`.
     Compose(&'a str),
-    /// A service of the network's tenant, by its name. The note has no slash, so no release takes it for a host's.
+    /// The address belongs to the named service of the network's tenant. The note has no slash, so
+    /// no release mistakes it for a note of a host.
     Service(&'a str),
-    /// A user's text, or a holder of CNI.
+    /// A user's own text, or the note of a CNI container.
     Other,
 }
 
@@ -28,82 +30,93 @@ impl<'a> ReservationNote<'a> {
     }
 
     fn parse_netpipe_note(text: &'a str) -> Option<Self> {
-        if let Some(name) = text.strip_prefix("service ").filter(|it| !it.contains('/')) {
+        if let Some(name) = text
+            .strip_prefix("service ")
+            .filter(|name| !name.contains('/'))
+        {
             return Some(Self::Service(name));
         }
         if let Some(service) = text.strip_prefix("compose ") {
             return service.split(' ').next().map(Self::Compose);
         }
+
         let parts: Vec<&str> = text.split('/').collect();
-        let (host, word, name, id, token, mac) = match parts[..] {
-            [host, word, name, id, token] => (host, word, name, id, token, None),
-            [host, word, name, id, token, mac] => {
-                (host, word, name, id, token, Some(mac.parse().ok()?))
+        let (host, kind, name, id, token, mac) = match parts[..] {
+            [host, kind, name, id, token] => (host, kind, name, id, token, None),
+            [host, kind, name, id, token, mac] => {
+                (host, kind, name, id, token, Some(mac.parse().ok()?))
             }
             _ => return None,
         };
-        let (fixed, uses) = match word {
+
+        let (fixed, in_use) = match kind {
             "docker" => (false, true),
             "docker-stopped" => (false, false),
             "docker-ip" => (true, true),
             "docker-ip-stopped" => (true, false),
             _ => return None,
         };
-        let holder = DockerContainerReservation {
-            uses,
+
+        let reservation = DockerContainerReservation {
+            uses: in_use,
             fixed,
             id: id.to_owned(),
             name: name.to_owned(),
             token: token.to_owned(),
             mac,
         };
-        Some(Self::Docker(host, holder))
+        Some(Self::Docker(host, reservation))
     }
 }
 
-/// The container of Docker's that has an address. `id` and `name` are empty until Docker gives them.
+/// The Docker container for which an address is reserved. `id` and `name` are empty until Docker
+/// reports them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerContainerReservation {
-    /// Whether the container uses the address now, or only keeps it for its next start.
+    /// Whether the container uses the address now. Otherwise the address is kept for the
+    /// container's next start.
     pub uses: bool,
     /// Whether the container requested this address with `--ip`.
     pub fixed: bool,
-    /// Its short id.
+    /// The container's short ID.
     pub id: String,
     pub name: String,
-    /// Identifies Docker's network.
+    /// The token that identifies the Docker network.
     pub token: String,
-    /// The MAC of the link that Docker is about to ask for.
+    /// The MAC of the link that Docker is about to request, if known.
     pub mac: Option<Mac>,
 }
 
 impl DockerContainerReservation {
     pub fn to_note(&self, host: &str) -> String {
-        let word = match (self.fixed, self.uses) {
+        let kind = match (self.fixed, self.uses) {
             (false, true) => "docker",
             (false, false) => "docker-stopped",
             (true, true) => "docker-ip",
             (true, false) => "docker-ip-stopped",
         };
+
         let Self {
             name, id, token, ..
         } = self;
         let mac = self.mac.map(|mac| format!("/{mac}")).unwrap_or_default();
-        format!("{OWNER_MARK_PREFIX}{host}/{word}/{name}/{id}/{token}{mac}")
+        format!("{OWNER_MARK_PREFIX}{host}/{kind}/{name}/{id}/{token}{mac}")
     }
 
-    /// The holder in a note, if it is a container of this host.
+    /// Parses a reservation note. Returns `None` unless it names a Docker container on `host`.
     pub fn from_note(host: &str, note: &str) -> Option<Self> {
         match ReservationNote::from(note) {
-            ReservationNote::Docker(own, holder) if own == host => Some(holder),
+            ReservationNote::Docker(note_host, reservation) if note_host == host => {
+                Some(reservation)
+            }
             _ => None,
         }
     }
 
-    /// A copy with `uses` set.
-    pub fn with_in_use(&self, uses: bool) -> Self {
+    /// Returns a copy with `in_use` set to the given value.
+    pub fn with_in_use(&self, in_use: bool) -> Self {
         Self {
-            uses,
+            uses: in_use,
             ..self.clone()
         }
     }
@@ -113,8 +126,8 @@ impl DockerContainerReservation {
     }
 
     pub fn is_same_container(&self, other: &Self) -> bool {
-        let same = |one: &str, other: &str| !one.is_empty() && one == other;
-        same(&self.id, &other.id) || same(&self.name, &other.name)
+        let is_same = |a: &str, b: &str| !a.is_empty() && a == b;
+        is_same(&self.id, &other.id) || is_same(&self.name, &other.name)
     }
 }
 
@@ -124,7 +137,7 @@ mod tests {
 
     #[test]
     fn stored_notes_are_read_and_written_unchanged() {
-        for (text, fixed, uses) in [
+        for (text, fixed, in_use) in [
             ("netpipe:h1/docker///7f", false, true),
             ("netpipe:h1/docker-stopped/web/4f/7f", false, false),
             (
@@ -134,17 +147,19 @@ mod tests {
             ),
             ("netpipe:h1/docker-ip-stopped/web/4f/7f", true, false),
         ] {
-            let holder = DockerContainerReservation::from_note("h1", text).unwrap();
-            assert_eq!((holder.fixed, holder.uses), (fixed, uses));
-            assert_eq!(holder.to_note("h1"), text);
+            let reservation = DockerContainerReservation::from_note("h1", text).unwrap();
+            assert_eq!((reservation.fixed, reservation.uses), (fixed, in_use));
+            assert_eq!(reservation.to_note("h1"), text);
             assert_eq!(DockerContainerReservation::from_note("h", text), None);
         }
+
         let service = ReservationNote::from("netpipe:compose h1/lamp/net printer");
         assert_eq!(service, ReservationNote::Compose("h1/lamp/net"));
         assert_eq!(
             ReservationNote::from("netpipe:service api"),
             ReservationNote::Service("api")
         );
+
         for text in ["h1/docker/web/4f/7f", "netpipe:h1/docker/web/eth0"] {
             assert_eq!(ReservationNote::from(text), ReservationNote::Other);
         }

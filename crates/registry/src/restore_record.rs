@@ -1,7 +1,7 @@
-//! The record which says that a fabric's store was made from a backup.
+//! The record that marks a fabric's store as restored from a backup.
 //!
-//! Such a store starts with low revisions again. So a moment in the fabric's history is a revision together with the
-//! time of the last restore before it.
+//! A restored store starts with low revisions again. A moment in the fabric's history is therefore
+//! a pair: the time of the last restore, and a revision.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,28 +10,30 @@ use crate::{Registry, keys};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 
-/// The least number of tenants that may have been added since a backup without a clash of numbers.
+/// The minimum number of tenant numbers that a restore skips, so that tenants added after the
+/// backup do not clash with new tenants.
 const MIN_SKIPPED_TENANT_NUMBERS: u64 = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRecord {
     pub version: u32,
-    /// Seconds since 1970, as all times here.
+    /// When the store was restored. All times in this record are in seconds since 1970.
     pub at: u64,
     pub backup_at: u64,
-    /// The revision of the backup, in the store that it was taken from.
+    /// The revision at which the backup was taken, in the original store.
     #[serde(default)]
     pub revision: Revision,
-    /// The time at which that store was restored itself; 0 if it never was.
+    /// When the original store was itself restored, or 0 if it never was.
     #[serde(default)]
     pub previous: u64,
-    /// The revision of this record. A key that has not changed since then is as the backup has it.
+    /// The revision at which this record was written. A key that has not changed since then still
+    /// has its value from the backup.
     #[serde(skip)]
     pub written: Revision,
 }
 
 impl RestoreRecord {
-    /// None if the value cannot be read.
+    /// Decodes a restore record. Returns `None` if the value is unreadable.
     pub fn decode(value: &[u8]) -> Option<Self> {
         decode(&keys::last_restore_key(), value).ok()
     }
@@ -41,35 +43,42 @@ impl RestoreRecord {
         Self::decode(&pair.value).map(|record| Self { written, ..record })
     }
 
-    /// Whether a host that has last read the store at this moment knows more than the backup.
+    /// Returns whether the backup predates the given moment, so that a host that read the store at
+    /// that moment knows more than the backup.
     pub fn backup_is_older_than(&self, (restored_at, revision): (u64, Revision)) -> bool {
         (self.previous, self.revision) < (restored_at, revision)
     }
 }
 
-/// The time of the restore in a value of [`keys::last_restore_key`]; 0 if there was none.
+/// Returns the restore time from a value of [`keys::last_restore_key`], or 0 if the store was never
+/// restored.
 pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
     let record = value.and_then(|value| RestoreRecord::decode(value.as_ref()));
     record.map_or(0, |record| record.at)
 }
 
-/// Completes a store that has got all keys of a backup, which was read at `revision`. Every host then gives back what
-/// it knows. A host of an earlier release does so because its mark is missing.
+/// Completes a restore after all keys of a backup, taken at `revision`, have been written. Every
+/// host then republishes its records. A host of an earlier release does so because its last-write
+/// key is missing.
 pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
     let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
-    let at = unix_now_secs().max(previous + 1);
+    let restored_at = unix_now_secs().max(previous + 1);
+
     let registry = Registry::new(kv, "");
     let (_, networks) = registry.networks_with_revision()?;
     registry.update_tenant_numbers(|numbers| {
         numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
-        // The count varies, so that two restores of one backup do not continue at the same number.
+        // Vary the count, so that two restores of the same backup do not continue with the same
+        // tenant number.
         numbers.skip_next_free(
-            usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + at % MIN_SKIPPED_TENANT_NUMBERS)
+            usize::try_from(MIN_SKIPPED_TENANT_NUMBERS + restored_at % MIN_SKIPPED_TENANT_NUMBERS)
                 .unwrap_or_default(),
         );
         Ok(())
     })?;
-    // The client may add a mark of its own, which must not be in a transaction that deletes it.
+
+    // Delete the keys one by one, and skip the restoring client's own last-write key. The client
+    // may add that key to any transaction, which then must not also delete it.
     for prefix in [
         keys::all_hosts_marks_and_queries_prefix(),
         keys::running_agents_prefix(),
@@ -80,9 +89,10 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
             }
         }
     }
+
     let record = RestoreRecord {
         version: RECORD_VERSION,
-        at,
+        at: restored_at,
         backup_at,
         revision,
         previous,

@@ -1,30 +1,34 @@
-//! An address has one holder on a segment, across all of the segment's address spaces.
+//! Ensures that an address has only one owner on a segment, across all of the segment's address
+//! spaces.
 //!
 //! An address space is the set of addresses recorded under one network name. A segment can have
-//! several: the link's name, its alternative names, and the networks registered for it. So the
-//! transaction that takes an address in one requires that it is in none of the others.
+//! several: the link's name, its alternative names, and the networks registered for it. The
+//! transaction that reserves an address in one space therefore requires the address to be absent
+//! from all others.
 //!
-//! The addresses of the hosts' own links are in one more: see [`crate::host_address`].
+//! The addresses of the hosts' own links are in a further address space: see
+//! [`crate::host_address`].
 //!
-//! An address of a network from outside the segment is also recorded in the link's address space on
-//! this host, because no other attachment to the link would look for it in that network.
+//! If an attachment's network belongs to another segment, its addresses are also recorded in the
+//! link's address space on this host. Other attachments to the link would not look for them in that
+//! network.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 
 pub use crate::link_names::LinkAltnameCache;
 use crate::record::{AddressRecord, AttachmentRecord, decode, encode};
-use crate::reservation::VersionedAddressRecord;
 use crate::{AddressConflict, Registry, ReservationTxn, keys, prefix_unchanged_since_guard};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Op, RangeRequest};
 
-/// Up to so many entries are looked up one by one.
+/// Up to this many address entries are looked up individually. For more, a local store's address
+/// spaces are read whole.
 const MAX_SINGLE_LOOKUPS: usize = 64;
 
-/// A broadcast domain: a bridge or a network interface, or one VLAN of it.
+/// A broadcast domain: a bridge or a network interface, or one VLAN on such a link.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Segment {
     pub link: IfName,
@@ -33,11 +37,14 @@ pub struct Segment {
 
 impl Segment {
     pub fn new(link: &IfName, vlan: Option<VlanId>) -> Self {
-        let link = link.clone();
-        Self { link, vlan }
+        Self {
+            link: link.clone(),
+            vlan,
+        }
     }
 
-    /// That of an attachment, as its record spells it; none if its link cannot be shared.
+    /// Returns an attachment's segment, with the link named as in the record. Returns `None` if the
+    /// link cannot be shared, or has an outer VLAN tag.
     pub fn from_attachment(record: &AttachmentRecord) -> Option<Self> {
         let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
         match record.kind {
@@ -47,7 +54,8 @@ impl Segment {
         }
     }
 
-    /// That of a network: its bridge, or else the link that it is named after.
+    /// Returns a network's segment: its bridge and VLAN, or else the link that the network is named
+    /// after. A routed network has no segment.
     pub fn from_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
         match spec.and_then(|spec| Some((spec.bridge.as_ref()?, spec.vlan))) {
             Some((bridge, vlan)) => Some(Self::new(bridge, vlan)),
@@ -56,7 +64,7 @@ impl Segment {
         }
     }
 
-    /// The address space of attachments that name no network.
+    /// Returns the address space of the segment's attachments that do not name a network.
     pub fn default_address_space(&self) -> NetworkName {
         NetworkName::default_for_link(&self.link, self.vlan)
     }
@@ -71,13 +79,13 @@ impl std::fmt::Display for Segment {
     }
 }
 
-/// An address that must be absent from another address space of its segment.
+/// A new address that must be absent from another address space of its segment.
 struct AddressUniquenessCheck<'r> {
     space: NetworkName,
     ip: IpAddr,
-    /// The attachment that takes it; none for a plain reservation.
+    /// The attachment that is reserving the address. `None` for a plain reservation.
     record: Option<&'r AttachmentRecord>,
-    /// Whether it is reserved there as well.
+    /// Whether the address must also be recorded in `space`.
     claims: bool,
 }
 
@@ -91,16 +99,18 @@ impl AddressUniquenessCheck<'_> {
         Compare::key_missing(first).with_range_end(end)
     }
 
-    /// Whether the existing record is no conflict: a replaced attachment may have been in another
-    /// address space, and a reserved address may be used with --reserved.
-    fn is_compatible_with(&self, held: &AddressRecord) -> bool {
-        self.record.is_some_and(|record| match &held.owner {
+    /// Returns whether an existing record for the address is not a conflict. The attachment may
+    /// already own the address in this space, from the record that it replaces, or may use a
+    /// reservation with `--reserved`.
+    fn is_compatible_with(&self, existing: &AddressRecord) -> bool {
+        self.record.is_some_and(|record| match &existing.owner {
             Some(owner) => *owner == record.owner,
-            None => held.is_reservation() && record.reserved.contains(&self.ip),
+            None => existing.is_reservation() && record.reserved.contains(&self.ip),
         })
     }
 
-    /// Whether an existing record may be no conflict.
+    /// Returns whether an existing record could be compatible with this check, and so has to be
+    /// read.
     fn may_accept_existing_record(&self) -> bool {
         self.record.is_some_and(|record| {
             record.replaces.is_some() || record.restoring || record.reserved.contains(&self.ip)
@@ -108,29 +118,31 @@ impl AddressUniquenessCheck<'_> {
     }
 }
 
-/// The additional conditions of a transaction, by which its addresses have no other holder.
+/// The extra comparisons and writes by which a transaction ensures that its new addresses have no
+/// other owner.
 #[derive(Default)]
 pub(super) struct AddressUniquenessGuards {
     pub compares: Vec<Compare>,
-    /// Records them in the address spaces of this host's links too.
+    /// The writes that also record the addresses in the per-host address spaces of their links.
     pub ops: Vec<Op>,
 }
 
-/// The registered networks.
+/// The registered networks, each with its name.
 pub type NamedNetworkSpecs = [(NetworkName, NetworkSpec)];
 
-/// Records that are reserved at once, each with its new addresses.
+/// The attachment records that are reserved together, each with its new addresses.
 pub(super) type RecordsWithNewAddresses<'r> = [(&'r AttachmentRecord, &'r [IpAddr])];
 
 impl<'a> Registry<'a> {
-    /// The same with what is known of the links of this host.
+    /// Adds a cache of the alternative names of this host's links, so that different names for one
+    /// segment are recognised.
     #[must_use]
     pub fn with_link_names(mut self, names: &'a LinkAltnameCache) -> Self {
         self.names = Some(names);
         self
     }
 
-    /// A segment in the one spelling by which it is compared.
+    /// Returns the normalised form of a segment, in which segments can be compared.
     pub fn canonical_segment(&self, segment: &Segment) -> Segment {
         match self.names {
             Some(names) => names.canonical_segment(segment),
@@ -138,49 +150,60 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// The registered networks. Those of a newer netpipe that cannot be read are left out.
+    /// Returns the registered networks, skipping records that cannot be read, such as a newer
+    /// netpipe's.
     pub fn readable_networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
-        let all = self.network_record_results()?.into_iter();
-        let read = all.filter_map(|(name, record)| Some((name, record.ok()?.spec)));
-        Ok(read.collect())
+        Ok(self
+            .network_record_results()?
+            .into_iter()
+            .filter_map(|(name, record)| Some((name, record.ok()?.spec)))
+            .collect())
     }
 
-    /// The address spaces of a segment, given the registered networks.
+    /// Returns all address spaces of a segment, sorted, given the registered `networks`.
     pub fn segment_address_spaces(
         &self,
         segment: &Segment,
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
         let segment = self.canonical_segment(segment);
-        let mut all = match self.names {
+        let mut spaces = match self.names {
             Some(names) => names.link_address_spaces(&segment, self.host),
             None => LinkAltnameCache::default().link_address_spaces(&segment, self.host),
         };
-        all.extend(self.networks_on_segment(&segment.default_address_space(), networks));
-        all.sort_unstable();
-        all.dedup();
-        all
+        spaces.extend(self.networks_on_segment(&segment.default_address_space(), networks));
+
+        spaces.sort_unstable();
+        spaces.dedup();
+        spaces
     }
 
-    /// The networks of the bridge whose segment has this address space. A VLAN interface with the
-    /// usual name, such as `br0.10`, shares it with that VLAN of the bridge.
+    /// Returns the networks whose bridge and VLAN form the segment with the default address space
+    /// `space`. A VLAN interface with the conventional name, such as `br0.10`, shares that space
+    /// with the bridge's VLAN.
     fn networks_on_segment(
         &self,
         space: &NetworkName,
         networks: &NamedNetworkSpecs,
     ) -> Vec<NetworkName> {
-        let is_there = |spec: &NetworkSpec| {
-            let own = spec
+        let is_on_segment = |spec: &NetworkSpec| {
+            let segment = spec
                 .bridge
                 .as_ref()
                 .map(|link| Segment::new(link, spec.vlan));
-            own.is_some_and(|own| self.canonical_segment(&own).default_address_space() == *space)
+            segment.is_some_and(|segment| {
+                self.canonical_segment(&segment).default_address_space() == *space
+            })
         };
-        let found = networks.iter().filter(|(_, spec)| is_there(spec));
-        found.map(|(name, _)| name.clone()).collect()
+
+        networks
+            .iter()
+            .filter(|(_, spec)| is_on_segment(spec))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
-    /// The address spaces of a link's segment in that VLAN.
+    /// Returns the address spaces of the segment formed by `link` and `vlan`.
     pub fn link_address_spaces(
         &self,
         link: &IfName,
@@ -189,93 +212,106 @@ impl<'a> Registry<'a> {
         Ok(self.segment_address_spaces(&Segment::new(link, vlan), &self.readable_networks()?))
     }
 
-    /// The address spaces of a network's segment, including its own.
+    /// Returns the address spaces of a network's segment, including the network itself.
     pub fn network_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
         let networks = self.readable_networks()?;
-        let known = networks.iter().find(|(name, _)| name == network);
-        let mut all = match Segment::from_network(network, known.map(|(_, spec)| spec)) {
+        let registered = networks.iter().find(|(name, _)| name == network);
+
+        let mut spaces = match Segment::from_network(network, registered.map(|(_, spec)| spec)) {
             Some(segment) => self.segment_address_spaces(&segment, &networks),
             None => self.networks_on_segment(network, &networks),
         };
-        if !all.contains(network) {
-            all.push(network.clone());
+
+        if !spaces.contains(network) {
+            spaces.push(network.clone());
         }
-        Ok(all)
+        Ok(spaces)
     }
 
-    /// The entries of these addresses, each in one address space.
+    /// Reads the stored entries of the given addresses, each in the address space that it is paired
+    /// with.
     pub(super) fn read_address_entries<'n>(
         &self,
-        places: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
+        lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<KeyValue>> {
-        let places: BTreeSet<_> = places.collect();
-        if self.copy.is_some() || places.len() <= MAX_SINGLE_LOOKUPS {
-            let ranges = places
+        let lookups: BTreeSet<_> = lookups.collect();
+        if self.copy.is_some() || lookups.len() <= MAX_SINGLE_LOOKUPS {
+            let ranges = lookups
                 .iter()
                 .map(|(space, ip)| keys::owners_of_one_ip_range(space, *ip));
             return self
                 .read_ranges(ranges.map(|(first, end)| RangeRequest::for_range(first, end)));
         }
-        // The records are at hand, in a file or in memory.
-        let spaces: BTreeSet<_> = places.iter().map(|(space, _)| *space).collect();
-        let whole =
+
+        // Without a local copy, the store itself is a local file or in memory, so reading whole
+        // address spaces is cheap.
+        let spaces: BTreeSet<_> = lookups.iter().map(|(space, _)| *space).collect();
+        let whole_space =
             |space: &NetworkName| RangeRequest::for_prefix(keys::network_addresses_prefix(space));
-        let mut pairs = self.read_ranges(spaces.into_iter().map(whole))?;
+        let mut pairs = self.read_ranges(spaces.into_iter().map(whole_space))?;
         pairs.retain(|pair| {
-            let place = keys::parse_network_and_ip(&pair.key);
-            place.is_some_and(|(space, ip)| places.contains(&(&space, ip)))
+            let address = keys::parse_network_and_ip(&pair.key);
+            address.is_some_and(|(space, ip)| lookups.contains(&(&space, ip)))
         });
         Ok(pairs)
     }
 
-    /// All holders of these addresses, each in one address space. An entry that cannot be read counts
-    /// as a reservation.
+    /// Returns all owners of the given addresses, each in the address space that it is paired with.
+    /// An unreadable entry counts as a reservation.
     pub fn find_address_owners<'n>(
         &self,
-        places: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
+        lookups: impl Iterator<Item = (&'n NetworkName, IpAddr)>,
     ) -> Result<Vec<AddressConflict>> {
-        let taken = |pair: &KeyValue| {
+        let to_conflicts = |pair: &KeyValue| {
             let (space, ip) = keys::parse_network_and_ip(&pair.key)?;
-            let held = decode(&pair.key, &pair.value);
-            let held = held.unwrap_or_else(|_| AddressRecord::new_reservation(None));
-            let all = held.into_owners().into_iter();
-            Some(all.map(move |held| self.build_address_conflict(held, &space, ip)))
+            let record = decode(&pair.key, &pair.value)
+                .unwrap_or_else(|_| AddressRecord::new_reservation(None));
+            Some(
+                record
+                    .into_owners()
+                    .into_iter()
+                    .map(move |owner| self.build_address_conflict(owner, &space, ip)),
+            )
         };
-        let pairs = self.read_address_entries(places)?;
-        Ok(pairs.iter().filter_map(taken).flatten().collect())
+
+        let pairs = self.read_address_entries(lookups)?;
+        Ok(pairs.iter().filter_map(to_conflicts).flatten().collect())
     }
 
-    /// The holder of an address on a network's segment, with the address space that records it.
+    /// Returns the first owner of `ip` on a network's segment, with the address space in which it
+    /// is recorded.
     pub fn find_owner_on_segment(
         &self,
         network: &NetworkName,
         ip: IpAddr,
     ) -> Result<Option<(NetworkName, AddressRecord)>> {
         let spaces = self.network_address_spaces(network)?;
-        let mut found = self
+        let mut conflicts = self
             .find_address_owners(spaces.iter().map(|space| (space, ip)))?
             .into_iter();
-        Ok(found.next().map(|taken| (taken.network, taken.held)))
+        Ok(conflicts
+            .next()
+            .map(|conflict| (conflict.network, conflict.held)))
     }
 
-    /// The other address spaces of a network's segment.
+    /// Returns the address spaces of a network's segment, except the network itself.
     pub(super) fn sibling_address_spaces(&self, network: &NetworkName) -> Result<Vec<NetworkName>> {
-        let mut others = self.network_address_spaces(network)?;
-        others.retain(|space| space != network);
-        Ok(others)
+        let mut spaces = self.network_address_spaces(network)?;
+        spaces.retain(|space| space != network);
+        Ok(spaces)
     }
 
-    /// At most `room` conditions that the addresses to reserve are in none of these address spaces.
+    /// Builds comparisons that require `ips` to be absent from all of `spaces`. If that would take
+    /// more than `max_compares`, builds one comparison per address space instead.
     pub(super) fn build_absence_guards(
         &self,
-        others: &[NetworkName],
+        spaces: &[NetworkName],
         ips: &[IpAddr],
-        room: usize,
+        max_compares: usize,
     ) -> Result<Vec<Compare>> {
-        let each = ips
+        let checks: Vec<_> = ips
             .iter()
-            .flat_map(|ip| others.iter().map(|other| (*ip, other)));
-        let all: Vec<_> = each
+            .flat_map(|ip| spaces.iter().map(|space| (*ip, space)))
             .map(|(ip, space)| AddressUniquenessCheck {
                 space: space.clone(),
                 ip,
@@ -283,164 +319,189 @@ impl<'a> Registry<'a> {
                 claims: false,
             })
             .collect();
-        if all.len() > room {
-            self.build_space_unchanged_guards(&all)
+
+        if checks.len() > max_compares {
+            self.build_space_unchanged_guards(&checks)
         } else {
-            Ok(all
+            Ok(checks
                 .iter()
                 .map(AddressUniquenessCheck::absence_guard)
                 .collect())
         }
     }
 
-    /// Whether an attachment is in a network that is not of its segment.
+    /// Returns whether an attachment's network does not belong to the segment of the attachment's
+    /// link.
     pub(super) fn is_network_on_other_segment(&self, record: &AttachmentRecord) -> Result<bool> {
-        let own = default_address_space(record);
-        if own == record.network {
+        let default_space = default_address_space(record);
+        if default_space == record.network {
             return Ok(false);
         }
-        let (Some(network), Some(_)) = (&record.network, own) else {
+
+        let (Some(network), Some(_)) = (&record.network, default_space) else {
             return Ok(false);
         };
-        let all = self.link_address_spaces(&record.link, record.access_vlan())?;
-        Ok(!all.contains(network))
+
+        let spaces = self.link_address_spaces(&record.link, record.access_vlan())?;
+        Ok(!spaces.contains(network))
     }
 
-    /// Where else on their segments the new addresses could be. None if two of the records
-    /// would have the same one.
+    /// Returns a check for each new address in each other address space of its segment. Returns
+    /// `None` if two of the records would have the same address.
     fn sibling_addresses_to_check<'r>(
         &self,
-        fresh: &RecordsWithNewAddresses<'r>,
+        new_addresses: &RecordsWithNewAddresses<'r>,
     ) -> Result<Option<Vec<AddressUniquenessCheck<'r>>>> {
-        if fresh
+        if new_addresses
             .iter()
             .all(|(record, _)| Segment::from_attachment(record).is_none())
         {
             return Ok(Some(Vec::new()));
         }
+
         let networks = self.readable_networks()?;
-        let mut seen = HashSet::new();
-        let mut all = Vec::new();
-        for (record, ips) in fresh {
-            let (Some(own), Some(network)) = (Segment::from_attachment(record), &record.network)
+        let mut seen_addresses = HashSet::new();
+        let mut checks = Vec::new();
+        for (record, ips) in new_addresses {
+            let (Some(record_segment), Some(network)) =
+                (Segment::from_attachment(record), &record.network)
             else {
                 continue;
             };
-            let segment = self.canonical_segment(&own);
+
+            let segment = self.canonical_segment(&record_segment);
             let mut spaces = self.segment_address_spaces(&segment, &networks);
             let is_foreign = !spaces.contains(network);
-            // Under the name that the record has, by which it is given back.
-            let held = attachment_address_spaces(record);
-            let on_host = spaces
+
+            // Use the per-host space that is named after the link as the record spells it, because
+            // the address is later freed under that name.
+            let record_spaces = attachment_address_spaces(record);
+            let host_space = spaces
                 .iter()
-                .find(|one| *one != network && held.contains(*one));
-            let on_host = on_host.cloned();
+                .find(|space| *space != network && record_spaces.contains(*space))
+                .cloned();
             spaces.retain(|space| space != network);
+
             for ip in *ips {
-                if !seen.insert((segment.default_address_space(), *ip)) {
+                if !seen_addresses.insert((segment.default_address_space(), *ip)) {
                     return Ok(None);
                 }
-                all.extend(spaces.iter().map(|space| AddressUniquenessCheck {
+                checks.extend(spaces.iter().map(|space| AddressUniquenessCheck {
                     space: space.clone(),
                     ip: *ip,
                     record: Some(record),
-                    claims: is_foreign && on_host.as_ref() == Some(space),
+                    claims: is_foreign && host_space.as_ref() == Some(space),
                 }));
             }
         }
-        Ok(Some(all))
+        Ok(Some(checks))
     }
 
-    /// The conditions that the new addresses are not used elsewhere on their segments, if there is
-    /// `room` for them. None if two of the records would have the same address.
+    /// Builds the guards that keep the new addresses unique on their segments. If more than
+    /// `max_compares` comparisons would be needed, guards whole address spaces instead. Returns
+    /// `None` if two of the records would have the same address.
     pub(super) fn build_uniqueness_guards(
         &self,
-        fresh: &RecordsWithNewAddresses<'_>,
-        room: usize,
+        new_addresses: &RecordsWithNewAddresses<'_>,
+        max_compares: usize,
     ) -> Result<Option<AddressUniquenessGuards>> {
-        let Some(all) = self.sibling_addresses_to_check(fresh)? else {
+        let Some(checks) = self.sibling_addresses_to_check(new_addresses)? else {
             return Ok(None);
         };
-        if all.len() > room {
-            let compares = self.build_space_unchanged_guards(&all)?;
+
+        if checks.len() > max_compares {
+            let compares = self.build_space_unchanged_guards(&checks)?;
             let ops = Vec::new();
             return Ok(Some(AddressUniquenessGuards { compares, ops }));
         }
-        let mut alone = AddressUniquenessGuards::default();
-        for one in &all {
-            let key = one.key();
-            let seen = if one.may_accept_existing_record() {
+
+        let mut guards = AddressUniquenessGuards::default();
+        for check in &checks {
+            let key = check.key();
+            let existing = if check.may_accept_existing_record() {
                 self.read_versioned_address(&key)?
-                    .filter(|seen| one.is_compatible_with(&seen.held))
+                    .filter(|existing| check.is_compatible_with(&existing.held))
             } else {
                 None
             };
-            // An existing entry already belongs to this attachment.
-            if let Some(record) = one.record.filter(|_| one.claims && seen.is_none()) {
-                let held = AddressRecord {
+
+            // Write the entry only if it is missing: a compatible existing entry already belongs to
+            // this attachment.
+            if check.claims
+                && existing.is_none()
+                && let Some(record) = check.record
+            {
+                let entry = AddressRecord {
                     of: record.network.clone(),
                     ..AddressRecord::new_owned_by(&record.owner)
                 };
-                alone.ops.push(Op::put(key.clone(), encode(&held)?));
+                guards.ops.push(Op::put(key.clone(), encode(&entry)?));
             }
-            let missing = || one.absence_guard();
-            alone.compares.push(
-                seen.as_ref()
-                    .map_or_else(missing, VersionedAddressRecord::unchanged_guard),
-            );
+
+            guards.compares.push(match &existing {
+                Some(existing) => existing.unchanged_guard(),
+                None => check.absence_guard(),
+            });
         }
-        Ok(Some(alone))
+        Ok(Some(guards))
     }
 
-    /// One condition for each address space instead of each address: nothing in it has changed since it was read.
+    /// Builds one comparison per address space instead of per address, requiring that nothing in
+    /// the space has changed since it was read.
     fn build_space_unchanged_guards(
         &self,
-        all: &[AddressUniquenessCheck<'_>],
+        checks: &[AddressUniquenessCheck<'_>],
     ) -> Result<Vec<Compare>> {
-        let mut conditions = Vec::new();
-        let mut spaces: Vec<&NetworkName> = all.iter().map(|one| &one.space).collect();
+        let mut compares = Vec::new();
+        let mut spaces: Vec<&NetworkName> = checks.iter().map(|check| &check.space).collect();
         spaces.sort_unstable();
         spaces.dedup();
+
         for space in spaces {
             let prefix = keys::network_addresses_prefix(space);
-            let read = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
-            let taken = read
+            let response = self.kv.range(&RangeRequest::for_prefix(prefix.clone()))?;
+            let used_ips: HashSet<_> = response
                 .kvs
                 .iter()
-                .filter_map(|pair| keys::parse_network_and_ip(&pair.key));
-            let taken: HashSet<_> = taken.map(|(_, ip)| ip).collect();
-            let here = all.iter().filter(|one| one.space == *space);
-            for one in here {
-                let key = one.key();
-                if taken.contains(&one.ip)
+                .filter_map(|pair| keys::parse_network_and_ip(&pair.key))
+                .map(|(_, ip)| ip)
+                .collect();
+
+            for check in checks.iter().filter(|check| check.space == *space) {
+                let key = check.key();
+                if used_ips.contains(&check.ip)
                     && !self
                         .read_versioned_address(&key)?
-                        .is_some_and(|seen| one.is_compatible_with(&seen.held))
+                        .is_some_and(|existing| check.is_compatible_with(&existing.held))
                 {
-                    // This condition fails, and the caller then looks up the holder.
-                    return Ok(vec![one.absence_guard()]);
+                    // The address is in use. Return a comparison that fails, so that the caller
+                    // looks up the owner.
+                    return Ok(vec![check.absence_guard()]);
                 }
             }
-            conditions.push(prefix_unchanged_since_guard(prefix, read.revision));
+            compares.push(prefix_unchanged_since_guard(prefix, response.revision));
         }
-        Ok(conditions)
+        Ok(compares)
     }
 
-    /// The holder of one of the new addresses in another address space of its segment.
+    /// Returns the conflict for a new address that has an owner in another address space of its
+    /// segment, if any.
     pub(super) fn find_sibling_space_conflict(
         &self,
-        fresh: &RecordsWithNewAddresses<'_>,
+        new_addresses: &RecordsWithNewAddresses<'_>,
     ) -> Result<Option<AddressConflict>> {
-        for one in self
-            .sibling_addresses_to_check(fresh)?
+        for check in self
+            .sibling_addresses_to_check(new_addresses)?
             .into_iter()
             .flatten()
         {
-            let mut found = self
-                .find_address_owners([(&one.space, one.ip)].into_iter())?
+            let mut conflicts = self
+                .find_address_owners([(&check.space, check.ip)].into_iter())?
                 .into_iter();
-            if let Some(taken) = found.find(|taken| !one.is_compatible_with(&taken.held)) {
-                return Ok(Some(taken));
+            if let Some(conflict) =
+                conflicts.find(|conflict| !check.is_compatible_with(&conflict.held))
+            {
+                return Ok(Some(conflict));
             }
         }
         Ok(None)
@@ -451,22 +512,28 @@ fn default_address_space(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }
 
-/// The address spaces that may hold an attachment's addresses. The name of the link's space on this
-/// host omits the ports' default VLAN.
+/// Returns the address spaces that may hold an attachment's addresses. The link's per-host space is
+/// included with and without the VLAN, because its name omits the ports' default VLAN.
 pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
     let Some(network) = &record.network else {
         return BTreeSet::new();
     };
-    let mut all = BTreeSet::from([network.clone()]);
-    if let Some(own) = default_address_space(record).filter(|own| own != network) {
-        let plain = NetworkName::default_for_link(&record.link, None);
-        all.extend([own, plain].map(|one| one.with_host_suffix(&record.owner.host)));
+
+    let mut spaces = BTreeSet::from([network.clone()]);
+    if let Some(default_space) =
+        default_address_space(record).filter(|default_space| default_space != network)
+    {
+        let without_vlan = NetworkName::default_for_link(&record.link, None);
+        spaces.extend(
+            [default_space, without_vlan].map(|space| space.with_host_suffix(&record.owner.host)),
+        );
     }
-    all
+    spaces
 }
 
-/// For how many more conditions a reservation has room, with one left by which a client of a
-/// shared store bars a change that nobody answered for.
-pub(super) fn remaining_txn_compares(all: &ReservationTxn) -> usize {
-    (MAX_TXN_OPS - 1).saturating_sub(all.txn.compares.len() + all.read.len())
+/// Returns how many more comparisons fit into a reservation's transaction. One comparison is kept
+/// spare for the shared store's client, which uses it to fence off a change whose response was
+/// lost.
+pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
+    (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.read.len())
 }

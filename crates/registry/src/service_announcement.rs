@@ -1,5 +1,5 @@
-//! The keys under which services are announced, as etcd's Go client reads them (naming/endpoints).
-//! They are not below netpipe's prefix.
+//! The keys and values under which services are announced, in the format that etcd's Go client
+//! reads (naming/endpoints). These keys are outside netpipe's key prefix.
 
 use netpipe_store::LeaseId;
 

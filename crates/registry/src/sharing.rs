@@ -1,20 +1,22 @@
-//! What a network, bridge or tunnel records about those who asked for it after its creator.
+//! Records who else uses a network, bridge or tunnel besides its creator.
 
 use serde::{Deserialize, Serialize};
 
 use netpipe_spec::TopologyName;
 
-/// Compose services and Docker networks are not listed here, because their own records name what they use.
+/// The additional users of a shared network, bridge or tunnel. Compose services and Docker networks
+/// are not listed here, because their own records name the objects that they use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedObjectOwnership {
-    /// Whether a command has asked for it too, so that only a command removes it.
+    /// Whether a user has also added the object with a command, so that only a command removes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
-    /// Whether its creator has left it to other users, the last of which removes it.
+    /// Whether the object's creator has left it to other users. The last of those users removes the
+    /// object.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
-    /// The topologies that need it, but do not own it.
+    /// The topologies that need the object but do not own it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub topologies: Vec<TopologyName>,
 }

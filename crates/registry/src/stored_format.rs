@@ -1,6 +1,7 @@
-//! How records hold what the kernel's adapters tell. These types are the format on disk, which
-//! stays; serde copies between them and the adapters' types, whose fields may get other names:
-//! then `rename` keeps the old one here.
+//! The stored format of the kernel adapters' types, such as routes and addresses. These mirror
+//! types define the format on disk, which must not change. serde's `remote` copies between them and
+//! the adapters' types, so if an adapter's field is renamed, keep the stored name here with
+//! `#[serde(rename)]`.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,8 @@ use netpipe_sys::firewall::{self, BridgeAcceptRule, RouteAcceptRule, RuleSubnet}
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 use netpipe_sys::route::{Route, RouteWithIfName};
 
-/// Netlink attributes that are only handed on: kind, and value in hexadecimal.
+/// Netlink attributes that netpipe passes through without interpreting them: each attribute's type,
+/// and its value in hexadecimal.
 type RawNetlinkAttributes = Vec<(u16, String)>;
 
 #[derive(Serialize, Deserialize)]
@@ -63,7 +65,7 @@ struct StoredRoute {
     next_hop_id: Option<u32>,
 }
 
-/// A route of a target's main table.
+/// The stored form of a route in a target's main table.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Route")]
 struct StoredMainRoute {
@@ -195,7 +197,7 @@ fn deserialize_subnet<'de, D: Deserializer<'de>>(input: D) -> Result<RuleSubnet,
     RuleSubnet::new(IpNetwork::deserialize(input)?).map_err(D::Error::custom)
 }
 
-/// An adapter's type that records hold lists of.
+/// A kernel adapter's type that records store in lists, through its mirror type in this module.
 pub trait StoredFormat: Sized {
     fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error>;
     fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
@@ -237,23 +239,27 @@ impl<'de, T: StoredFormat> Deserialize<'de> for SerdeAdapter<T> {
     }
 }
 
-/// For `#[serde(with)]` on a list.
-pub fn serialize<T: StoredFormat, S: Serializer>(all: &[T], out: S) -> Result<S::Ok, S::Error> {
-    out.collect_seq(all.iter().map(SerdeAdapter))
+/// Serialises a list in its stored format, for use with `#[serde(with = "stored_format")]`.
+pub fn serialize<T: StoredFormat, S: Serializer>(items: &[T], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_seq(items.iter().map(SerdeAdapter))
 }
 
 pub fn deserialize<'de, T: StoredFormat, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Vec<T>, D::Error> {
-    let all = Vec::<SerdeAdapter<T>>::deserialize(input)?;
-    Ok(all.into_iter().map(|item| item.0).collect())
+    let items = Vec::<SerdeAdapter<T>>::deserialize(input)?;
+    Ok(items.into_iter().map(|item| item.0).collect())
 }
 
-/// Settings as the kernel has them, some of which a user's grammar would refuse.
+/// Deserialises sysctls whose values came from the kernel, including values that the parser for
+/// user input would reject.
 pub fn deserialize_raw_sysctls<'de, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Vec<Sysctl>, D::Error> {
     let texts = Vec::<String>::deserialize(input)?;
-    let all = texts.iter().map(|text| Sysctl::parse_saved(text));
-    all.collect::<Result<_, _>>().map_err(D::Error::custom)
+    texts
+        .iter()
+        .map(|text| Sysctl::parse_saved(text))
+        .collect::<Result<_, _>>()
+        .map_err(D::Error::custom)
 }

@@ -1,7 +1,7 @@
-//! The numbers that the tenants of a fabric have had.
+//! Tracks which tenant numbers a fabric has used, so that numbers are not reused too early.
 //!
-//! A tenant's number is its VNI. A host that is cut off from the store may still have a removed tenant, so a new
-//! tenant with the same number would get that tenant's packets.
+//! A tenant's number is its VNI. A host that is cut off from the store may still have a removed
+//! tenant, so a new tenant with the same number would receive the removed tenant's packets.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use crate::{MAX_CAS_ATTEMPTS, Registry, concurrent_change_error, keys};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
-/// The highest number of a tenant.
+/// The highest valid tenant number.
 pub const MAX_TENANT_NUMBER: u16 = 8191;
 
-/// The seconds after which a host whose agent still has its lease has heard of a removal. That is far more than a
-/// lease lasts and than two clocks may differ.
+/// The time after which every host whose agent still has its lease has learned of a tenant's
+/// removal. This is far longer than a lease lasts, and than clocks may differ.
 pub const REUSE_DELAY_SECS: u64 = 15 * 60;
 
-/// A set of numbers, which is stored as ranges.
+/// A set of tenant numbers, stored as a list of inclusive ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(u16, u16)>", into = "Vec<(u16, u16)>")]
 struct NumberSet(BTreeSet<u16>);
@@ -27,12 +27,12 @@ struct NumberSet(BTreeSet<u16>);
 impl From<Vec<(u16, u16)>> for NumberSet {
     fn from(mut ranges: Vec<(u16, u16)>) -> Self {
         ranges.sort_unstable();
-        let mut all = BTreeSet::new();
+        let mut numbers = BTreeSet::new();
         for (first, last) in ranges {
-            let next = all.last().map_or(1, |highest: &u16| *highest + 1);
-            all.extend(first.max(next)..=last.min(MAX_TENANT_NUMBER));
+            let next = numbers.last().map_or(1, |highest: &u16| *highest + 1);
+            numbers.extend(first.max(next)..=last.min(MAX_TENANT_NUMBER));
         }
-        Self(all)
+        Self(numbers)
     }
 }
 
@@ -52,10 +52,12 @@ impl From<NumberSet> for Vec<(u16, u16)> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedOrRetiredTenantNumbers {
     version: u32,
-    /// The numbers that no new tenant gets.
+    /// The numbers that must not be given to a new tenant.
     spent: NumberSet,
-    /// The spent numbers that no tenant had at the time `since`, in seconds since 1970.
+    /// The numbers in `spent` that no tenant had at the time `since`, and that are waiting to be
+    /// freed.
     cooling: NumberSet,
+    /// When `cooling` was filled, in seconds since 1970.
     since: u64,
 }
 
@@ -75,30 +77,31 @@ impl UsedOrRetiredTenantNumbers {
         self.spent.0.contains(&number)
     }
 
-    /// Notes that tenants have these numbers.
+    /// Records that tenants have these numbers.
     pub fn mark_used(&mut self, used: impl IntoIterator<Item = u16>) {
         for number in used
             .into_iter()
-            .filter(|one| (1..=MAX_TENANT_NUMBER).contains(one))
+            .filter(|number| (1..=MAX_TENANT_NUMBER).contains(number))
         {
             self.spent.0.insert(number);
             self.cooling.0.remove(&number);
         }
     }
 
-    /// Adds the numbers that another copy of the record has.
+    /// Marks as used all numbers that another copy of the record has used.
     pub fn merge(&mut self, other: &Self) {
         self.mark_used(other.spent.0.iter().copied());
     }
 
-    /// Spends the numbers that are given out next, but at most half of the free ones.
+    /// Marks the next `count` free numbers as used, but at most half of all free numbers.
     pub(super) fn skip_next_free(&mut self, count: usize) {
         let free = Vec::from_iter((1..=MAX_TENANT_NUMBER).filter(|number| !self.is_used(*number)));
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
 
-    /// Frees the numbers of removed tenants, once half of all are spent. That takes two calls, [`REUSE_DELAY_SECS`]
-    /// apart, and at the second one every host must follow the store.
+    /// Frees the numbers of removed tenants, once more than half of all numbers are used. This
+    /// takes two calls at least [`REUSE_DELAY_SECS`] apart, and at the second call every host must
+    /// be following the store.
     pub fn free_removed_tenant_numbers(
         &mut self,
         used: &BTreeSet<u16>,
@@ -106,11 +109,13 @@ impl UsedOrRetiredTenantNumbers {
         all_hosts_follow: impl FnOnce() -> Result<bool>,
     ) -> Result<()> {
         self.mark_used(used.iter().copied());
+
         let is_due =
             !self.cooling.0.is_empty() && now >= self.since.saturating_add(REUSE_DELAY_SECS);
         if is_due && all_hosts_follow()? {
             self.spent.0 = &self.spent.0 - &std::mem::take(&mut self.cooling.0);
         }
+
         if self.cooling.0.is_empty() && self.spent.0.len() > usize::from(MAX_TENANT_NUMBER / 2) {
             (self.cooling.0, self.since) = (&self.spent.0 - used, now);
         }
@@ -125,7 +130,7 @@ impl Registry<'_> {
             .unwrap_or_default())
     }
 
-    /// Changes the record by compare-and-swap.
+    /// Applies `change` to the record of tenant numbers, retrying by compare-and-swap.
     pub fn update_tenant_numbers(
         &self,
         change: impl Fn(&mut UsedOrRetiredTenantNumbers) -> Result<()>,
@@ -137,11 +142,12 @@ impl Registry<'_> {
                 Some(pair) => crate::record::decode(&key, &pair.value)?,
                 None => UsedOrRetiredTenantNumbers::default(),
             };
+
             let mut after = before.clone();
             change(&mut after)?;
-            let same =
-                Compare::mod_revision_equals(key.clone(), pair.map_or(0, |it| it.mod_revision));
-            let txn = Txn::when([same]).then([Op::put(key.clone(), encode(&after)?)]);
+            let unchanged =
+                Compare::mod_revision_equals(key.clone(), pair.map_or(0, |pair| pair.mod_revision));
+            let txn = Txn::when([unchanged]).then([Op::put(key.clone(), encode(&after)?)]);
             if after == before || self.kv.txn(&txn)?.succeeded {
                 return Ok(());
             }
@@ -164,17 +170,20 @@ mod tests {
                 .unwrap();
             [1, 2, 3].map(|number| numbers.is_used(number))
         };
+
         recycle(&mut numbers, &[1, 2, 3], 0, true);
         recycle(&mut numbers, &[], REUSE_DELAY_SECS, true);
         assert_eq!(
             recycle(&mut numbers, &[], 2 * REUSE_DELAY_SECS, true),
             [true; 3]
         );
+
         numbers.mark_used(1..=MAX_TENANT_NUMBER);
         let start = 3 * REUSE_DELAY_SECS;
         assert_eq!(recycle(&mut numbers, &[2], start, true), [true; 3]);
-        // A host has come back with tenant 3, and tenant 2 was removed too recently.
+        // A returning host brings back tenant 3, and tenant 2 was removed too recently to be freed.
         assert_eq!(recycle(&mut numbers, &[3], start + 1, true), [true; 3]);
+
         let end = start + REUSE_DELAY_SECS;
         assert_eq!(recycle(&mut numbers, &[], end, false), [true; 3]);
         assert_eq!(recycle(&mut numbers, &[], end, true), [false, true, true]);

@@ -12,51 +12,52 @@ use netpipe_base::Result;
 use netpipe_spec::HexBytes32;
 use netpipe_store::Kv;
 
-/// The number of removals that are remembered. A host that was removed before those is still unknown to the fabric,
-/// but is not told why.
+/// The maximum number of host removals kept. A host that was removed earlier is still rejected as
+/// unknown, but without the reason.
 const MAX_REMOVED_HOSTS: usize = 1024;
 
-/// A host that has left or was removed. The record's key has the digest of the host's key, which is never admitted
-/// again.
+/// The record of a host that has left or was removed. The record's key contains the digest of the
+/// host's public key, which is never accepted again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRemovalRecord {
     pub version: u32,
     pub name: String,
-    /// The host's last address.
+    /// The host's last known address.
     pub address: Option<IpAddr>,
-    /// Seconds since 1970.
+    /// When the host was removed, in seconds since 1970.
     pub at: u64,
 }
 
-/// The removed hosts by the digests of their keys.
+/// The removed hosts, by the digest of their public key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedHosts(pub BTreeMap<HexBytes32, HostRemovalRecord>);
 
 impl RemovedHosts {
     pub fn read(kv: &dyn Kv) -> Result<Self> {
-        let all = kv.get_prefix(&keys::removed_hosts_prefix())?;
+        let pairs = kv.get_prefix(&keys::removed_hosts_prefix())?;
         Ok(Self::from_key_values(
-            all.iter().map(|it| (&it.key[..], &it.value)),
+            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
         ))
     }
 
-    /// Other keys, and records that cannot be read, are left out.
+    /// Builds the list from key-value pairs, skipping other keys and unreadable records.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
-        let all = pairs.filter_map(|(key, value)| {
+        let removals = pairs.filter_map(|(key, value)| {
             Some((
                 keys::parse_removed_host_digest(key)?,
                 decode(key, value.as_ref()).ok()?,
             ))
         });
-        Self(all.collect())
+        Self(removals.collect())
     }
 
-    /// Forgets the oldest removals if there are too many, and returns their keys.
+    /// Drops the oldest removals beyond `MAX_REMOVED_HOSTS`, and returns their key digests.
     pub fn evict_oldest(&mut self) -> Vec<HexBytes32> {
-        let mut all = Vec::from_iter(self.0.iter().map(|(key, record)| (record.at, *key)));
-        all.sort_unstable();
-        all.truncate(all.len().saturating_sub(MAX_REMOVED_HOSTS));
-        let oldest = Vec::from_iter(all.into_iter().map(|(_, key)| key));
+        let mut by_age = Vec::from_iter(self.0.iter().map(|(key, record)| (record.at, *key)));
+        by_age.sort_unstable();
+        by_age.truncate(by_age.len().saturating_sub(MAX_REMOVED_HOSTS));
+
+        let oldest = Vec::from_iter(by_age.into_iter().map(|(_, key)| key));
         self.0.retain(|key, _| !oldest.contains(key));
         oldest
     }
@@ -66,18 +67,19 @@ impl RemovedHosts {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRecord {
     pub version: u32,
-    /// The digest of the certificate of the CA that all hosts are to use.
+    /// The digest of the certificate of the CA that all hosts must use.
     pub digest: HexBytes32,
-    /// The manager that made this CA; none for the first CA.
+    /// The manager that created this CA. `None` for the fabric's first CA.
     pub maker: Option<String>,
-    /// The keys of the hosts that may have this CA's key: all that have been managers since it was made.
+    /// The key digests of the hosts that may have this CA's private key: every host that has been a
+    /// manager since the CA was created.
     pub holders: BTreeSet<HexBytes32>,
-    /// Whether the CA is to be replaced.
+    /// Whether the CA is due to be replaced.
     pub due: bool,
 }
 
 impl CaRecord {
-    /// The state of a fabric that has no such record yet.
+    /// Returns the CA state of a fabric that has no CA record yet, and so still uses its first CA.
     pub fn initial(fabric: &FabricRecord) -> Self {
         Self {
             version: RECORD_VERSION,
@@ -109,10 +111,11 @@ mod tests {
             };
             (HexBytes32::sha256(&at.to_be_bytes()), record)
         };
-        let mut all = RemovedHosts((0..MAX_REMOVED_HOSTS as u64 + 2).map(entry).collect());
-        assert_eq!(all.evict_oldest(), [entry(0).0, entry(1).0]);
+
+        let mut removed = RemovedHosts((0..MAX_REMOVED_HOSTS as u64 + 2).map(entry).collect());
+        assert_eq!(removed.evict_oldest(), [entry(0).0, entry(1).0]);
         assert_eq!(
-            (all.evict_oldest(), all.0.len()),
+            (removed.evict_oldest(), removed.0.len()),
             (Vec::new(), MAX_REMOVED_HOSTS)
         );
     }

@@ -1,4 +1,4 @@
-//! The tunnels of a host: their records, and the store's part of making and removing them.
+//! The records of a host's tunnels, and the store operations for listing and deleting them.
 
 use std::net::IpAddr;
 
@@ -20,8 +20,8 @@ use netpipe_spec::{
 };
 use netpipe_store::{KeyValue, Op, Txn};
 
-/// The text between host and name in a tunnel's mark. No attachment's mark has it: those end with a
-/// slash and the name of an interface.
+/// The text between the host and the name in a tunnel's owner mark. An attachment's mark cannot be
+/// confused with it, because that mark ends with a slash and an interface name.
 const OWNER_MARK_INFIX: &str = "tunnel:";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,15 +31,16 @@ pub struct TunnelRecord {
     pub name: IfName,
     pub state: RecordState,
     pub boot_id: String,
-    /// The cookie of the host's own namespace; zero if not known.
+    /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
     pub store: StoreId,
     #[serde(flatten)]
     #[serde(rename = "wire")]
     pub encap: TunnelEncapParams,
-    /// The local address that netpipe chose at first, if none was given: the tunnel then follows the
-    /// host's address. Earlier releases did not record this, and their tunnels keep theirs.
+    /// The local address that netpipe chose initially, if the user gave no `--local`. Such a tunnel
+    /// follows changes of the host's address. Earlier releases did not record this, so their
+    /// tunnels keep their address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub chosen_local: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -47,16 +48,16 @@ pub struct TunnelRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mac: Option<Mac>,
     pub mtu: u32,
-    /// Its first MTU, if a VLAN tag or a further peer has lowered that.
+    /// The tunnel's original MTU, if a VLAN tag or an additional peer has since lowered `mtu`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
-    /// Whether GRE packets that are too large for the path are fragmented, and not dropped.
+    /// Whether GRE packets that exceed the path MTU are fragmented instead of dropped.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub fragments: bool,
-    /// Whether it consists of ports of Open vSwitch, and not of links.
+    /// Whether the tunnel consists of Open vSwitch ports instead of kernel links.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub ovs: bool,
-    /// That switch's database, if the command has named one.
+    /// The address of the Open vSwitch database, if the command specified it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ovs_db: Option<OvsdbRemote>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -65,7 +66,8 @@ pub struct TunnelRecord {
     pub vlan: Option<VlanId>,
     #[serde(skip_serializing_if = "VlanEdits::is_empty", default)]
     pub vlans: VlanEdits,
-    /// That bridge's MTU before it was lowered to the tunnel's.
+    /// The bridge's MTU before it was lowered to the tunnel's MTU. `None` if this tunnel did not
+    /// lower it.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mtu: Option<u32>,
     #[serde(default)]
@@ -74,10 +76,11 @@ pub struct TunnelRecord {
     pub routes: Vec<IpNetwork>,
     #[serde(default)]
     pub peers: Vec<IpAddr>,
-    /// Whether it is being removed: a crash then leaves it to be finished.
+    /// Whether the tunnel is being removed. After a crash, the removal is finished.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub removing: bool,
-    /// The tunnel's earlier settings while it is being changed. After a crash, they tell what is left to remove.
+    /// The tunnel's previous settings during a change. After a crash, they show what remains to be
+    /// removed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -87,29 +90,31 @@ pub struct TunnelRecord {
 }
 
 impl TunnelRecord {
-    /// The other ends: hosts, or a multicast group.
+    /// Returns the tunnel's remote endpoints: hosts, or a multicast group.
     pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
         self.encap.remote.iter().chain(&self.peers).copied()
     }
 
     pub fn has_remote(&self, host: IpAddr) -> bool {
-        self.remotes().any(|known| known == host)
+        self.remotes().any(|remote| remote == host)
     }
 
-    /// Whether it has a bridge port for each of several hosts. Those ports are isolated from each other,
-    /// so no frame circles. The kernel's VXLAN reaches all hosts by one port.
+    /// Returns whether the tunnel has a separate bridge port for each of several hosts. These ports
+    /// are isolated from each other, so that frames cannot loop. The kernel's VXLAN needs no mesh,
+    /// because one port reaches all hosts.
     pub fn is_mesh(&self) -> bool {
         !self.peers.is_empty() && (self.ovs || self.encap.kind != TunnelKind::Vxlan)
     }
 
-    /// Each of its links or ports, as a tunnel of its own. The first has the tunnel's name.
+    /// Splits the tunnel into one record per link or port. The first record has the tunnel's name.
     pub fn per_link_records(&self) -> Vec<Self> {
         let mut first = self.clone();
         if !self.is_mesh() {
             return vec![first];
         }
+
         first.peers.clear();
-        let further = self.peers.iter().filter_map(|peer| {
+        let peer_links = self.peers.iter().filter_map(|peer| {
             let mut link = first.clone();
             link.name = peer_link_name(self.name.as_str(), *peer).parse().ok()?;
             link.encap.remote = Some(*peer);
@@ -123,10 +128,11 @@ impl TunnelRecord {
             });
             Some(link)
         });
-        [first.clone()].into_iter().chain(further).collect()
+
+        [first.clone()].into_iter().chain(peer_links).collect()
     }
 
-    /// This record, and the one that it replaces during a change.
+    /// Returns this record and, during a change, the record that it replaces.
     pub fn current_and_replaced(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.replaces.as_deref())
     }
@@ -137,16 +143,21 @@ impl TunnelRecord {
             .any(|link| link.name.as_str() == name)
     }
 
-    /// The recorded VLANs of its ports, on a bridge with the usual default VLAN.
+    /// Returns the recorded VLANs of the tunnel's ports, assuming that the bridge's default VLAN is
+    /// 1. Returns `None` if no VLANs are recorded.
     pub fn port_vlans(&self) -> Option<PortVlans> {
-        let default = Some(VlanId::DEFAULT);
-        let edited = || {
+        if let Some(vlan) = self.vlan {
+            return Some(PortVlans::for_access_port(vlan));
+        }
+        if self.vlans.is_empty() {
+            return None;
+        }
+
+        let default_pvid = Some(VlanId::DEFAULT);
+        Some(
             self.vlans
-                .applied_to(PortVlans::from_default_pvid(default), default)
-        };
-        self.vlan
-            .map(PortVlans::for_access_port)
-            .or_else(|| (!self.vlans.is_empty()).then(edited))
+                .applied_to(PortVlans::from_default_pvid(default_pvid), default_pvid),
+        )
     }
 
     pub fn owner_id(&self) -> String {
@@ -157,16 +168,18 @@ impl TunnelRecord {
         format_owner_mark(Some(self.store), &self.owner_id())
     }
 
-    /// The group that its link is made in, and leaves when it is marked: what proves before
-    /// whose it is. The kernel takes no alias in the message that makes a link
-    /// (`rtnl_create_link` in net/core/rtnetlink.c), and layer 3 tunnels have no MAC to choose.
+    /// Returns the interface group in which the tunnel's link is created. The group proves
+    /// ownership until the link gets its owner mark and leaves the group. The kernel accepts no
+    /// alias in the message that creates a link (`rtnl_create_link` in net/core/rtnetlink.c), and
+    /// layer 3 tunnels have no MAC to identify them.
     pub fn creation_group(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
-        // Away from the groups of `link::find_unused_group`, which are deleted as a whole.
+        // Stay clear of the groups that `link::find_unused_group` picks, whose links are deleted
+        // all at once.
         0x6e74_0000 | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
     }
 
-    /// The life cycle in its fields, as for ports and routes.
+    /// Returns the tunnel's state in the lifecycle form that ports and direct routes use.
     pub fn as_lifecycle(&self) -> RecordLifecycle {
         RecordLifecycle {
             state: self.state,
@@ -192,25 +205,26 @@ impl KeyedRecord for TunnelRecord {
     }
 
     fn host_addresses(&self) -> Vec<HostAddress> {
-        let holder = HostLinkId::new(&self.host, HostLinkKind::Tunnel, &self.name);
-        holder.to_host_addresses(self.addresses.iter().copied())
+        let link_id = HostLinkId::new(&self.host, HostLinkKind::Tunnel, &self.name);
+        link_id.to_host_addresses(self.addresses.iter().copied())
     }
 }
 
-/// The name of a mesh's link to one of its peers.
+/// Returns the name of a mesh tunnel's link to one peer.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
     format!("{}-{digest:.6}", &tunnel[..tunnel.floor_char_boundary(8)])
 }
 
-/// The tunnel that the rest of a mark, behind the host, names.
+/// Extracts the tunnel's name from the part of an owner mark that follows the host.
 pub fn parse_name_from_mark(owner: &str) -> Option<&str> {
     owner
         .strip_prefix(OWNER_MARK_INFIX)
         .filter(|name| !name.contains('/'))
 }
 
-/// Whether a mark is a tunnel's, of any host and store: no interface has such a name.
+/// Returns whether an owner mark is a tunnel's, from any host and store. No interface name contains
+/// the colon of `tunnel:`, so attachment marks never match.
 pub fn is_tunnel_mark(mark: &str) -> bool {
     mark.rsplit('/')
         .next()
@@ -219,18 +233,20 @@ pub fn is_tunnel_mark(mark: &str) -> bool {
 }
 
 impl Registry<'_> {
-    /// The tunnels of this host, each that cannot be read with its name for itself.
+    /// Returns this host's tunnels. Each unreadable record yields a separate error, with the
+    /// tunnel's name.
     pub fn tunnel_record_results(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
         let prefix = keys::one_host_tunnels_prefix(self.host);
-        let named = |pair: &KeyValue| {
+        let name_in_key = |pair: &KeyValue| {
             let name = pair.key.get(prefix.len()..).unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()
         };
+
         let pairs = self.kv.get_prefix(&prefix)?;
-        let each = pairs.iter();
-        let each =
-            each.map(|pair| decode_and_verify_key(pair).map_err(|error| (named(pair), error)));
-        Ok(each.collect())
+        Ok(pairs
+            .iter()
+            .map(|pair| decode_and_verify_key(pair).map_err(|error| (name_in_key(pair), error)))
+            .collect())
     }
 
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
@@ -241,7 +257,7 @@ impl Registry<'_> {
             .collect())
     }
 
-    /// The readable tunnels of every host of the store.
+    /// Returns the readable tunnel records of all hosts in the store.
     pub fn tunnels_of_all_hosts(&self) -> Result<Vec<TunnelRecord>> {
         let pairs = self.kv.get_prefix(&keys::all_hosts_tunnels_prefix())?;
         Ok(pairs
@@ -254,32 +270,35 @@ impl Registry<'_> {
         self.get_record(&keys::tunnel_key(self.host, name))
     }
 
-    /// Forgets a tunnel; the caller holds its lock and the bridge's. Another one that found the
-    /// bridge's MTU as this one had lowered it inherits what the MTU was before.
+    /// Deletes a tunnel's record. The caller must hold the locks of the tunnel and its bridge. If
+    /// another tunnel was added after this tunnel lowered the bridge's MTU, that tunnel inherits
+    /// the record of the original MTU.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
-        let heir = |other: &TunnelRecord| {
+        let is_heir = |other: &TunnelRecord| {
             other.name != record.name
                 && other.bridge == record.bridge
-                // One that had nothing to lower found it lowered already.
+                // A tunnel without `bridge_mtu` found the bridge's MTU already lowered.
                 && other.bridge_mtu.is_none_or(|mtu| mtu == record.mtu)
         };
-        let others = match record.bridge_mtu {
+        let tunnels = match record.bridge_mtu {
             Some(_) => self.tunnels()?,
             None => Vec::new(),
         };
-        let heirs = others.into_iter().filter(heir);
+        let heirs = tunnels.into_iter().filter(is_heir);
+
         let mut txn = Txn::unconditional([Op::delete(record.key())]);
-        let mut read = Vec::new();
+        let mut guards = Vec::new();
         if let Some(other) = heirs.max_by_key(|other| other.bridge_mtu) {
-            read.push(RecordGuard::new(other.key(), &other)?);
+            guards.push(RecordGuard::new(other.key(), &other)?);
             let after = TunnelRecord {
                 bridge_mtu: record.bridge_mtu,
                 ..other
             };
             txn.success.push(Op::put(after.key(), encode(&after)?));
         }
+
         self.commit_with_address_ops(
-            &read,
+            &guards,
             txn,
             host_address_diff_ops(Some(record), None)?,
             DiskSyncMode::Now,

@@ -1,4 +1,4 @@
-//! The index from the far ends of veth pairs to the attachments that own them.
+//! The index from the peer end of each veth pair to the attachment that owns the pair.
 
 use crate::record::{AddressRecord, AttachmentId, AttachmentRecord, decode, encode};
 use crate::{Registry, keys};
@@ -19,31 +19,37 @@ pub(super) fn build_update_ops(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
 ) -> Result<Vec<Op>> {
-    let old = before.and_then(peer_index_key);
-    let new = peer_index_key(after);
+    let old_key = before.and_then(peer_index_key);
+    let new_key = peer_index_key(after);
+
     let mut ops = Vec::new();
-    if let Some(new) = &new {
-        let held = AddressRecord::new_owned_by(&after.owner);
-        ops.push(Op::put(new.clone(), encode(&held)?));
+    if let Some(new_key) = &new_key {
+        let entry = AddressRecord::new_owned_by(&after.owner);
+        ops.push(Op::put(new_key.clone(), encode(&entry)?));
     }
-    ops.extend(old.filter(|old| Some(old) != new.as_ref()).map(Op::delete));
+    ops.extend(
+        old_key
+            .filter(|old_key| Some(old_key) != new_key.as_ref())
+            .map(Op::delete),
+    );
     Ok(ops)
 }
 
 impl Registry<'_> {
-    /// The attachments whose far ends are in a target, each with the far end's name.
+    /// Returns the attachments whose veth peer is in `target`, each with the peer's interface name.
     pub fn veth_peers_in_target(&self, target: &Target) -> Result<Vec<(IfName, AttachmentId)>> {
         let prefix = keys::target_veth_peers_prefix(self.host, target);
-        let mut found = Vec::new();
+        let mut peers = Vec::new();
         for pair in self.kv.get_prefix(&prefix)? {
             let entry: AddressRecord = decode(&pair.key, &pair.value)?;
             let name = String::from_utf8_lossy(&pair.key[prefix.len()..]).parse()?;
-            found.extend(entry.owner.map(|owner| (name, owner)));
+            peers.extend(entry.owner.map(|owner| (name, owner)));
         }
-        Ok(found)
+        Ok(peers)
     }
 
-    /// The attachments themselves. One that cannot be read is its own target's to tell of.
+    /// Returns the records of the attachments whose veth peer is in `target`. Unreadable records
+    /// are skipped, because commands on their own target report them.
     pub fn attachments_with_peer_in(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let mut records = Vec::new();
         for (_, owner) in self.veth_peers_in_target(target)? {
@@ -52,17 +58,18 @@ impl Registry<'_> {
         Ok(records)
     }
 
-    /// The attachments of all hosts that are veth pairs between two targets.
+    /// Returns the IDs of the attachments, on all hosts, that are veth pairs between two targets.
     pub fn list_veth_owners(&self) -> Result<Vec<AttachmentId>> {
-        let entries = self
-            .kv
-            .get_prefix(&keys::all_veth_peers_prefix())?
-            .into_iter();
-        let entries = entries.filter_map(|it| decode::<AddressRecord>(&it.key, &it.value).ok());
-        Ok(entries.filter_map(|entry| entry.owner).collect())
+        let pairs = self.kv.get_prefix(&keys::all_veth_peers_prefix())?;
+        Ok(pairs
+            .iter()
+            .filter_map(|pair| decode::<AddressRecord>(&pair.key, &pair.value).ok())
+            .filter_map(|entry| entry.owner)
+            .collect())
     }
 
-    /// The entry of a record's far end, with its revision, if that is still this record's.
+    /// Returns the key and revision of the index entry for a record's veth peer, if that entry
+    /// still names this record.
     pub(super) fn find_peer_index_entry(
         &self,
         record: &AttachmentRecord,
@@ -73,8 +80,9 @@ impl Registry<'_> {
         let Some(pair) = self.kv.get(&key)? else {
             return Ok(None);
         };
+
         let entry: AddressRecord = decode(&pair.key, &pair.value)?;
-        let own = entry.owner.as_ref() == Some(&record.owner);
-        Ok(own.then_some((key, pair.mod_revision)))
+        let is_own_entry = entry.owner.as_ref() == Some(&record.owner);
+        Ok(is_own_entry.then_some((key, pair.mod_revision)))
     }
 }

@@ -1,4 +1,5 @@
-//! All services with their backends, and the decision which backends get new connections.
+//! The catalog of all services with their backends, and the rule for which backends get new
+//! connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use netpipe_base::Result;
 use netpipe_spec::BackendHealth;
 use netpipe_store::Kv;
 
-/// Whether a backend gets new connections from this host, or else why not.
+/// Whether a backend gets new connections from this host (`Healthy`), or else the reason why not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendState {
@@ -28,7 +29,8 @@ pub enum BackendState {
 }
 
 impl BackendState {
-    /// The state of an attachment whose host may be drained or unreachable; none if it is no backend.
+    /// Returns the state of a backend, given whether its host is drained or unreachable. Returns
+    /// `None` if the attachment is not a backend.
     pub fn from_attachment(
         record: &AttachmentRecord,
         is_drained: bool,
@@ -70,12 +72,14 @@ impl BackendState {
 /// One service with its backends on all hosts.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceWithBackends {
-    /// None if the store has lost it, until a backend's host gives it back.
+    /// The service's record. `None` if the store has lost it, until a backend's host republishes
+    /// it.
     pub record: Option<ServiceRecord>,
     pub backends: Vec<AttachmentRecord>,
 }
 
-/// All that a store has about services. Reading it costs as much as all attachments, so no start of a container does.
+/// Everything that a store holds about services. Building the catalog reads every attachment
+/// record, so starting a container never does that.
 #[derive(Debug, Clone, Default)]
 pub struct ServiceCatalog {
     pub services: BTreeMap<ServiceId, ServiceWithBackends>,
@@ -84,39 +88,42 @@ pub struct ServiceCatalog {
 }
 
 impl ServiceCatalog {
-    /// A store without services costs one small read.
+    /// Reads the catalog. For a store without services, this takes only one small read.
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let mut pairs = kv.get_prefix(&keys::services_ports_and_drains_prefix())?;
         if !pairs.is_empty() {
             pairs.extend(kv.get_prefix(&keys::all_attachments_prefix())?);
         }
         Ok(Self::from_key_values(
-            pairs.iter().map(|it| (&it.key[..], &it.value)),
+            pairs.iter().map(|pair| (&pair.key[..], &pair.value)),
         ))
     }
 
-    /// From the keys behind [`keys::services_ports_and_drains_prefix`] and [`keys::all_attachments_prefix`]. Unreadable records are
-    /// left out.
+    /// Builds the catalog from the pairs under [`keys::services_ports_and_drains_prefix`] and
+    /// [`keys::all_attachments_prefix`]. Unreadable records are skipped.
     pub fn from_key_values<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
-        let mut all = Self::default();
-        let attachments = keys::all_attachments_prefix();
+        let mut catalog = Self::default();
+        let attachments_prefix = keys::all_attachments_prefix();
+
         for (key, value) in pairs {
             let value = value.as_ref();
-            if key.starts_with(&attachments) {
-                all.add_backend(key, value);
+            if key.starts_with(&attachments_prefix) {
+                catalog.add_backend(key, value);
             } else if let Some(name) = keys::parse_tenant_and_service_name(key) {
                 if let Ok(record) = decode(key, value) {
-                    all.services.entry(name).or_default().record = Some(record);
+                    catalog.services.entry(name).or_default().record = Some(record);
                 }
             } else if let Some(host) = keys::parse_drained_host(key) {
-                all.drained.extend(decode(key, value).map(|it| (host, it)));
+                catalog
+                    .drained
+                    .extend(decode(key, value).map(|drain| (host, drain)));
             } else if key == keys::fabric_ports_key() {
-                all.ports = decode::<FabricPortsRecord>(key, value)
+                catalog.ports = decode::<FabricPortsRecord>(key, value)
                     .unwrap_or_default()
                     .ports;
             }
         }
-        all
+        catalog
     }
 
     fn add_backend(&mut self, key: &[u8], value: &[u8]) {
@@ -129,7 +136,7 @@ impl ServiceCatalog {
         }
     }
 
-    /// The state of a backend, as a host sees it that does not reach these other hosts.
+    /// Returns the state of a backend, as seen by a host that cannot reach the `unreachable` hosts.
     pub fn backend_state(
         &self,
         backend: &AttachmentRecord,
@@ -143,13 +150,15 @@ impl ServiceCatalog {
 }
 
 impl AttachmentRecord {
-    /// The attachment in a key and its value, if it is a backend. Other attachments are not decoded.
+    /// Decodes an attachment's record if the attachment is a backend. Other attachments are not
+    /// decoded.
     pub fn decode_if_backend(key: &[u8], value: &[u8]) -> Option<Self> {
         let record = AttachmentFilter::Services.decode_if_matches(key, value);
         record.filter(|record| record.backend.is_some())
     }
 
-    /// Whether its record lets it have new connections. Its host may still be drained or unreachable.
+    /// Returns whether the record allows the backend to get new connections. Its host may still be
+    /// drained or unreachable.
     pub fn is_healthy_backend(&self) -> bool {
         BackendState::from_attachment(self, false, false) == Some(BackendState::Healthy)
     }

@@ -1,4 +1,5 @@
-//! The records of services. docs/design/records.md has the reasons.
+//! The records of services, their backends, fabric-wide ports and host drains.
+//! docs/design/records.md explains the design.
 
 mod catalog;
 mod port_claims;
@@ -17,49 +18,54 @@ use serde::{Deserialize, Serialize};
 use crate::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, NetworkName, PortProtocol, ServiceName, TenantName};
 
-/// A service of a tenant. Its addresses are reserved in that network, and stay while it has no backend.
+/// A tenant's service. Its addresses are reserved in `network`, and stay reserved even while the
+/// service has no backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRecord {
     pub version: u32,
     pub network: NetworkName,
-    /// At most one of each family.
+    /// The service's virtual addresses, at most one per address family.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A service as its backends record it. They have a copy of the [`ServiceRecord`], so a change of one backend needs
-/// no other record, and a host can give the service back to a restored store.
+/// A service as stored in the record of each backend. It copies the addresses of the
+/// [`ServiceRecord`], so that changing one backend needs no other record, and a host can republish
+/// the service to a restored store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNameAndVips {
     pub name: ServiceName,
-    /// Empty in a draft, until the service is claimed.
+    /// The service's virtual addresses. Empty in a draft record, until the service has been
+    /// claimed.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
 }
 
-/// The part of an attachment's record that makes it a backend.
+/// The part of an attachment's record that makes the attachment a service backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
-    /// Not empty. The attachment's published ports belong to the first.
+    /// The backend's services, never empty. The attachment's published ports belong to the first
+    /// service.
     pub services: Vec<ServiceNameAndVips>,
     pub health: BackendHealth,
 }
 
 impl BackendRecord {
-    /// A healthy backend of services that have yet to be claimed; none without services.
+    /// Creates a healthy backend of services that have yet to be claimed. Returns `None` if `names`
+    /// is empty.
     pub fn from_service_names(names: &[ServiceName]) -> Option<Self> {
-        let draft = |name: &ServiceName| ServiceNameAndVips {
+        let unclaimed_service = |name: &ServiceName| ServiceNameAndVips {
             name: name.clone(),
             addresses: Vec::new(),
         };
         (!names.is_empty()).then(|| Self {
-            services: names.iter().map(draft).collect(),
+            services: names.iter().map(unclaimed_service).collect(),
             health: BackendHealth::Healthy,
         })
     }
 }
 
 impl AttachmentRecord {
-    /// The services that it is a backend of.
+    /// Returns the services for which the attachment is a backend.
     pub fn services(&self) -> impl Iterator<Item = &ServiceNameAndVips> {
         self.backend.iter().flat_map(|backend| &backend.services)
     }
@@ -68,32 +74,37 @@ impl AttachmentRecord {
         Vec::from_iter(self.services().map(|service| service.name.clone()))
     }
 
-    /// Its services with their tenant, in the same order.
+    /// Returns the attachment's services with their tenant, in the same order as `services`.
     pub fn service_ids(&self) -> impl Iterator<Item = ServiceId> {
         let names = self.services().map(|service| service.name.clone());
         self.tenant.iter().cloned().cycle().zip(names)
     }
 
-    /// Makes it a backend of exactly these services. It keeps its health, and the addresses of those that it has.
+    /// Makes the attachment a backend of exactly these services. Keeps its health, and the
+    /// addresses of services that it already has.
     pub fn set_services(&mut self, names: &[ServiceName]) {
-        let mut wanted = BackendRecord::from_service_names(names);
-        if let Some(wanted) = &mut wanted {
-            wanted.health = self.backend_health().unwrap_or_default();
-            for service in &mut wanted.services {
-                if let Some(known) = self.services().find(|it| it.name == service.name) {
-                    service.addresses.clone_from(&known.addresses);
+        let mut backend = BackendRecord::from_service_names(names);
+        if let Some(backend) = &mut backend {
+            backend.health = self.backend_health().unwrap_or_default();
+            for service in &mut backend.services {
+                if let Some(existing) = self
+                    .services()
+                    .find(|existing| existing.name == service.name)
+                {
+                    service.addresses.clone_from(&existing.addresses);
                 }
             }
         }
-        self.backend = wanted.map(Box::new);
+
+        self.backend = backend.map(Box::new);
     }
 
-    /// None if it is no backend.
+    /// Returns the backend's health, or `None` if the attachment is not a backend.
     pub fn backend_health(&self) -> Option<BackendHealth> {
         self.backend.as_ref().map(|backend| backend.health)
     }
 
-    /// Has no effect unless it is a backend or has a listing.
+    /// Sets the health of the attachment's backend and discovery listing, where these exist.
     pub fn set_health(&mut self, health: BackendHealth) {
         if let Some(listing) = &mut self.listing {
             listing.health = health;
@@ -103,13 +114,14 @@ impl AttachmentRecord {
         }
     }
 
-    /// The service whose backends share its published ports.
+    /// Returns the service whose backends share the attachment's published ports, which is its
+    /// first service.
     pub fn published_ports_service(&self) -> Option<&ServiceName> {
         self.services().next().map(|service| &service.name)
     }
 }
 
-/// Ports that every host opens for a service.
+/// A range of ports that every host of the fabric publishes for a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricServicePortRange {
     pub tenant: TenantName,
@@ -118,20 +130,22 @@ pub struct FabricServicePortRange {
     pub ports: RangeInclusive<u16>,
 }
 
-/// All ports on every host. They are one record, so two services that want one port meet in one compare-and-swap.
+/// All ports that are published on every host. They are stored in a single record, so that two
+/// services claiming the same port conflict in one compare-and-swap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricPortsRecord {
     pub version: u32,
     pub ports: Vec<FabricServicePortRange>,
 }
 
-/// A host whose backends get no new connections.
+/// Marks a host as drained: its backends get no new connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostDrainRecord {
     pub version: u32,
-    /// Seconds since 1970.
+    /// When the drain began, in seconds since 1970.
     pub since: u64,
-    /// The boot whose shutdown began the drain. The host ends such a drain when it has booted again.
+    /// The ID of the boot whose shutdown began the drain, if any. The host ends such a drain after
+    /// its next boot.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub boot: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! The ports on every host, one by one, and their record.
+//! Tracks which service has claimed each port that is published on every host, and converts the
+//! claims from and to their record.
 
 use std::collections::BTreeMap;
 
@@ -9,55 +10,62 @@ use netpipe_base::Result;
 use netpipe_spec::{PortMapping, PortProtocol, TenantName};
 use netpipe_store::{Compare, Op, Txn};
 
-/// The service of each port that every host opens.
+/// The service that has claimed each port published on every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FabricPortClaims(pub BTreeMap<(PortProtocol, u16), ServiceId>);
 
 impl FabricPortClaims {
-    /// The most ports of a fabric. Each of them is an element for each backend, in a router on every host.
+    /// The maximum number of ports published on every host. Each port takes one map element per
+    /// backend, in a router on every host.
     pub const MAX_PORTS: usize = 1024;
 
-    /// Those of these ports that are for every host.
+    /// Returns the claims of `service` for the `fabric:` ports among `ports`.
     pub fn from_published_ports(service: &ServiceId, ports: &[PortMapping]) -> Self {
-        let each = |one: &PortMapping| {
-            let protocol = one.protocol;
-            one.host_ports().map(move |port| (protocol, port))
+        let single_ports = |mapping: &PortMapping| {
+            let protocol = mapping.protocol;
+            mapping.host_ports().map(move |port| (protocol, port))
         };
-        let all = ports.iter().filter(|one| one.fabric).flat_map(each);
-        Self(all.map(|port| (port, service.clone())).collect())
+        let fabric_ports = ports
+            .iter()
+            .filter(|mapping| mapping.fabric)
+            .flat_map(single_ports);
+        Self(fabric_ports.map(|port| (port, service.clone())).collect())
     }
 
-    /// The ports that these attachments ask for. Of two services with one port, the first has it.
+    /// Returns the claims that these attachments request. If two services request the same port,
+    /// the first gets it.
     pub fn from_backends<'r>(records: impl IntoIterator<Item = &'r AttachmentRecord>) -> Self {
-        let mut all = Self::default();
+        let mut claims = Self::default();
         for record in records.into_iter().filter(|record| !record.detaching) {
             if let Some(service) = record.published_ports_service_id() {
-                all.add_unclaimed(Self::from_published_ports(&service, &record.publish));
+                claims.add_unclaimed(Self::from_published_ports(&service, &record.publish));
             }
         }
-        all
+        claims
     }
 
-    /// A record that something else has written may have any size, so its entries count only up to a bound.
+    /// Expands a stored record into single claims. The number of claims is capped, because another
+    /// program may have written a record of any size.
     pub fn from_record(record: &FabricPortsRecord) -> Self {
-        let each = |one: &FabricServicePortRange| {
-            let protocol = one.protocol;
-            let service = (one.tenant.clone(), one.service.clone());
-            let ports = one.ports.clone();
+        let single_claims = |range: &FabricServicePortRange| {
+            let protocol = range.protocol;
+            let service = (range.tenant.clone(), range.service.clone());
+            let ports = range.ports.clone();
             ports.map(move |port| ((protocol, port), service.clone()))
         };
-        let all = record.ports.iter().flat_map(each);
-        Self(all.take(2 * Self::MAX_PORTS).collect())
+
+        let claims = record.ports.iter().flat_map(single_claims);
+        Self(claims.take(2 * Self::MAX_PORTS).collect())
     }
 
     pub fn to_record(&self) -> FabricPortsRecord {
         let mut ports: Vec<FabricServicePortRange> = Vec::new();
         for (&(protocol, port), (tenant, service)) in &self.0 {
-            let goes_on = |last: &&mut FabricServicePortRange| {
+            let is_extended_by_port = |last: &&mut FabricServicePortRange| {
                 (last.protocol, &last.tenant, &last.service) == (protocol, tenant, service)
                     && last.ports.end().checked_add(1) == Some(port)
             };
-            match ports.last_mut().filter(goes_on) {
+            match ports.last_mut().filter(is_extended_by_port) {
                 Some(last) => last.ports = *last.ports.start()..=port,
                 None => ports.push(FabricServicePortRange {
                     tenant: tenant.clone(),
@@ -67,18 +75,21 @@ impl FabricPortClaims {
                 }),
             }
         }
-        let version = RECORD_VERSION;
-        FabricPortsRecord { version, ports }
+
+        FabricPortsRecord {
+            version: RECORD_VERSION,
+            ports,
+        }
     }
 
-    /// Adds those of the other ports that are free.
+    /// Adds the claims of `other` for ports that are not claimed yet.
     pub fn add_unclaimed(&mut self, other: Self) {
         for (port, service) in other.0 {
             self.0.entry(port).or_insert(service);
         }
     }
 
-    /// Those that `other` lacks, or has for another service.
+    /// Returns the claims that `other` lacks, or has for a different service.
     #[must_use]
     pub fn difference(mut self, other: &Self) -> Self {
         self.0
@@ -91,10 +102,12 @@ impl FabricPortClaims {
     }
 
     pub fn has_tenant(&self, tenant: &TenantName) -> bool {
-        self.0.values().any(|(own, _)| own == tenant)
+        self.0
+            .values()
+            .any(|(claim_tenant, _)| claim_tenant == tenant)
     }
 
-    /// Whether one of them is among these ports of a host.
+    /// Returns whether any claimed port is among the host ports of `publish`.
     pub fn overlaps(&self, publish: &PortMapping) -> bool {
         let (first, last) = publish.host_ports().into_inner();
         let range = (publish.protocol, first)..=(publish.protocol, last);
@@ -103,7 +116,8 @@ impl FabricPortClaims {
 }
 
 impl AttachmentRecord {
-    /// The service whose backends share its published ports, with the tenant.
+    /// Returns the tenant and name of the service whose backends share the attachment's published
+    /// ports.
     pub fn published_ports_service_id(&self) -> Option<ServiceId> {
         self.tenant
             .clone()
@@ -111,12 +125,12 @@ impl AttachmentRecord {
     }
 
     pub fn has_fabric_ports(&self) -> bool {
-        self.publish.iter().any(|one| one.fabric)
+        self.publish.iter().any(|mapping| mapping.fabric)
     }
 }
 
 impl Registry<'_> {
-    /// The ports on every host, and the condition that they are still the same.
+    /// Returns the stored port claims, and a comparison that holds while they are unchanged.
     pub fn read_port_claims(&self) -> Result<(FabricPortClaims, Compare)> {
         let key = keys::fabric_ports_key();
         let Some(pair) = self.kv.get(&key)? else {
@@ -126,14 +140,19 @@ impl Registry<'_> {
         Ok((claims, Compare::value_equals(key, pair.value)))
     }
 
-    /// Returns false if another process has changed them since they were read.
-    pub fn replace_port_claims(&self, as_read: Compare, claims: &FabricPortClaims) -> Result<bool> {
+    /// Stores `claims`. Returns `false` if the comparison `unchanged` fails, because another
+    /// process changed the claims after they were read.
+    pub fn replace_port_claims(
+        &self,
+        unchanged: Compare,
+        claims: &FabricPortClaims,
+    ) -> Result<bool> {
         let change = if claims.is_empty() {
             Op::delete(keys::fabric_ports_key())
         } else {
             Op::put(keys::fabric_ports_key(), encode(&claims.to_record())?)
         };
-        let txn = Txn::when([as_read]).then([change]);
+        let txn = Txn::when([unchanged]).then([change]);
         Ok(self.kv.txn(&txn)?.succeeded)
     }
 }
@@ -150,19 +169,23 @@ mod tests {
 
     #[test]
     fn the_record_joins_consecutive_ports_of_one_service() {
-        let mut all = parse_claims("api", "fabric:80-81:80-81 fabric:82:9 fabric:83:9/udp 84:9");
-        all.add_unclaimed(parse_claims("web", "fabric:82-83:82-83 fabric:65535:1"));
-        let record = all.to_record();
-        let shown = record.ports.iter();
-        let shown = shown.map(|it| format!("{} {:?}/{}", it.service, it.ports, it.protocol));
+        let mut claims = parse_claims("api", "fabric:80-81:80-81 fabric:82:9 fabric:83:9/udp 84:9");
+        claims.add_unclaimed(parse_claims("web", "fabric:82-83:82-83 fabric:65535:1"));
+
+        let record = claims.to_record();
+        let ranges = record
+            .ports
+            .iter()
+            .map(|range| format!("{} {:?}/{}", range.service, range.ports, range.protocol));
         assert_eq!(
-            Vec::from_iter(shown).join(", "),
+            Vec::from_iter(ranges).join(", "),
             "api 80..=82/tcp, web 83..=83/tcp, web 65535..=65535/tcp, api 83..=83/udp"
         );
-        assert_eq!(FabricPortClaims::from_record(&record), all);
-        assert!(all.overlaps(&"127.0.0.1:70-80:70-80".parse().unwrap()));
-        assert!(!all.overlaps(&"80:80/udp".parse().unwrap()));
-        let missing = parse_claims("web", "fabric:82-83:82-83").difference(&all);
+        assert_eq!(FabricPortClaims::from_record(&record), claims);
+
+        assert!(claims.overlaps(&"127.0.0.1:70-80:70-80".parse().unwrap()));
+        assert!(!claims.overlaps(&"80:80/udp".parse().unwrap()));
+        let missing = parse_claims("web", "fabric:82-83:82-83").difference(&claims);
         assert_eq!(missing, parse_claims("web", "fabric:82:82"));
     }
 }

@@ -1,4 +1,5 @@
-//! Creates and removes services. A service's record and the reservations of its addresses change together.
+//! Creates and removes services. A service's record and the reservations of its addresses always
+//! change in the same transaction.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,10 +24,11 @@ use netpipe_store::{Compare, Op, RangeRequest, Revision, Txn};
 /// A service's tenant and name.
 pub type ServiceId = (TenantName, ServiceName);
 
-/// The services that one transaction removes. Each has a record and two addresses.
+/// The maximum number of services removed in one transaction. Each service has a record and up to
+/// two addresses.
 const MAX_SERVICES_PER_TXN: usize = MAX_TXN_OPS / 4;
 
-/// A readable service, and the revision of its key.
+/// A readable service record, with the revision at which its key was last modified.
 struct StoredService {
     id: ServiceId,
     record: ServiceRecord,
@@ -46,18 +48,20 @@ impl BackendsByService {
 }
 
 impl ServiceRecord {
-    /// The record of a service with these addresses, if one of the tenant's networks has them all.
+    /// Builds the record of a service with these addresses. Returns `None` unless one of the
+    /// tenant's routed networks contains all of them.
     pub fn from_addresses(
         networks: &NamedNetworkSpecs,
         tenant: &TenantName,
         addresses: &[IpAddr],
     ) -> Option<Self> {
         let (network, _) = networks.iter().find(|(_, spec)| {
-            let has = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
+            let contains_ip = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
             spec.tenant.as_ref() == Some(tenant)
                 && spec.router_bypass_reason().is_none()
-                && addresses.iter().all(has)
+                && addresses.iter().all(contains_ip)
         })?;
+
         (!addresses.is_empty()).then(|| Self {
             version: RECORD_VERSION,
             network: network.clone(),
@@ -71,7 +75,7 @@ impl AddressRecord {
         Self::new_reservation(Some(ReservationNote::format_for_service(name)))
     }
 
-    /// The name of the service that has this address.
+    /// Returns the name of the service that the address is reserved for, if any.
     pub fn service_name(&self) -> Option<&str> {
         match ReservationNote::from(self.note.as_deref()?) {
             ReservationNote::Service(name) if self.owner.is_none() => Some(name),
@@ -89,13 +93,13 @@ impl Registry<'_> {
         self.get_decoded(&keys::service_key(tenant, name))
     }
 
-    /// The readable services of all tenants.
+    /// Returns the readable services of all tenants.
     pub fn services(&self) -> Result<BTreeMap<ServiceId, ServiceRecord>> {
-        let all = self.list_readable_records(
+        let services = self.list_readable_records(
             &keys::services_ports_and_drains_prefix(),
             keys::parse_tenant_and_service_name,
         )?;
-        Ok(all.into_iter().collect())
+        Ok(services.into_iter().collect())
     }
 
     fn stored_services(&self) -> Result<Vec<StoredService>> {
@@ -103,41 +107,44 @@ impl Registry<'_> {
             .kv
             .get_prefix(&keys::services_ports_and_drains_prefix())?
             .into_iter();
-        let all = pairs.filter_map(|pair| {
+        let services = pairs.filter_map(|pair| {
             Some(StoredService {
                 id: keys::parse_tenant_and_service_name(&pair.key)?,
                 record: decode(&pair.key, &pair.value).ok()?,
                 revision: pair.mod_revision,
             })
         });
-        Ok(all.collect())
+        Ok(services.collect())
     }
 
-    /// This host's readable backends, in one read that no local copy takes part in.
+    /// Returns this host's readable backends, from a single read of the store that does not use the
+    /// local copy.
     pub fn local_backends(&self) -> Result<Vec<AttachmentRecord>> {
         let pairs = self
             .kv
             .get_prefix(&keys::one_host_attachments_prefix(self.host))?
             .into_iter();
-        let all =
+        let backends =
             pairs.filter_map(|pair| AttachmentRecord::decode_if_backend(&pair.key, &pair.value));
-        Ok(all.collect())
+        Ok(backends.collect())
     }
 
-    /// The drained hosts.
+    /// Returns the drain records by host name.
     pub fn drained_hosts(&self) -> Result<BTreeMap<String, HostDrainRecord>> {
-        let all =
+        let drains =
             self.list_readable_records(&keys::drained_hosts_prefix(), keys::parse_drained_host)?;
-        Ok(all.into_iter().collect())
+        Ok(drains.into_iter().collect())
     }
 
-    /// Reads the attachments of all hosts. One that is being replaced still counts, because it may come back.
+    /// Reads the attachments of all hosts, and groups the backends by service. An attachment that
+    /// is being replaced still counts, because it may be restored.
     pub fn backends_by_service(&self) -> Result<BackendsByService> {
-        let read = self
+        let response = self
             .kv
             .range(&RangeRequest::for_prefix(keys::all_attachments_prefix()))?;
+
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in read
+        for pair in response
             .kvs
             .iter()
             .filter(|pair| may_be_service_backend(&pair.value))
@@ -145,30 +152,32 @@ impl Registry<'_> {
             let Ok(record) = decode::<AttachmentRecord>(&pair.key, &pair.value) else {
                 continue;
             };
-            let both = [&record].into_iter().chain(record.replaces.as_deref());
-            for id in both.flat_map(AttachmentRecord::service_ids) {
+            let current_and_replaced = [&record].into_iter().chain(record.replaces.as_deref());
+            for id in current_and_replaced.flat_map(AttachmentRecord::service_ids) {
                 by_service.entry(id).or_default().push(record.owner.clone());
             }
         }
+
         Ok(BackendsByService {
-            revision: read.revision,
+            revision: response.revision,
             by_service,
         })
     }
 
-    /// Writes a new service and reserves its addresses. Returns false if the service exists, an address is taken, or
-    /// the network is gone.
+    /// Writes a new service and reserves its addresses. Returns `false` if the service already
+    /// exists, an address is in use, or the network has been deleted.
     pub fn add_service(&self, (tenant, name): &ServiceId, record: &ServiceRecord) -> Result<bool> {
         let key = keys::service_key(tenant, name);
-        let network = Compare::key_exists(keys::network_key(&record.network));
-        let mut txn = Txn::when([Compare::key_missing(key.clone()), network]);
+        let network_exists = Compare::key_exists(keys::network_key(&record.network));
+        let mut txn = Txn::when([Compare::key_missing(key.clone()), network_exists]);
         txn.success.push(Op::put(key, encode(record)?));
+
         for ip in &record.addresses {
             let key = keys::address_key(&record.network, *ip);
             match self.read_versioned_address(&key)? {
-                // The reservation has outlived the record.
-                Some(seen) if seen.held.service_name() == Some(name.as_str()) => {
-                    txn.compares.push(seen.unchanged_guard());
+                // The service's reservation still exists although its record was lost, so reuse it.
+                Some(entry) if entry.held.service_name() == Some(name.as_str()) => {
+                    txn.compares.push(entry.unchanged_guard());
                 }
                 Some(_) => return Ok(false),
                 None => txn.compares.push(Compare::key_missing(key.clone())),
@@ -178,99 +187,124 @@ impl Registry<'_> {
                 encode(&AddressRecord::new_service_reservation(name))?,
             ));
         }
+
         self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
-    /// Removes the chosen services that have no backends but `gone`, and returns them.
+    /// Removes the services that match `predicate` and have no backends other than
+    /// `removed_backends`. Returns the removed services.
     ///
-    /// The removal fails and is decided again if any attachment was written meanwhile. An attachment that is written
-    /// after it finds its service missing, and gives it back.
+    /// If any attachment is written meanwhile, the transaction fails and the decision is made
+    /// again. An attachment that is written after the removal finds its service missing, and
+    /// recreates the service.
     pub fn remove_unused_services(
         &self,
-        is_meant: impl Fn(&ServiceId, &ServiceRecord) -> bool,
-        gone: &[AttachmentId],
+        predicate: impl Fn(&ServiceId, &ServiceRecord) -> bool,
+        removed_backends: &[AttachmentId],
     ) -> Result<Vec<(ServiceId, ServiceRecord)>> {
         let mut removed = Vec::new();
         'again: for _ in 0..MAX_CAS_ATTEMPTS {
-            let mut all = self.stored_services()?;
-            all.retain(|one| is_meant(&one.id, &one.record));
-            if all.is_empty() {
+            let mut services = self.stored_services()?;
+            services.retain(|service| predicate(&service.id, &service.record));
+            if services.is_empty() {
                 return Ok(removed);
             }
+
             let backends = self.backends_by_service()?;
-            all.retain(|one| {
+            services.retain(|service| {
                 backends
-                    .for_service(&one.id)
+                    .for_service(&service.id)
                     .iter()
-                    .all(|it| gone.contains(it))
+                    .all(|backend| removed_backends.contains(backend))
             });
-            for part in all.chunks(MAX_SERVICES_PER_TXN) {
-                let no_new =
+
+            for batch in services.chunks(MAX_SERVICES_PER_TXN) {
+                let unchanged =
                     prefix_unchanged_since_guard(keys::all_attachments_prefix(), backends.revision);
-                if !self.delete_services(part, Txn::when([no_new]))? {
+                if !self.delete_services(batch, Txn::when([unchanged]))? {
                     continue 'again;
                 }
-                removed.extend(part.iter().map(|one| (one.id.clone(), one.record.clone())));
+                removed.extend(
+                    batch
+                        .iter()
+                        .map(|service| (service.id.clone(), service.record.clone())),
+                );
             }
             return Ok(removed);
         }
         Err(concurrent_change_error())
     }
 
-    /// Adds the removal of services to a transaction, and runs it.
-    fn delete_services(&self, all: &[StoredService], mut txn: Txn) -> Result<bool> {
-        for one in all {
-            let (tenant, name) = &one.id;
+    /// Adds the deletion of `services` and their reservations to `txn`, and commits it. Returns
+    /// whether it committed.
+    fn delete_services(&self, services: &[StoredService], mut txn: Txn) -> Result<bool> {
+        for service in services {
+            let (tenant, name) = &service.id;
             let key = keys::service_key(tenant, name);
             txn.compares
-                .push(Compare::mod_revision_equals(key.clone(), one.revision));
+                .push(Compare::mod_revision_equals(key.clone(), service.revision));
             txn.success.push(Op::delete(key));
-            for ip in &one.record.addresses {
-                let seen =
-                    self.read_versioned_address(&keys::address_key(&one.record.network, *ip))?;
-                if let Some(seen) = seen.filter(|it| it.held.service_name() == Some(name.as_str()))
+
+            for ip in &service.record.addresses {
+                let entry =
+                    self.read_versioned_address(&keys::address_key(&service.record.network, *ip))?;
+                if let Some(entry) =
+                    entry.filter(|entry| entry.held.service_name() == Some(name.as_str()))
                 {
-                    txn.compares.push(seen.unchanged_guard());
-                    txn.success.push(seen.into_end_reservation_op()?);
+                    txn.compares.push(entry.unchanged_guard());
+                    txn.success.push(entry.into_end_reservation_op()?);
                 }
             }
         }
+
         self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
-    /// Frees the addresses that are reserved for a service which does not have them, and returns them.
+    /// Frees the addresses that are reserved for a service whose record does not list them. Returns
+    /// the freed addresses.
     pub fn free_orphan_service_addresses(&self) -> Result<Vec<(NetworkName, IpAddr)>> {
-        let read = self.kv.range(&RangeRequest::for_prefix(
+        let response = self.kv.range(&RangeRequest::for_prefix(
             keys::services_ports_and_drains_prefix(),
         ))?;
         let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in &read.kvs {
+        for pair in &response.kvs {
             if let Some((_, name)) = keys::parse_tenant_and_service_name(&pair.key) {
                 let record = decode::<ServiceRecord>(&pair.key, &pair.value).ok();
                 by_name.entry(name.to_string()).or_default().push(record);
             }
         }
+
         let mut freed = Vec::new();
-        for (network, ip, held) in self.used_address_results(None)?.into_iter().flatten() {
-            let Some(name) = held.service_name() else {
+        for (network, ip, reservation) in self.used_address_results(None)?.into_iter().flatten() {
+            let Some(name) = reservation.service_name() else {
                 continue;
             };
-            // An unreadable record may have any address.
-            let may_have = |record: &Option<ServiceRecord>| {
-                let has = |it: &ServiceRecord| it.network == network && it.addresses.contains(&ip);
-                record.as_ref().is_none_or(has)
+
+            // Keep the address if a service of that name is unreadable, because its record may list
+            // any address.
+            let may_list_address = |record: &Option<ServiceRecord>| {
+                let lists_address = |service: &ServiceRecord| {
+                    service.network == network && service.addresses.contains(&ip)
+                };
+                record.as_ref().is_none_or(lists_address)
             };
-            if by_name.get(name).into_iter().flatten().any(may_have) {
+            if by_name
+                .get(name)
+                .into_iter()
+                .flatten()
+                .any(may_list_address)
+            {
                 continue;
             }
-            let seen = self.read_versioned_address(&keys::address_key(&network, ip))?;
-            if let Some(seen) = seen.filter(|seen| seen.held == held) {
-                let no_new = prefix_unchanged_since_guard(
+
+            let entry = self.read_versioned_address(&keys::address_key(&network, ip))?;
+            if let Some(entry) = entry.filter(|entry| entry.held == reservation) {
+                let unchanged = prefix_unchanged_since_guard(
                     keys::services_ports_and_drains_prefix(),
-                    read.revision,
+                    response.revision,
                 );
-                let txn = Txn::when([no_new, seen.unchanged_guard()])
-                    .then([seen.into_end_reservation_op()?]);
+                let txn = Txn::when([unchanged, entry.unchanged_guard()])
+                    .then([entry.into_end_reservation_op()?]);
                 freed.extend(
                     self.commit_txn(&txn, DiskSyncMode::Now)?
                         .then_some((network, ip)),
@@ -280,56 +314,69 @@ impl Registry<'_> {
         Ok(freed)
     }
 
-    /// Gives a store that has lost changes the services of a host's backends back, where their addresses are free.
-    /// If the host knows the lost state, its other services follow: their backends may be on a host that has not
-    /// returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
-    pub fn republish_services(&self, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
-        let mut own = BTreeMap::new();
-        let mut others = BTreeMap::new();
-        for (key, value) in known.pairs {
-            if let Some(id) = keys::parse_tenant_and_service_name(key).filter(|_| knows_all) {
-                others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
+    /// Republishes the services of this host's backends to a store that has lost changes, where
+    /// their addresses are free. Returns the number of changes.
+    ///
+    /// If the host knows the lost state, it also republishes the other services that it knows.
+    /// Their backends may be on a host that has not returned yet, and no container may get their
+    /// addresses meanwhile.
+    pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
+        let knows_lost_state = snapshot
+            .restored
+            .map_or(snapshot.is_whole, |record| record.is_outdated);
+        let mut own_services = BTreeMap::new();
+        let mut other_services = BTreeMap::new();
+        for (key, value) in snapshot.pairs {
+            if knows_lost_state && let Some(id) = keys::parse_tenant_and_service_name(key) {
+                other_services
+                    .extend(decode(key, value).map(|record: ServiceRecord| (id, record.addresses)));
             } else if let Some(record) = AttachmentRecord::decode_if_backend(key, value) {
                 let addresses = record.services().map(|service| service.addresses.clone());
-                own.extend(record.service_ids().zip(addresses));
+                own_services.extend(record.service_ids().zip(addresses));
             }
         }
+
         let is_superseded = |old: &StoredService| {
-            let differs = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| {
+            let conflicts = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| {
                 if *id == old.id {
                     *addresses != old.record.addresses
                 } else {
                     id.0 == old.id.0 && addresses.iter().any(|ip| old.record.addresses.contains(ip))
                 }
             };
-            knows_all && old.revision <= known.position && own.iter().any(differs)
+            knows_lost_state
+                && old.revision <= snapshot.position
+                && own_services.iter().any(conflicts)
         };
-        let mut count = self.remove_displaced_services(is_superseded)?;
-        if knows_all {
-            count += self.republish_drains(known)?;
+
+        let mut change_count = self.remove_displaced_services(is_superseded)?;
+        if knows_lost_state {
+            change_count += self.republish_drains(snapshot)?;
         }
-        if own.is_empty() && others.is_empty() {
-            return Ok(count);
+
+        if own_services.is_empty() && other_services.is_empty() {
+            return Ok(change_count);
         }
+
         let networks = self.readable_networks()?;
         let stored = self.services()?;
-        let wanted = own.into_iter().chain(others);
-        for (id, addresses) in wanted.filter(|(id, _)| !stored.contains_key(id)) {
+        let known_services = own_services.into_iter().chain(other_services);
+        for (id, addresses) in known_services.filter(|(id, _)| !stored.contains_key(id)) {
             if let Some(record) = ServiceRecord::from_addresses(&networks, &id.0, &addresses) {
-                count += usize::from(self.add_service(&id, &record)?);
+                change_count += usize::from(self.add_service(&id, &record)?);
             }
         }
-        Ok(count)
+        Ok(change_count)
     }
 
-    /// Gives back this host's drain or its end, and the drains of the hosts that cannot speak for themselves yet.
-    fn republish_drains(&self, known: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        let own = keys::drained_host_key(known.host);
+    /// Republishes this host's drain, or the end of that drain. Also republishes the drains of
+    /// enrolled hosts whose agents are not running yet, and so cannot do it themselves.
+    fn republish_drains(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
+        let own_key = keys::drained_host_key(snapshot.host);
         let mut ops = Vec::new();
-        for (key, value) in known.pairs {
+        for (key, value) in snapshot.pairs {
             if let Some(host) = keys::parse_drained_host(key)
-                && (*key == own
+                && (*key == own_key
                     || self.kv.get(&keys::running_agent_key(&host))?.is_none()
                         && self.kv.get(&keys::node_enrolment_key(&host))?.is_some())
                 && self.kv.get(key)?.is_none()
@@ -337,43 +384,55 @@ impl Registry<'_> {
                 ops.push(Op::put(key.clone(), value.clone()));
             }
         }
-        let ended = self
-            .kv
-            .get(&own)?
-            .filter(|it| known.is_newer_than_stored(it) && !known.pairs.contains_key(&own));
-        ops.extend(ended.map(|it| Op::delete(it.key)));
+
+        let ended_drain = self.kv.get(&own_key)?.filter(|pair| {
+            snapshot.is_newer_than_stored(pair) && !snapshot.pairs.contains_key(&own_key)
+        });
+        ops.extend(ended_drain.map(|pair| Op::delete(pair.key)));
+
         for op in &ops {
             self.kv.txn(&Txn::unconditional([op.clone()]))?;
         }
         Ok(ops.len())
     }
 
-    /// Removes the services of a backup whose address or network another has got since. They would take its packets.
+    /// Removes restored services whose address or network has since gone to another owner, whose
+    /// packets they would otherwise intercept. Also removes services for which `is_superseded`
+    /// holds.
     fn remove_displaced_services(
         &self,
         is_superseded: impl Fn(&StoredService) -> bool,
     ) -> Result<usize> {
-        let all = self.stored_services()?;
-        if all.is_empty() {
+        let services = self.stored_services()?;
+        if services.is_empty() {
             return Ok(0);
         }
+
         let networks = self.readable_networks()?;
-        let taken = self.used_address_results(None)?.into_iter().flatten();
-        let taken: BTreeMap<_, _> = taken.map(|(name, ip, held)| ((name, ip), held)).collect();
+        let used_addresses: BTreeMap<_, _> = self
+            .used_address_results(None)?
+            .into_iter()
+            .flatten()
+            .map(|(network, ip, record)| ((network, ip), record))
+            .collect();
+
         let mut count = 0;
-        for one in all {
-            let (tenant, name) = &one.id;
-            let record = &one.record;
-            let is_its = |ip: &IpAddr| {
-                let held = taken.get(&(record.network.clone(), *ip));
-                held.is_some_and(|it| {
-                    it.service_name() == Some(name.as_str()) && it.rival.is_none()
+        for service in services {
+            let (tenant, name) = &service.id;
+            let record = &service.record;
+            let is_reserved_for_service = |ip: &IpAddr| {
+                let reservation = used_addresses.get(&(record.network.clone(), *ip));
+                reservation.is_some_and(|reservation| {
+                    reservation.service_name() == Some(name.as_str()) && reservation.rival.is_none()
                 })
             };
-            let place = ServiceRecord::from_addresses(&networks, tenant, &record.addresses);
-            let is_whole = place.as_ref() == Some(record) && record.addresses.iter().all(is_its);
-            if !is_whole || is_superseded(&one) {
-                count += usize::from(self.delete_services(&[one], Txn::default())?);
+
+            let expected_record =
+                ServiceRecord::from_addresses(&networks, tenant, &record.addresses);
+            let is_intact = expected_record.as_ref() == Some(record)
+                && record.addresses.iter().all(is_reserved_for_service);
+            if !is_intact || is_superseded(&service) {
+                count += usize::from(self.delete_services(&[service], Txn::default())?);
             }
         }
         Ok(count)
@@ -426,6 +485,7 @@ mod tests {
         let (_directory, kv) = open_temp_store();
         let registry = Registry::new(&kv, "h");
         let backend = sample_backend();
+
         assert!(
             registry
                 .add_service(&service_id("api"), &sample_service())
@@ -436,18 +496,22 @@ mod tests {
                 .add_service(&service_id("web"), &sample_service())
                 .unwrap()
         );
+
         let stored = registry.stored_services().unwrap();
         let revision = registry.backends_by_service().unwrap().revision;
         assert!(registry.reserve_attachments(&[&backend]).unwrap());
-        let no_new = Txn::when([prefix_unchanged_since_guard(
+        let unchanged = Txn::when([prefix_unchanged_since_guard(
             keys::all_attachments_prefix(),
             revision,
         )]);
-        assert!(!registry.delete_services(&stored, no_new).unwrap());
-        let removed = |gone: &[AttachmentId]| registry.remove_unused_services(|_, _| true, gone);
-        assert_eq!(removed(&[]).unwrap(), []);
+        assert!(!registry.delete_services(&stored, unchanged).unwrap());
+
+        let remove_unused = |removed_backends: &[AttachmentId]| {
+            registry.remove_unused_services(|_, _| true, removed_backends)
+        };
+        assert_eq!(remove_unused(&[]).unwrap(), []);
         assert_eq!(
-            removed(&[backend.owner]).unwrap(),
+            remove_unused(&[backend.owner]).unwrap(),
             [(service_id("api"), sample_service())]
         );
         assert_eq!(kv.get_prefix(&keys::all_addresses_prefix()).unwrap(), []);
@@ -462,22 +526,25 @@ mod tests {
                 .add_service(&service_id("old"), &sample_service())
                 .unwrap()
         );
+
         let key = keys::attachment_key(&sample_backend().owner);
-        let known = LocalRecordSnapshot {
+        let snapshot = LocalRecordSnapshot {
             host: "h",
             pairs: &[(key, encode(&sample_backend()).unwrap())].into(),
             is_whole: true,
             position: 0,
             restored: None,
         };
-        assert_eq!(registry.republish_services(&known).unwrap(), 0);
+
+        assert_eq!(registry.republish_services(&snapshot).unwrap(), 0);
+
         kv.delete(&keys::address_key(
             &sample_service().network,
             SERVICE_IP.into(),
         ))
         .unwrap();
-        assert_eq!(registry.republish_services(&known).unwrap(), 2);
-        let all = registry.services().unwrap();
-        assert_eq!(all, [(service_id("api"), sample_service())].into());
+        assert_eq!(registry.republish_services(&snapshot).unwrap(), 2);
+        let services = registry.services().unwrap();
+        assert_eq!(services, [(service_id("api"), sample_service())].into());
     }
 }
