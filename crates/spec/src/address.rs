@@ -1,4 +1,4 @@
-//! Addresses as the user gives them.
+//! Parsing and validation of the ADDRESS argument and its gateway.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -18,20 +18,20 @@ pub type GatewayIp = IpAddr;
 pub struct StaticAddress {
     /// The host's address and the length of its subnet's prefix.
     pub ip: IpNetwork,
-    /// The gateway behind `@`.
+    /// The default gateway, if the user wrote `@GATEWAY` after the address.
     pub gateway: Option<GatewayIp>,
 }
 
-/// One ADDRESS of a command.
+/// One ADDRESS argument: a static address, or a keyword that says how to obtain an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressSpec {
     /// `10.0.0.5/24` or `fd00::5/64@fd00::1`.
     Static(StaticAddress),
     /// `auto`: the next free address of each of the network's subnets.
     Auto,
-    /// `dhcp`: what a DHCPv4 server gives (RFC 2131).
+    /// `dhcp`: an address leased from a DHCPv4 server (RFC 2131).
     Dhcp,
-    /// `dhcp6`: what a DHCPv6 server gives (RFC 8415).
+    /// `dhcp6`: an address leased from a DHCPv6 server (RFC 8415).
     Dhcp6,
     /// `slaac`: IPv6 addresses of the prefixes that a router advertises (RFC 4862).
     Slaac,
@@ -47,6 +47,7 @@ impl FromStr for StaticAddress {
             Some((address, gateway)) => (address, Some(gateway)),
             None => (text, None),
         };
+
         let ip = parse_assignable_address(address)?;
         let gateway = gateway
             .map(|text| parse_gateway_or_host_ip(text, "gateway"))
@@ -54,46 +55,54 @@ impl FromStr for StaticAddress {
         if let Some(gateway) = gateway {
             check_gateway_usable(ip, gateway)?;
         }
+
         Ok(Self { ip, gateway })
     }
 }
 
-/// An address literal without a prefix; `role` names it in the error.
+/// Parses an IP address without a prefix length. `role` says in the error what the address is for,
+/// such as "gateway".
 fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
-    let what = format_args!("an IP address, so not a {role}");
+    let expected = format_args!("an IP address, so not a {role}");
     let hint = "write it as 10.0.0.1 or fd00::1";
     text.parse()
-        .map_err(|_| invalid_value_error(text, what, hint))
+        .map_err(|_| invalid_value_error(text, expected, hint))
 }
 
-/// The address a host may have, with its prefix length.
+/// Parses `IP/LENGTH` or `IP/NETMASK`, and checks that the address can be assigned to a host.
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     let Some((ip, length)) = text.split_once('/') else {
         let ip = parse_gateway_or_host_ip(text, "host address")?;
-        let usual = if ip.is_ipv4() { 24 } else { 64 };
-        return Err(Error::usage(format!("`{ip}` has no prefix length"))
-            .with_hint(format!("write `{ip}/{usual}` if its subnet is a /{usual}")));
+        let typical_length = if ip.is_ipv4() { 24 } else { 64 };
+        return Err(
+            Error::usage(format!("`{ip}` has no prefix length")).with_hint(format!(
+                "write `{ip}/{typical_length}` if its subnet is a /{typical_length}"
+            )),
+        );
     };
+
     let ip = parse_gateway_or_host_ip(ip, "host address")?;
-    let network = parse_prefix_length(ip, length).filter(|length| *length > 0);
-    let network = network.and_then(|length| IpNetwork::new(ip, length).ok());
+    let network = parse_prefix_length(ip, length)
+        .filter(|length| *length > 0)
+        .and_then(|length| IpNetwork::new(ip, length).ok());
     let network = network.ok_or_else(|| {
-        let masks = if ip.is_ipv4() { ", or a netmask" } else { "" };
-        let longest = max_prefix_length(ip);
+        let netmask_hint = if ip.is_ipv4() { ", or a netmask" } else { "" };
+        let max_length = max_prefix_length(ip);
         Error::usage(format!(
             "`/{}` is not a prefix length",
             escape_and_truncate(length)
         ))
         .with_hint(format!(
-            "for this family it is a number from 1 to {longest}{masks}"
+            "for this family it is a number from 1 to {max_length}{netmask_hint}"
         ))
     })?;
+
     check_assignable_address(network)?;
     Ok(network)
 }
 
-/// Refuses addresses that no host can have: multicast, broadcast, loopback, the
-/// unspecified one, and a subnet's own (RFC 1122 section 3.2.1.3, RFC 4291 2.6.1).
+/// Rejects addresses that cannot be assigned to a host: multicast, broadcast, loopback,
+/// unspecified, and the subnet's network address (RFC 1122 section 3.2.1.3, RFC 4291 2.6.1).
 ///
 /// # Errors
 /// A usage error that names the reason.
@@ -101,8 +110,9 @@ pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
     const UNICAST_HINT: &str = "pick a unicast address";
     let network = address.network();
     let length = address.prefix();
-    let inside = || format!("pick a host address inside {network}/{length}");
-    let (why, hint): (&str, String) = match address.ip() {
+    let in_subnet_hint = || format!("pick a host address inside {network}/{length}");
+
+    let (reason, hint): (&str, String) = match address.ip() {
         ip if ip.is_unspecified() => (
             "it is the unspecified address",
             "use `none` for a link without one".into(),
@@ -112,18 +122,21 @@ pub fn check_assignable_address(address: IpNetwork) -> Result<()> {
         IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => {
             ("it is reserved", UNICAST_HINT.into())
         }
-        // A /31 (RFC 3021), /127 (RFC 6164) or host prefix has no address to spare.
+        // A /31 (RFC 3021), a /127 (RFC 6164) and a host prefix reserve no network or broadcast
+        // address.
         ip if length >= max_prefix_length(ip) - 1 => return Ok(()),
-        ip if ip == network => ("it is the subnet's own address", inside()),
+        ip if ip == network => ("it is the subnet's own address", in_subnet_hint()),
         ip if ip.is_ipv4() && ip == address.broadcast() => {
-            ("it is the subnet's broadcast address", inside())
+            ("it is the subnet's broadcast address", in_subnet_hint())
         }
         _ => return Ok(()),
     };
-    Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).with_hint(hint))
+
+    Err(Error::usage(format!("`{address}` cannot be a host's address: {reason}")).with_hint(hint))
 }
 
-/// Refuses a gateway that `address` could not reach on its own link.
+/// Checks that `gateway` is another host in the subnet of `address`, or is an IPv6 link-local
+/// address.
 ///
 /// # Errors
 /// A usage error that names the subnet.
@@ -143,6 +156,7 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
     if is_ipv6_link_local(gateway) {
         return Ok(());
     }
+
     if !address.contains(gateway) {
         let network = address.network();
         let length = address.prefix();
@@ -156,11 +170,12 @@ pub fn check_gateway_in_subnet(address: IpNetwork, gateway: GatewayIp) -> Result
             ),
         );
     }
+
     check_gateway_is_assignable(gateway, address.prefix())
 }
 
-/// Whether a gateway is on the link without being in the subnet of the address: one that has no
-/// neighbours there, such as a hosted server's, has its router elsewhere.
+/// Returns whether the gateway needs an on-link route, because `address` is a /32 or /128 and so
+/// has no subnet that could contain the gateway. Hosted servers often have such addresses.
 pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> bool {
     address.prefix() == max_prefix_length(address.ip())
         && address.is_ipv4() == gateway.is_ipv4()
@@ -168,7 +183,8 @@ pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> boo
         && !is_ipv6_link_local(gateway)
 }
 
-/// Refuses a gateway that no route of the link could make reachable either.
+/// Checks that `gateway` is reachable from `address`, either within the subnet or through an
+/// on-link route.
 ///
 /// # Errors
 /// A usage error that says why.
@@ -176,17 +192,18 @@ pub fn check_gateway_usable(address: IpNetwork, gateway: GatewayIp) -> Result<()
     if !needs_onlink_gateway_route(address, gateway) {
         return check_gateway_in_subnet(address, gateway);
     }
-    // Its subnet is not known. Almost none is longer than these, so their first and last
-    // addresses are hardly ever a router's.
-    let usual = if gateway.is_ipv4() { 24 } else { 64 };
-    check_gateway_is_assignable(gateway, usual)
+
+    // The gateway's subnet is unknown, so assume a /24 or /64. Few subnets have a longer prefix, so
+    // the first and last address of that range hardly ever belong to a router.
+    let typical_length = if gateway.is_ipv4() { 24 } else { 64 };
+    check_gateway_is_assignable(gateway, typical_length)
 }
 
-/// Refuses a gateway that is no host's address in a subnet of that length.
+/// Checks that `gateway` is a valid host address in a subnet with the prefix length `length`.
 pub(super) fn check_gateway_is_assignable(gateway: GatewayIp, length: u8) -> Result<()> {
-    let as_host = IpNetwork::new(gateway, length)
+    let host_address = IpNetwork::new(gateway, length)
         .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;
-    check_assignable_address(as_host).map_err(|error| error.with_prefix("bad gateway"))
+    check_assignable_address(host_address).map_err(|error| error.with_prefix("bad gateway"))
 }
 
 impl From<IpNetwork> for StaticAddress {
@@ -217,11 +234,13 @@ impl FromStr for AddressSpec {
             "slaac" => Ok(Self::Slaac),
             "none" | "0/0" => Ok(Self::None),
             _ => text.parse().map(Self::Static).map_err(|error: Error| {
-                let words = ["auto", "dhcp", "dhcp6", "slaac", "none"];
+                let keywords = ["auto", "dhcp", "dhcp6", "slaac", "none"];
                 let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-                match find_similar_name(text, words).filter(|_| is_word) {
-                    Some(near) => error.replace_hints(format!("did you mean `{near}`?")),
-                    None => error,
+                match find_similar_name(text, keywords) {
+                    Some(keyword) if is_word => {
+                        error.replace_hints(format!("did you mean `{keyword}`?"))
+                    }
+                    _ => error,
                 }
             }),
         }

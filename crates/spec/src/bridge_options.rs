@@ -43,7 +43,7 @@ define_options! {
 }
 
 impl BridgeOptions {
-    /// Whether these options and the name ask for an Open vSwitch bridge.
+    /// Returns whether the options or the bridge's name select an Open vSwitch bridge.
     pub fn selects_ovs(&self, link: &LinkSpec) -> bool {
         match link.kind {
             None => self.ovs || has_ovs_prefix(&link.name),
@@ -53,38 +53,47 @@ impl BridgeOptions {
 
     /// Checks that the options agree with each other and with the bridge's name.
     pub fn validate_for_bridge(&self, link: &LinkSpec) -> Result<()> {
-        let refuse = |why: &str, hint: &str| Err(Error::usage(why).with_hint(hint));
+        let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
         let ovs = self.selects_ovs(link);
 
         if let Some(kind) = link.kind
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
         {
-            let why = format!("`{kind}` is not a kind of bridge");
-            return refuse(&why, "specify a plain name, `bridge:NAME` or `ovs:NAME`");
+            let message = format!("`{kind}` is not a kind of bridge");
+            return usage_error(
+                &message,
+                "specify a plain name, `bridge:NAME` or `ovs:NAME`",
+            );
         }
         if self.ovs && !ovs {
-            let why = "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge";
-            return refuse(why, "use only one of the two");
+            let message = "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge";
+            return usage_error(message, "use only one of the two");
         }
+
         if self.datapath.is_some() && !ovs {
-            let why = "`datapath` is for an Open vSwitch bridge";
-            return refuse(why, "write the bridge's name as `ovs:NAME`");
+            let message = "`datapath` is for an Open vSwitch bridge";
+            return usage_error(message, "write the bridge's name as `ovs:NAME`");
         }
         if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
-            return refuse(
+            return usage_error(
                 "`vlan-protocol` is for a Linux bridge",
                 "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
                  vlan_mode=dot1q-tunnel`",
             );
         }
-        if let Some(address) = self.addresses.iter().find(|one| one.gateway.is_some()) {
-            let why = format!("`{address}` names a gateway");
-            return refuse(&why, "the address of a bridge has no gateway");
+
+        if let Some(address) = self
+            .addresses
+            .iter()
+            .find(|address| address.gateway.is_some())
+        {
+            let message = format!("`{address}` names a gateway");
+            return usage_error(&message, "the address of a bridge has no gateway");
         }
         Ok(())
     }
 
-    /// The bridge with these options, if they agree.
+    /// Validates the options, and converts them into the topology item for the bridge `link`.
     pub fn into_bridge_item(self, link: &LinkSpec) -> Result<BridgeItem> {
         self.validate_for_bridge(link)?;
         Ok(BridgeItem {

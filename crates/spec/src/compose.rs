@@ -1,4 +1,5 @@
-//! The request of a Compose project to netpipe as its provider: a segment of network.
+//! The network resources that a Compose service declares when it uses netpipe as its provider: a
+//! bridge, a network, a tunnel and reserved addresses.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,14 +15,14 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// The most addresses that one service may reserve. All of them may be exchanged in one
-/// transaction, for which etcd allows 128 operations.
+/// The maximum number of addresses that one service may reserve. An update may release and reserve
+/// this many in a single transaction, and etcd allows 128 operations.
 const MAX_RESERVED_ADDRESSES: usize = 60;
 
 validated_string_type! {
-    /// The name of a project or of a service: 1 to 64 of letters, digits, `.`, `_` and `-`, the
-    /// first a letter, a digit or `_`. Compose itself allows less in a project's name
-    /// (`loader.NormalizeProjectName` of compose-go) and as much in a service's.
+    /// A Compose project or service name: 1 to 64 letters, digits, `.`, `_` and `-`, starting with
+    /// a letter, a digit or `_`. Compose has the same rule for service names, and a stricter rule
+    /// for project names (`loader.NormalizeProjectName` of compose-go).
     ComposeName, |text| is_valid_name(text, 64, "_", "._-"),
     "the name of a project or service of Compose",
     "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
@@ -30,9 +31,9 @@ validated_string_type! {
 /// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpReservationSpec {
-    /// Its label in the project.
+    /// The label that identifies the address within the project, if the user gave `LABEL=`.
     pub label: Option<String>,
-    /// The address; the next free one of the network if none.
+    /// The address to reserve. `None` means `auto`: the network's next free address.
     pub ip: Option<IpAddr>,
 }
 
@@ -40,10 +41,11 @@ impl FromStr for IpReservationSpec {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (label, rest) = match text.split_once('=') {
-            Some((label, rest)) => (Some(label), rest),
+        let (label, ip_text) = match text.split_once('=') {
+            Some((label, ip_text)) => (Some(label), ip_text),
             None => (None, text),
         };
+
         let is_label = |label: &&str| {
             is_valid_name(label, 32, "", "_-")
                 && label.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -55,13 +57,15 @@ impl FromStr for IpReservationSpec {
             ))
             .with_hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"));
         }
-        let ip = match rest {
+
+        let ip = match ip_text {
             "auto" => None,
-            _ => Some(rest.parse().map_err(|_| {
+            _ => Some(ip_text.parse().map_err(|_| {
                 let hint = "write IP, LABEL=IP or LABEL=auto; no prefix length";
-                invalid_value_error(rest, "an address to reserve", hint)
+                invalid_value_error(ip_text, "an address to reserve", hint)
             })?),
         };
+
         Ok(Self {
             label: label.map(Into::into),
             ip,
@@ -81,10 +85,11 @@ impl fmt::Display for IpReservationSpec {
     }
 }
 
-/// The bridge of a segment.
+/// The bridge that a Compose provider service declares.
 #[derive(Debug, Clone)]
 pub struct ProviderBridge {
-    /// The bridge; its name says whose it is if it has no kind.
+    /// The bridge's name and kind. Without a kind, a name that starts with `ovs` selects Open
+    /// vSwitch.
     pub link: LinkSpec,
     pub options: BridgeOptions,
 }
@@ -103,7 +108,8 @@ impl ProviderBridge {
     }
 }
 
-/// Everything that one service of a project asks for, each part well-formed by itself.
+/// The resources that one Compose provider service declares. Each field is well-formed, but only
+/// `validated` checks the fields against each other.
 #[derive(Debug, Clone)]
 pub struct DeclaredNetworkResources {
     pub bridge: Option<ProviderBridge>,
@@ -113,20 +119,23 @@ pub struct DeclaredNetworkResources {
     pub tunnel: Option<TunnelSpec>,
     /// The addresses to reserve.
     pub addresses: Vec<IpReservationSpec>,
-    /// All of it as it was written, `option=value`, sorted: what tells whether it changed.
+    /// The service's options as written, as sorted `option=value` strings. Comparing these strings
+    /// shows whether the declaration changed.
     pub asked: Vec<String>,
 }
 
 impl DeclaredNetworkResources {
-    /// The same if its parts agree.
+    /// Checks that the resources are consistent with each other, and returns them in normalised
+    /// form.
     ///
     /// # Errors
-    /// A usage error that says which do not.
+    /// A usage error that names the conflicting options.
     pub fn validated(mut self) -> Result<Self> {
         if self.bridge.is_none() && self.network.is_none() && self.tunnel.is_none() {
             return Err(Error::usage("the service has no options")
                 .with_hint("specify one of the options bridge, network and tunnel"));
         }
+
         if let Some(bridge) = &self.bridge {
             bridge.options.validate_for_bridge(&bridge.link)?;
         }
@@ -134,6 +143,7 @@ impl DeclaredNetworkResources {
             return Err(Error::usage("option `vlan` needs a bridge")
                 .with_hint("specify the option `bridge` as well"));
         }
+
         if let Some((name, spec)) = self.network.take() {
             if spec.subnets.is_empty() {
                 return Err(Error::usage(format!("network `{name}` has no subnet"))
@@ -141,6 +151,7 @@ impl DeclaredNetworkResources {
             }
             self.network = Some((name, spec.validated()?));
         }
+
         self.tunnel = self.tunnel.take().map(TunnelSpec::validated).transpose()?;
         self.check_addresses()?;
         self.asked.sort();
@@ -155,6 +166,7 @@ impl DeclaredNetworkResources {
             ))
             .with_hint("exclude a range instead"));
         }
+
         let Some((name, spec)) = &self.network else {
             return match self.addresses.first() {
                 None => Ok(()),
@@ -164,13 +176,15 @@ impl DeclaredNetworkResources {
                 .with_hint("specify the options `network` and `subnet` as well")),
             };
         };
-        // The network must contain each address, and nothing may be asked for twice.
+
+        // The network must contain each address, and no address or label may appear twice.
         let mut ips = BTreeSet::new();
         let mut labels = BTreeSet::new();
-        for one in &self.addresses {
-            let fits = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
-            match one.ip {
-                Some(ip) if !fits(&ip) => {
+        for reservation in &self.addresses {
+            let is_in_network =
+                |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
+            match reservation.ip {
+                Some(ip) if !is_in_network(&ip) => {
                     return Err(
                         Error::usage(format!("{ip} is in no subnet of network `{name}`"))
                             .with_hint("add its subnet, or specify another address"),
@@ -181,8 +195,12 @@ impl DeclaredNetworkResources {
                 }
                 _ => {}
             }
-            // As it is in the name of a variable.
-            if let Some(label) = one.label.as_deref().map(reservation_label_to_env_name)
+
+            // Compare labels in the form that they take in environment variable names.
+            if let Some(label) = reservation
+                .label
+                .as_deref()
+                .map(reservation_label_to_env_name)
                 && !labels.insert(label.clone())
             {
                 return Err(Error::usage(format!("label `{label}` is given twice"))
@@ -203,7 +221,8 @@ impl DeclaredNetworkResources {
     }
 }
 
-/// A label as it is in the name of an environment variable.
+/// Converts a reservation label into the form used in environment variable names: `db-2` becomes
+/// `DB_2`.
 pub fn reservation_label_to_env_name(label: &str) -> String {
     label.to_ascii_uppercase().replace('-', "_")
 }

@@ -22,7 +22,8 @@ keyword_enum! {
     }
 }
 
-/// Whether an address is routed on the internet, as opposed to those of RFC 1918, 2544, 3927, 4193 and 6598.
+/// Returns whether an address is routed on the internet. The private and special ranges of RFC
+/// 1918, 2544, 3927, 4193 and 6598 are not.
 pub fn is_public_ip(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
@@ -34,17 +35,20 @@ pub fn is_public_ip(ip: IpAddr) -> bool {
 }
 
 impl FabricTransport {
-    /// A warning if the traffic between hosts at these addresses could be read or forged on the internet.
+    /// Returns a warning if the transport is unencrypted and one of the `hosts` has a public
+    /// address, so that traffic could be read or forged on the internet.
     pub fn unencrypted_traffic_warning(self, hosts: &[IpAddr]) -> Option<String> {
-        let public = hosts
-            .iter()
-            .find(|ip| self != Self::Wireguard && is_public_ip(**ip))?;
+        if self == Self::Wireguard {
+            return None;
+        }
+
+        let public = hosts.iter().find(|ip| is_public_ip(**ip))?;
         Some(format!(
             "the traffic between the hosts is not encrypted, and {public} is a public address"
         ))
     }
 
-    /// Its UDP port, unless another is chosen; none for GRE.
+    /// Returns the transport's default UDP port, or `None` for GRE, which has no port.
     pub fn default_udp_port(self) -> Option<u16> {
         match self {
             Self::Vxlan => TunnelKind::Vxlan.default_udp_port(),
@@ -53,17 +57,19 @@ impl FabricTransport {
         }
     }
 
-    /// The bytes that the link which carries VXLAN adds to a packet.
+    /// Returns the bytes that the outer GRE or WireGuard tunnel adds to each VXLAN packet.
     pub fn outer_tunnel_overhead(self, over_ipv6: bool) -> u32 {
         match self {
             Self::Vxlan => 0,
             Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
-            // IP, UDP, and a header and a tag of 16 bytes each.
+            // The IP header, the UDP header, and WireGuard's header and authentication tag of 16
+            // bytes each.
             Self::Wireguard => (if over_ipv6 { 40 } else { 20 }) + 8 + 32,
         }
     }
 
-    /// The bytes that a container's packet grows by. Inside a carrier, VXLAN is always over IPv4.
+    /// Returns the total bytes that encapsulation adds to a container's packet. Inside GRE or
+    /// WireGuard, VXLAN always runs over IPv4.
     pub fn total_overhead(self, over_ipv6: bool) -> u32 {
         let vxlan = TunnelKind::Vxlan.overhead(over_ipv6 && self == Self::Vxlan, false);
         vxlan + self.outer_tunnel_overhead(over_ipv6)
@@ -82,7 +88,10 @@ impl HexBytes32 {
 
 impl fmt::Display for HexBytes32 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        for byte in self.0 {
+            write!(f, "{byte:02x}")?;
+        }
+        Ok(())
     }
 }
 
@@ -91,11 +100,12 @@ impl FromStr for HexBytes32 {
 
     fn from_str(text: &str) -> Result<Self> {
         let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
-        let digits = digits.filter(|all| all.len() == 64);
         let digits = digits
+            .filter(|digits| digits.len() == 64)
             .ok_or_else(|| invalid_value_error(text, "a key", "it has 64 hexadecimal digits"))?;
-        let byte = |nth: usize| (digits[2 * nth] << 4 | digits[2 * nth + 1]) as u8;
-        Ok(Self(std::array::from_fn(byte)))
+
+        let byte_at = |index: usize| (digits[2 * index] << 4 | digits[2 * index + 1]) as u8;
+        Ok(Self(std::array::from_fn(byte_at)))
     }
 }
 
@@ -107,9 +117,10 @@ mod tests {
 
     #[test]
     fn each_transport_leaves_its_mtu() {
-        let left = |ipv6| FabricTransport::ALL.map(|one| 1500 - one.total_overhead(ipv6));
-        assert_eq!(left(false), [1450, 1422, 1390]);
-        assert_eq!(left(true), [1430, 1402, 1370]);
+        let inner_mtus =
+            |ipv6| FabricTransport::ALL.map(|transport| 1500 - transport.total_overhead(ipv6));
+        assert_eq!(inner_mtus(false), [1450, 1422, 1390]);
+        assert_eq!(inner_mtus(true), [1430, 1402, 1370]);
     }
 
     #[test]
@@ -117,8 +128,8 @@ mod tests {
         let key = HexBytes32::sha256(b"");
         assert!(key.to_string().starts_with("e3b0c442"));
         assert_eq!(key.to_string().parse::<HexBytes32>().unwrap(), key);
-        for wrong in ["", "e3", &"+1".repeat(32), &"é".repeat(32)] {
-            assert!(wrong.parse::<HexBytes32>().is_err(), "{wrong}");
+        for invalid in ["", "e3", &"+1".repeat(32), &"é".repeat(32)] {
+            assert!(invalid.parse::<HexBytes32>().is_err(), "{invalid}");
         }
     }
 
@@ -139,8 +150,9 @@ mod tests {
                 "{ip}"
             );
         }
+
         for ip in ["203.0.113.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
-            let hosts = ["10.0.0.1", ip].map(|it| it.parse().unwrap());
+            let hosts = ["10.0.0.1", ip].map(|text| text.parse().unwrap());
             assert!(
                 Gre.unencrypted_traffic_warning(&hosts)
                     .unwrap()

@@ -1,4 +1,4 @@
-//! The common part of the grammars in this module.
+//! Helper functions and macros that the parsers of this crate share.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,24 +6,28 @@ use std::str::FromStr;
 use crate::escape_and_truncate;
 use netpipe_base::Error;
 
-/// The error for a text that is not what it should be: `what`, with an article.
-pub fn invalid_value_error(text: &str, what: impl Display, hint: impl Into<String>) -> Error {
-    Error::usage(format!("`{}` is not {what}", escape_and_truncate(text))).with_hint(hint)
+/// Builds the usage error for invalid input. `expected` names what `text` should have been, with an
+/// article, such as "a subnet".
+pub fn invalid_value_error(text: &str, expected: impl Display, hint: impl Into<String>) -> Error {
+    Error::usage(format!("`{}` is not {expected}", escape_and_truncate(text))).with_hint(hint)
 }
 
-/// A number in digits alone: neither a sign nor a blank.
+/// Parses a number that consists only of digits, with no sign or whitespace.
 pub fn parse_digits_only_number<T: FromStr>(text: &str) -> Option<T> {
-    let good = text.bytes().all(|byte| byte.is_ascii_digit());
-    good.then(|| text.parse().ok()).flatten()
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
-/// Things with commas between them.
-pub fn join_with_commas<T: Display>(all: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
+/// Joins the items with a comma and a space.
+pub fn join_with_commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     texts.join(", ")
 }
 
-/// Values as one word, for a table's cell or a variable: separated by commas, `-` for none.
+/// Joins the values with commas and no spaces, for a table cell or an environment variable. Returns
+/// `-` if there are no values.
 pub fn comma_list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
     if texts.is_empty() {
@@ -33,57 +37,63 @@ pub fn comma_list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> S
     }
 }
 
-/// The first that is the same as one before it.
-pub fn first_duplicate<T: PartialEq>(all: impl IntoIterator<Item = T>) -> Option<T> {
+/// Returns the first item that equals an earlier item.
+pub fn first_duplicate<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Option<T> {
     let mut seen = Vec::new();
-    for one in all {
-        if seen.contains(&one) {
-            return Some(one);
+    for item in items {
+        if seen.contains(&item) {
+            return Some(item);
         }
-        seen.push(one);
+        seen.push(item);
     }
     None
 }
 
-/// The name that somebody means who writes another: one with a letter wrong, or two if it is
-/// longer, or one that has it as a part, as `shop-web-1` has `web`.
+/// Returns the name that the user most likely meant by `input`, for a "did you mean" hint. A name
+/// matches if it is one edit away (two for inputs over four bytes), or has the input as a
+/// component, as `shop-web-1` has `web`.
 pub fn find_similar_name<'n>(
-    word: &str,
+    input: &str,
     names: impl IntoIterator<Item = &'n str>,
 ) -> Option<&'n str> {
     const NAME_SEPARATORS: [char; 3] = ['-', '_', '.'];
     const MAX_NAME_BYTES: usize = 64;
-    if word.len() > MAX_NAME_BYTES {
+
+    if input.len() > MAX_NAME_BYTES {
         return None;
     }
-    let word = word.to_lowercase();
-    let wrong = |name: &str| {
+
+    let input = input.to_lowercase();
+    let distance_to = |name: &str| {
         let name = name.to_lowercase();
-        if name.split(NAME_SEPARATORS).any(|part| part == word) && name != word {
+        if name.split(NAME_SEPARATORS).any(|part| part == input) && name != input {
             1
         } else {
-            strsim::osa_distance(&word, &name)
+            strsim::osa_distance(&input, &name)
         }
     };
-    let short = names
+    let max_distance = 1 + usize::from(input.len() > 4);
+
+    names
         .into_iter()
-        .filter(|name| name.len() <= MAX_NAME_BYTES);
-    let scored = short.map(|name| (wrong(name), name));
-    let near = scored.filter(|(wrong, _)| *wrong <= 1 + usize::from(word.len() > 4));
-    near.min().map(|(_, name)| name)
+        .filter(|name| name.len() <= MAX_NAME_BYTES)
+        .map(|name| (distance_to(name), name))
+        .filter(|(distance, _)| *distance <= max_distance)
+        .min()
+        .map(|(_, name)| name)
 }
 
-/// Whether a name has 1 to `longest` letters, digits and `signs`, of which it may start with
-/// those in `first`.
-pub fn is_valid_name(text: &str, longest: usize, first: &str, signs: &str) -> bool {
-    let is_one = |c: char, signs: &str| c.is_ascii_alphanumeric() || signs.contains(c);
-    text.len() <= longest
-        && text.starts_with(|c| is_one(c, first))
-        && text.chars().all(|c| is_one(c, signs))
+/// Returns whether `text` has 1 to `max_length` characters, all of them ASCII letters, digits or in
+/// `symbols`. The first character must be a letter, a digit or in `first_symbols`.
+pub fn is_valid_name(text: &str, max_length: usize, first_symbols: &str, symbols: &str) -> bool {
+    let is_allowed = |c: char, symbols: &str| c.is_ascii_alphanumeric() || symbols.contains(c);
+    text.len() <= max_length
+        && text.starts_with(|c| is_allowed(c, first_symbols))
+        && text.chars().all(|c| is_allowed(c, symbols))
 }
 
-/// Makes a type travel through serde as the text its `Display` writes and its
-/// `FromStr` reads, so that records hold the same spelling as the command line.
+/// Implements serde for a type through its `Display` and `FromStr`, so that records use the same
+/// spelling as the command line.
 macro_rules! serde_as_text {
     ($type:ty) => {
         impl serde::Serialize for $type {
@@ -100,18 +110,22 @@ macro_rules! serde_as_text {
     };
 }
 
-/// A time in whole seconds: a bare number, or with units as `90s`, `5m` or `1h30m`.
+/// Parses a duration into whole seconds. Accepts a bare number, or units as in `90s`, `5m` or
+/// `1h30m`.
 pub fn parse_duration_as_seconds(text: &str) -> Option<u32> {
-    let with_units = || {
-        let time = netpipe_base::duration::parse(text)?;
-        let whole = time.subsec_nanos() == 0;
-        whole.then(|| time.as_secs().try_into().ok()).flatten()
-    };
-    parse_digits_only_number(text).or_else(with_units)
+    if let Some(seconds) = parse_digits_only_number(text) {
+        return Some(seconds);
+    }
+
+    let duration = netpipe_base::duration::parse(text)?;
+    if duration.subsec_nanos() != 0 {
+        return None;
+    }
+    duration.as_secs().try_into().ok()
 }
 
-/// A number type with its bounds, what it is called, and what to write; and what reads it, if
-/// that is more than digits.
+/// Defines a newtype for a number within bounds. The arguments are the bounds, the description and
+/// the hint for parse errors, and optionally a parser for input that is more than digits.
 macro_rules! bounded_number_type {
     ($(#[$doc:meta])* $name:ident($of:ty), $bounds:expr, $what:expr, $hint:expr) => {
         bounded_number_type! {
@@ -147,8 +161,9 @@ macro_rules! bounded_number_type {
     };
 }
 
-/// A type for validated texts. With only its name, it needs its own `FromStr`; otherwise it takes a check, what such a
-/// text is called, and a hint.
+/// Defines a newtype for validated text. With only a type name, the caller must implement
+/// `FromStr`. Otherwise the arguments are a validity check, and the description and the hint for
+/// parse errors.
 macro_rules! validated_string_type {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -169,15 +184,15 @@ macro_rules! validated_string_type {
 
         $crate::grammar::serde_as_text!($name);
     };
-    ($(#[$doc:meta])* $name:ident, $is_good:expr, $what:expr, $hint:expr) => {
+    ($(#[$doc:meta])* $name:ident, $is_valid:expr, $what:expr, $hint:expr) => {
         validated_string_type! { $(#[$doc])* $name }
 
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                let is_good: fn(&str) -> bool = $is_good;
-                match is_good(text) {
+                let is_valid: fn(&str) -> bool = $is_valid;
+                match is_valid(text) {
                     true => Ok(Self(text.to_owned())),
                     false => Err($crate::grammar::invalid_value_error(text, $what, $hint)),
                 }
@@ -186,8 +201,9 @@ macro_rules! validated_string_type {
     };
 }
 
-/// An enum whose variants are written as words. With only its name, it needs its own `FromStr`; otherwise it takes what
-/// such a word is called, and a hint.
+/// Defines an enum whose variants are written as keywords. With only a type name and variants, the
+/// caller must implement `FromStr`. Otherwise the macro also takes the description and the hint for
+/// parse errors.
 macro_rules! keyword_enum {
     ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
@@ -197,7 +213,7 @@ macro_rules! keyword_enum {
         }
 
         impl $name {
-            /// All of them, in the order that help lists them.
+            /// All variants, in the order in which the help text lists them.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
             pub fn as_str(self) -> &'static str {
@@ -222,8 +238,8 @@ macro_rules! keyword_enum {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                let found = Self::ALL.into_iter().find(|one| one.as_str().eq_ignore_ascii_case(text));
-                found.ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
+                let keyword = Self::ALL.into_iter().find(|keyword| keyword.as_str().eq_ignore_ascii_case(text));
+                keyword.ok_or_else(|| $crate::grammar::invalid_value_error(text, $what, $hint))
             }
         }
     };

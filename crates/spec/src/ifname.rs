@@ -15,38 +15,44 @@ validated_string_type! {
 }
 
 impl IfName {
-    /// IFNAMSIZ less the terminating NUL, in bytes.
+    /// The maximum length of an interface name: `IFNAMSIZ` minus the terminating NUL.
     pub const MAX_BYTES: usize = 15;
 
-    /// A name that is written in netpipe's code.
+    /// Wraps an interface name that is a constant in netpipe's code, without validating the name.
     pub fn from_static(name: &'static str) -> Self {
         Self(name.to_owned())
     }
 
-    /// A name of netpipe's own: up to five letters, and a number.
+    /// Builds a name from a stem of up to five letters and a decimal number, without validating the
+    /// result.
     pub fn with_number_suffix(stem: &'static str, n: u32) -> Self {
         Self(format!("{stem}{n}"))
     }
 
-    /// A name of netpipe's own: up to four letters, and a number of 44 bits in 11 hexadecimal digits.
+    /// Builds a name from a stem of up to four letters and a 44-bit number as 11 hexadecimal
+    /// digits, without validating the result.
     pub fn with_hex_suffix(stem: &'static str, n: u128) -> Self {
         Self(format!("{stem}{n:011x}"))
     }
 
-    /// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
-    pub fn with_hash_suffix(start: &str, bytes: usize, seed: &str) -> Result<Self> {
+    /// Builds a name from `prefix` and the first `hash_bytes` bytes of the seed's MD5 digest, in
+    /// hexadecimal.
+    pub fn with_hash_suffix(prefix: &str, hash_bytes: usize, seed: &str) -> Result<Self> {
         let digest = Md5::digest(seed.as_bytes());
-        let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
-        format!("{start}{}", hex.collect::<String>()).parse()
+        let hex = digest
+            .iter()
+            .take(hash_bytes)
+            .map(|byte| format!("{byte:02x}"));
+        format!("{prefix}{}", hex.collect::<String>()).parse()
     }
 
-    /// `eth<n>`, the pattern of default names inside a container.
+    /// Returns `eth<n>`, the default name of an interface inside a container.
     pub fn eth_numbered(n: u32) -> Self {
         Self(format!("eth{n}"))
     }
 
-    /// `np<n>`, the same where a container engine connects networks of its own: it calls their
-    /// interfaces `eth<n>`, whatever else has that name by then.
+    /// Returns `np<n>`, the default name in a container whose engine also connects networks. The
+    /// engine names its interfaces `eth<n>` even if that name is already taken.
     pub fn np_numbered(n: u32) -> Self {
         Self(format!("np{n}"))
     }
@@ -56,36 +62,42 @@ impl FromStr for IfName {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refuse = |why: &str| {
+        let invalid = |reason: &str| {
             let hint = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
             Err(invalid_value_error(
                 text,
-                format_args!("an interface name: {why}"),
+                format_args!("an interface name: {reason}"),
                 hint,
             ))
         };
+
         if text.is_empty() {
-            return refuse("it is empty");
+            return invalid("it is empty");
         }
         if text.len() > Self::MAX_BYTES {
-            return refuse(&format!(
+            return invalid(&format!(
                 "{} bytes, at most {}",
                 text.len(),
                 Self::MAX_BYTES
             ));
         }
+
         if text == "." || text == ".." {
-            return refuse("the kernel reserves it");
+            return invalid("the kernel reserves it");
         }
         if text.starts_with('-') {
-            return refuse("it starts with '-'");
+            return invalid("it starts with '-'");
         }
-        if let Some(bad) = text
+        if let Some(forbidden_char) = text
             .chars()
             .find(|c| !c.is_ascii_graphic() || "/:%*'\"\\`$".contains(*c))
         {
-            return refuse(&format!("'{}' is not allowed", bad.escape_debug()));
+            return invalid(&format!(
+                "'{}' is not allowed",
+                forbidden_char.escape_debug()
+            ));
         }
+
         Ok(Self(text.to_owned()))
     }
 }

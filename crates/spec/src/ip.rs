@@ -1,5 +1,5 @@
-//! Addresses, subnets and prefix lengths by themselves, in the forms that people and programs
-//! write them. Every place that takes one reads it here.
+//! Parsers for plain IP addresses, subnets and prefix lengths. All of netpipe's inputs use these
+//! parsers, so that they accept the same forms.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,14 +8,15 @@ use ipnetwork::{IpNetwork, ip_mask_to_prefix};
 use crate::{invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
-/// An address without a prefix length.
+/// Parses an IP address without a prefix length.
 ///
 /// # Errors
-/// A usage error that shows how it is written.
+/// A usage error that shows the expected syntax.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     text.parse().map_err(|_| {
-        let bare = text.split_once('/').and_then(|(ip, _)| ip.parse().ok());
-        let hint = match bare.filter(|ip: &IpAddr| *ip != guess_subnet_of_bare_ip(*ip).network()) {
+        let bare_ip = text.split_once('/').and_then(|(ip, _)| ip.parse().ok());
+        let hint = match bare_ip.filter(|ip: &IpAddr| *ip != guess_subnet_of_bare_ip(*ip).network())
+        {
             Some(ip) => format!("it takes no prefix length here: write {ip}"),
             None => "write it as 10.0.0.1 or fd00::1".to_owned(),
         };
@@ -23,20 +24,21 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
     })
 }
 
-/// A subnet with its prefix length: none is assumed, for a lone address is no subnet.
+/// Parses a subnet. The prefix length is required, because a bare address is not a subnet.
 ///
 /// # Errors
-/// A usage error that shows how it is written.
+/// A usage error that shows the expected syntax.
 pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        let likely = guess_subnet_of_bare_ip(ip);
-        let network = likely.network();
-        let length = likely.prefix();
+        let guessed_subnet = guess_subnet_of_bare_ip(ip);
+        let network = guessed_subnet.network();
+        let length = guessed_subnet.prefix();
         return Err(Error::usage(format!(
             "`{ip}` has no prefix length, so it is not a subnet"
         ))
         .with_hint(format!("write {network}/{length}")));
     }
+
     let network = text.split_once('/').and_then(|(ip, length)| {
         let ip = ip.parse().ok()?;
         IpNetwork::new(ip, parse_prefix_length(ip, length)?).ok()
@@ -46,10 +48,10 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     })
 }
 
-/// Where a route leads: a subnet, or a host, which needs no prefix length.
+/// Parses a route destination: a subnet, or a host address, which needs no prefix length.
 ///
 /// # Errors
-/// A usage error that shows how it is written.
+/// A usage error that shows the expected syntax.
 pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     match text.parse::<IpAddr>() {
         Ok(ip) if ip != guess_subnet_of_bare_ip(ip).network() => Ok(ip.into()),
@@ -57,16 +59,17 @@ pub fn parse_subnet_or_host_destination(text: &str) -> Result<IpNetwork> {
     }
 }
 
-/// The destination of a default route in the family of an address.
+/// Returns `0.0.0.0/0` or `::/0`, the default route's destination in the address family of
+/// `family`.
 pub fn default_route_prefix(family: IpAddr) -> IpNetwork {
-    let any: IpAddr = match family {
+    let unspecified: IpAddr = match family {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    IpNetwork::new(any, 0).unwrap_or_else(|_| any.into())
+    IpNetwork::new(unspecified, 0).unwrap_or_else(|_| unspecified.into())
 }
 
-/// The length of a prefix: its number, or the netmask of IPv4 that stands for it.
+/// Parses a prefix length, written as a number or, for IPv4, as a netmask.
 pub(super) fn parse_prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
     match text.parse::<Ipv4Addr>() {
         Ok(mask) if ip.is_ipv4() => ip_mask_to_prefix(mask.into()).ok(),
@@ -75,18 +78,19 @@ pub(super) fn parse_prefix_length(ip: IpAddr, text: &str) -> Option<u8> {
     }
 }
 
-/// The length of a prefix that leaves no bit for hosts.
+/// Returns the prefix length of a single host: 32 for IPv4 and 128 for IPv6.
 pub(super) fn max_prefix_length(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
-/// Whether an IPv6 address is one that only its own link knows: routers are reached by theirs
-/// from any subnet (RFC 4861 section 4.2).
+/// Returns whether `ip` is an IPv6 link-local address. A router is reachable at its link-local
+/// address from any subnet on the link (RFC 4861 section 4.2).
 pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// The subnet that somebody means who writes an address alone: zeros at its end stand for hosts.
+/// Guesses the subnet that a user means by an address without a prefix length, treating trailing
+/// zero octets as the host part.
 fn guess_subnet_of_bare_ip(ip: IpAddr) -> IpNetwork {
     let length = match ip {
         IpAddr::V4(v4) => match v4.octets() {

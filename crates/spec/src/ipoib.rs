@@ -8,17 +8,16 @@ use serde::{Deserialize, Serialize};
 use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The bit of a partition key that says full membership; the kernel's IPoIB joins its
-/// multicast groups with it (`ipoib_intf_alloc` and `create_child` in
-/// drivers/infiniband/ulp/ipoib).
+/// The partition key bit that indicates full membership. The kernel's IPoIB sets this bit when it
+/// joins multicast groups (`ipoib_intf_alloc` and `create_child` in drivers/infiniband/ulp/ipoib).
 const PKEY_FULL_MEMBER_BIT: u16 = 0x8000;
 
-/// A partition key with the full-membership bit set, as the kernel wants it.
+/// An InfiniBand partition key, always with the full-membership bit set, as the kernel expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pkey(u16);
 
 impl Pkey {
-    /// The number, for the kernel.
+    /// Returns the partition key as the number to pass to the kernel.
     pub fn number(self) -> u16 {
         self.0
     }
@@ -36,6 +35,7 @@ impl FromStr for Pkey {
             Some(_) => None,
             None => parse_digits_only_number(text),
         };
+
         let number = number.filter(|number| number & !PKEY_FULL_MEMBER_BIT != 0);
         number.map(|number| Self(number | PKEY_FULL_MEMBER_BIT)).ok_or_else(|| {
             let hint = "it is a number from 1 to 0x7fff, with or without the bit 0x8000 of full \
@@ -65,7 +65,7 @@ keyword_enum! {
 }
 
 impl IpoibMode {
-    /// The number, for the kernel.
+    /// Returns the mode's `IPOIB_MODE_*` value.
     pub fn kernel_value(self) -> u16 {
         match self {
             Self::Datagram => 0,
@@ -74,7 +74,8 @@ impl IpoibMode {
     }
 }
 
-/// The options of a child of an InfiniBand NIC; the parent's are the defaults.
+/// The options of an IPoIB child interface. An option that is `None` is inherited from the parent
+/// NIC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpoibOptions {
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -84,7 +85,7 @@ pub struct IpoibOptions {
 }
 
 impl IpoibOptions {
-    /// Whether it is told nothing.
+    /// Returns whether neither the partition key nor the mode is set.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }

@@ -1,5 +1,8 @@
-//! The validated types and their grammars. A value of one of these types is well-formed, and all code that changes the
-//! system takes them. It must not do I/O, or know the kernel or the store.
+//! The validated input types of netpipe, and their parsers. A value of any type here is
+//! well-formed, so all code that changes the system takes these types instead of text. This crate
+//! must not do I/O, or know the kernel or the store.
+//!
+//! Start reading at `attach_request::AttachRequest`.
 
 pub mod access;
 mod address;

@@ -41,22 +41,25 @@ keyword_enum! {
 }
 
 impl LinkKind {
-    /// Whether the target's link is one end of a pair whose other end is on the host, and
-    /// goes when that one does. Any other is marked, looked for and deleted in the target.
+    /// Returns whether the target's interface is a veth end whose peer is on the host, so that
+    /// deleting the host end deletes both. Interfaces of other kinds must be marked, looked up and
+    /// deleted inside the target.
     pub fn has_host_end(self) -> bool {
         matches!(self, Self::Bridge | Self::Ovs)
     }
 }
 
-/// The prefix of a NIC's address.
+/// The prefix of a LINK argument that selects a NIC by its MAC address.
 const MAC_ARG_PREFIX: &str = "mac:";
 
-/// Whether a name that nothing has yet means a bridge of Open vSwitch, as with pipework.
+/// Returns whether the name starts with `ovs`. As in pipework, a new bridge with such a name is an
+/// Open vSwitch bridge.
 pub fn has_ovs_prefix(name: &IfName) -> bool {
     name.as_str().starts_with("ovs")
 }
 
-/// The LINK of a command: a link, or the network that says which.
+/// The parsed LINK argument of a command, which names a link directly or through a network, a MAC
+/// address or a second target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkArg {
     /// `br0` or `bridge:lan`.
@@ -82,12 +85,14 @@ impl FromStr for LinkArg {
         if let Some(mac) = text.strip_prefix(MAC_ARG_PREFIX) {
             return Ok(Self::Nic(None, mac.parse()?));
         }
-        if let Some((word, rest)) = text.split_once(':')
+        if let Some((kind, rest)) = text.split_once(':')
             && let Some(mac) = rest.strip_prefix(MAC_ARG_PREFIX)
         {
-            return Ok(Self::Nic(Some(word.parse()?), mac.parse()?));
+            return Ok(Self::Nic(Some(kind.parse()?), mac.parse()?));
         }
-        // Before the colon of a target there is no kind of link either.
+
+        // Detect a target in the place of LINK, such as a path or `netns:NAME`. A target's prefix
+        // is never also a link kind.
         if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
             let target = escape_and_truncate(text);
             return Err(
@@ -96,13 +101,15 @@ impl FromStr for LinkArg {
                 )),
             );
         }
-        // As pipework has it: a link that leads nowhere needs no name.
+
+        // As in pipework, the bare word `dummy` is enough: a dummy link needs no name.
         if text == LinkKind::Dummy.as_str() {
             return Ok(Self::Link(LinkSpec {
                 kind: Some(LinkKind::Dummy),
                 name: text.parse()?,
             }));
         }
+
         text.parse().map(Self::Link).map_err(|error: Error| {
             // A network's name may be longer than a link's.
             match text.parse::<NetworkName>() {
@@ -116,9 +123,10 @@ impl FromStr for LinkArg {
 /// A link by name, with its kind if the user gave it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// The explicit kind; without one it is read off the host.
+    /// The link kind, if the user wrote `KIND:`. If `None`, the kind is detected from the host's
+    /// link of that name.
     pub kind: Option<LinkKind>,
-    /// The name on the host.
+    /// The link's interface name on the host.
     pub name: IfName,
 }
 
@@ -127,7 +135,7 @@ impl FromStr for LinkSpec {
 
     fn from_str(text: &str) -> Result<Self> {
         let (kind, name) = match text.split_once(':') {
-            Some((word, name)) => (Some(word.parse()?), name),
+            Some((kind, name)) => (Some(kind.parse()?), name),
             None => (None, text),
         };
         let name = name.parse()?;
@@ -160,7 +168,7 @@ keyword_enum! {
 }
 
 impl BridgeOrPortFlag {
-    /// Whether the port has it, and not the bridge.
+    /// Returns whether the flag applies to a port rather than to the whole bridge.
     pub fn is_port_flag(self) -> bool {
         self != Self::Promiscuous
     }

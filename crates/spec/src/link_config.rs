@@ -1,9 +1,11 @@
-//! What an attachment is asked to be: the table of its options, and their comparison.
+//! The options of an attachment, and the comparison of requested options with an existing
+//! attachment.
 //!
 //! Each field of [`AttachLinkOptions`] is an option of `netpipe attach`, of a label and of an engine's
 //! network, a key of topology files, and a line of `export`.
 
-// The doc comments are help texts, in which brackets mark what is optional.
+// The doc comments in this file are help texts, whose brackets mark optional parts and are not
+// links.
 #![allow(rustdoc::broken_intra_doc_links)]
 
 use std::fmt::Display;
@@ -20,7 +22,7 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-// What follows TARGET in `netpipe attach`. The comments of the fields are its help.
+// The arguments that follow TARGET in `netpipe attach`. The fields' doc comments are the help text.
 #[derive(Debug, Clone, clap::Args)]
 pub struct AttachLinkArgs {
     /// The bridge (br0, bridge:lan), network interface (eth0, ipvlan:eth0, phys:eth1), container
@@ -185,56 +187,62 @@ define_options! {
 }
 
 impl AttachLinkOptions {
-    /// The VLANs of the port or on the NIC, from `vlan` or `trunk`.
+    /// Returns the VLAN mode of the bridge port or NIC, from `--vlan` or `--trunk`.
     pub fn port_vlan(&self) -> Option<PortVlanMode> {
         let trunk = || self.trunk.clone().map(PortVlanMode::Trunk);
         self.vlan.map(PortVlanMode::Access).or_else(trunk)
     }
 
-    /// Takes the VLAN of the requested network. Other VLANs are an error.
-    pub fn inherit_network_vlan(&mut self, network: Option<VlanId>) -> Result<()> {
-        if let (Some(given), Some(own)) = (self.port_vlan(), network)
-            && given.access_vlan() != network
+    /// Adopts the VLAN of the requested network. Fails if the options specify a different VLAN.
+    pub fn inherit_network_vlan(&mut self, network_vlan: Option<VlanId>) -> Result<()> {
+        if let (Some(requested), Some(vlan_id)) = (self.port_vlan(), network_vlan)
+            && requested.access_vlan() != network_vlan
         {
-            let why = format!("the network is in VLAN {own}, not in `{given}`");
+            let message = format!("the network is in VLAN {vlan_id}, not in `{requested}`");
             let hint = "leave --vlan and --trunk out, or specify the bridge itself";
-            return Err(Error::usage(why).with_hint(hint));
+            return Err(Error::usage(message).with_hint(hint));
         }
-        self.vlan = self.vlan.or(network);
+
+        self.vlan = self.vlan.or(network_vlan);
         Ok(())
     }
 
-    /// Whether port security is requested or declined. None leaves it to the network.
+    /// Returns `Some(true)` for `--port-security`, `Some(false)` for `--no-port-security`, and
+    /// `None` if the network's setting applies.
     pub fn wants_port_security(&self) -> Option<bool> {
         (self.port_security || self.no_port_security).then_some(self.port_security)
     }
 
-    /// Refuses port security on a trunk, on a kind of link whose frames pass no port of the host, and with a
-    /// link-local address that does not follow from the MAC.
+    /// Rejects port security where it cannot work: on a trunk, on a link kind whose frames pass no
+    /// bridge port of the host, and with a link-local address that is not derived from the MAC.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
-        let own = self.ifname.as_ref().map_or("all", IfName::as_str);
-        let is_random = |it: &Sysctl| {
-            let is = |key| {
-                ["all", "default", own]
+        let ifname = self.ifname.as_ref().map_or("all", IfName::as_str);
+        let randomises_link_local = |sysctl: &Sysctl| {
+            let has_key = |key| {
+                ["all", "default", ifname]
                     .iter()
-                    .any(|dev| it.key == format!("net/ipv6/conf/{dev}/{key}"))
+                    .any(|dev| sysctl.key == format!("net/ipv6/conf/{dev}/{key}"))
             };
-            is("stable_secret") || is("addr_gen_mode") && !matches!(it.value.trim(), "0" | "1")
+            has_key("stable_secret")
+                || has_key("addr_gen_mode") && !matches!(sysctl.value.trim(), "0" | "1")
         };
-        let what = match kind.filter(|kind| !kind.has_host_end()) {
+
+        let unsupported_link = match kind.filter(|kind| !kind.has_host_end()) {
             _ if !self.port_security => return Ok(()),
             Some(kind) => format!("a {kind} link"),
             None if self.trunk.is_some() => "a trunk".into(),
-            None if self.sysctls.iter().any(is_random) => {
-                let why = "port security would block a random or stable-privacy link-local address";
+            None if self.sysctls.iter().any(randomises_link_local) => {
+                let message =
+                    "port security would block a random or stable-privacy link-local address";
                 return Err(
-                    Error::usage(why).with_hint("leave out addr_gen_mode and stable_secret")
+                    Error::usage(message).with_hint("leave out addr_gen_mode and stable_secret")
                 );
             }
             None => return Ok(()),
         };
-        let why = format!("port security cannot be enforced on {what}");
-        Err(Error::usage(why)
+
+        let message = format!("port security cannot be enforced on {unsupported_link}");
+        Err(Error::usage(message)
             .with_hint("use a bridge with at most one VLAN, or --no-port-security"))
     }
 
@@ -264,82 +272,89 @@ impl AttachLinkOptions {
 /// How an attachment differs from a request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AttachmentDiff {
-    /// What contradicts the request or is missing, such as `its MTU is 1500, not 9000`.
+    /// The requested settings that the attachment contradicts or lacks, as messages such as
+    /// `its MTU is 1500, not 9000`.
     pub conflicts: Vec<String>,
-    /// What the attachment has beyond the request. Only `--exact` and `apply --prune` object to these.
+    /// The settings that the attachment has but the request lacks, as messages. Only `--exact` and
+    /// `apply --prune` treat extras as differences.
     pub extras: Vec<String>,
 }
 
 impl AttachmentDiff {
-    /// Compares a request's options with those that an attachment `has`.
+    /// Compares a request with the `actual` options of an existing attachment, and adds the
+    /// conflicts and extras.
     #[rustfmt::skip] // One line for each comparison.
-    pub fn add_option_differences(&mut self, asked: &AttachRequest, has: &AttachLinkOptions) {
-        let vlan = asked.port_vlan();
-let has_vlan = has.port_vlan();
-        let gateways = asked.all_gateways();
-        // If only one of the two is a veth pair, the links differ, and that is the whole difference.
-        let are_pairs = asked.peer.is_some() && has.peer_ifname.is_some();
+    pub fn add_option_differences(&mut self, request: &AttachRequest, actual: &AttachLinkOptions) {
+        let vlan = request.port_vlan();
+let actual_vlan = actual.port_vlan();
+        let gateways = request.all_gateways();
+        // Compare the peer's settings only if both are veth pairs. Otherwise the differing link is
+        // the only conflict worth reporting.
+        let both_are_veth = request.peer.is_some() && actual.peer_ifname.is_some();
 
-        self.add_conflict_if_different("MAC", &asked.mac, &has.mac, "none");
-        self.add_conflict_if_different("MTU", &asked.mtu, &has.mtu, "none");
-        self.add_conflict_if_different("partition", &asked.pkey, &has.pkey, "the parent's");
-        self.add_conflict_if_different("mode", &asked.ipoib_options().mode, &has.ipoib_options().mode, "the parent's");
-        if are_pairs {
-            self.add_conflict_if_different("other end", &asked.peer_ifname, &has.peer_ifname, "none");
-            self.add_conflict_if_different("other end's MAC", &asked.peer_mac, &has.peer_mac, "none");
+        self.add_conflict_if_different("MAC", &request.mac, &actual.mac, "none");
+        self.add_conflict_if_different("MTU", &request.mtu, &actual.mtu, "none");
+        self.add_conflict_if_different("partition", &request.pkey, &actual.pkey, "the parent's");
+        self.add_conflict_if_different("mode", &request.ipoib_options().mode, &actual.ipoib_options().mode, "the parent's");
+        if both_are_veth {
+            self.add_conflict_if_different("other end", &request.peer_ifname, &actual.peer_ifname, "none");
+            self.add_conflict_if_different("other end's MAC", &request.peer_mac, &actual.peer_mac, "none");
         }
-        self.add_conflict_if_different("DHCP client id", &asked.dhcp_client_id, &has.dhcp_client_id, "the owner's");
-        self.add_conflict_if_different("DHCP host name", &asked.dhcp_hostname, &has.dhcp_hostname, "the owner's");
-        self.add_conflict_if_different("host interface", &asked.host_ifname, &has.host_ifname, "none");
-        self.add_conflict_if_different("network", &asked.network, &has.network, "none");
-        self.add_conflict_if_different("metric", &asked.metric, &has.metric, "the default");
-        self.add_conflict_if_different("VLAN", &vlan, &has_vlan, "none");
-        self.add_conflict_if_different("mode", &asked.nic_mode(), &has.nic_mode(), "none");
-        self.add_conflict_if_different("provider's VLAN", &asked.svlan, &has.svlan, "none");
+        self.add_conflict_if_different("DHCP client id", &request.dhcp_client_id, &actual.dhcp_client_id, "the owner's");
+        self.add_conflict_if_different("DHCP host name", &request.dhcp_hostname, &actual.dhcp_hostname, "the owner's");
+        self.add_conflict_if_different("host interface", &request.host_ifname, &actual.host_ifname, "none");
+        self.add_conflict_if_different("network", &request.network, &actual.network, "none");
+        self.add_conflict_if_different("metric", &request.metric, &actual.metric, "the default");
+        self.add_conflict_if_different("VLAN", &vlan, &actual_vlan, "none");
+        self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
+        self.add_conflict_if_different("provider's VLAN", &request.svlan, &actual.svlan, "none");
+
         // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
-        if let (Some(_), None, Some(outer)) = (&vlan, asked.svlan, has.svlan) {
+        if let (Some(_), None, Some(outer)) = (&vlan, request.svlan, actual.svlan) {
             self.conflicts.push(format!("its provider's VLAN is {outer}, not none"));
         }
-        self.add_conflict_if(asked.no_register && !has.no_register, "its addresses are registered");
-        self.add_conflict_if(has.no_register && !asked.no_register, "its addresses are not registered");
-        if are_pairs {
-            self.add_missing_as_conflicts(&asked.peer_addresses, &has.peer_addresses, "its other end has no address {}");
+        self.add_conflict_if(request.no_register && !actual.no_register, "its addresses are registered");
+        self.add_conflict_if(actual.no_register && !request.no_register, "its addresses are not registered");
+        if both_are_veth {
+            self.add_missing_as_conflicts(&request.peer_addresses, &actual.peer_addresses, "its other end has no address {}");
         }
-        self.add_missing_as_conflicts(&gateways, &has.gateways, "it has no default route via {}");
-        let has_default = has.default_route || !has.gateways.is_empty();
-        self.add_conflict_if(asked.default_route && !has_default, "it has no default route");
-        self.add_conflict_if(asked.host_shim && !has.host_shim, "it has no host shim");
-        self.add_conflict_if(asked.port_security && !has.port_security, "it has no port security");
-        self.add_conflict_if(asked.no_port_security && has.port_security, "it has port security");
-        self.add_missing_as_conflicts(&asked.source_macs, &has.source_macs, "it does not accept frames from {}");
-        self.add_missing_as_conflicts(&asked.publish, &has.publish, "it does not publish {}");
-        self.add_missing_as_conflicts(&asked.aliases, &has.aliases, "it has no alias `{}`");
-        self.add_missing_as_conflicts(&asked.routes, &has.routes, "it has no route {}");
-        self.add_missing_as_conflicts(&asked.sysctls, &has.sysctls, "it lacks the sysctl {}");
+        self.add_missing_as_conflicts(&gateways, &actual.gateways, "it has no default route via {}");
 
-        self.add_unrequested_as_extras(&asked.routes, &has.routes, "it has the route {}");
-        self.add_unrequested_as_extras(&asked.publish, &has.publish, "it publishes {}");
-        self.add_unrequested_as_extras(&asked.aliases, &has.aliases, "it has the alias `{}`");
-        self.add_unrequested_as_extras(&asked.sysctls, &has.sysctls, "it has the sysctl {}");
+        let has_default = actual.default_route || !actual.gateways.is_empty();
+        self.add_conflict_if(request.default_route && !has_default, "it has no default route");
+        self.add_conflict_if(request.host_shim && !actual.host_shim, "it has no host shim");
+        self.add_conflict_if(request.port_security && !actual.port_security, "it has no port security");
+        self.add_conflict_if(request.no_port_security && actual.port_security, "it has port security");
+        self.add_missing_as_conflicts(&request.source_macs, &actual.source_macs, "it does not accept frames from {}");
+        self.add_missing_as_conflicts(&request.publish, &actual.publish, "it does not publish {}");
+        self.add_missing_as_conflicts(&request.aliases, &actual.aliases, "it has no alias `{}`");
+        self.add_missing_as_conflicts(&request.routes, &actual.routes, "it has no route {}");
+        self.add_missing_as_conflicts(&request.sysctls, &actual.sysctls, "it lacks the sysctl {}");
+
+        self.add_unrequested_as_extras(&request.routes, &actual.routes, "it has the route {}");
+        self.add_unrequested_as_extras(&request.publish, &actual.publish, "it publishes {}");
+        self.add_unrequested_as_extras(&request.aliases, &actual.aliases, "it has the alias `{}`");
+        self.add_unrequested_as_extras(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
         // A lease may bring its own default route.
-        if !asked.wants_lease() {
-            if !asked.default_route {
-                self.add_unrequested_as_extras(&gateways, &has.gateways, "it has a default route via {}");
-                self.add_extra_if(has.default_route, "it has a default route");
+        if !request.wants_lease() {
+            if !request.default_route {
+                self.add_unrequested_as_extras(&gateways, &actual.gateways, "it has a default route via {}");
+                self.add_extra_if(actual.default_route, "it has a default route");
             }
-            self.add_extra_if(has.metric.is_some() && asked.metric.is_none(), "its default route has a metric");
+            self.add_extra_if(actual.metric.is_some() && request.metric.is_none(), "its default route has a metric");
         }
+
         if vlan.is_none() {
-            self.add_unrequested_as_extras(&[], has_vlan.as_slice(), "it is in VLAN {}");
+            self.add_unrequested_as_extras(&[], actual_vlan.as_slice(), "it is in VLAN {}");
         }
-        self.add_extra_if(has.host_shim && !asked.host_shim, "it has a host shim");
-        if asked.wants_port_security().is_none() {
-            self.add_extra_if(has.port_security, "it has port security");
-            self.add_extra_if(has.no_port_security, "it is exempt from port security");
+        self.add_extra_if(actual.host_shim && !request.host_shim, "it has a host shim");
+        if request.wants_port_security().is_none() {
+            self.add_extra_if(actual.port_security, "it has port security");
+            self.add_extra_if(actual.no_port_security, "it is exempt from port security");
         }
-        self.add_unrequested_as_extras(&asked.source_macs, &has.source_macs, "it accepts frames from {}");
-        if are_pairs {
-            self.add_unrequested_as_extras(&asked.peer_addresses, &has.peer_addresses, "its other end has the address {}");
+        self.add_unrequested_as_extras(&request.source_macs, &actual.source_macs, "it accepts frames from {}");
+        if both_are_veth {
+            self.add_unrequested_as_extras(&request.peer_addresses, &actual.peer_addresses, "its other end has the address {}");
         }
     }
 
@@ -347,47 +362,55 @@ let has_vlan = has.port_vlan();
     pub fn add_conflict_if_different<T>(
         &mut self,
         name: &str,
-        asked: &Option<T>,
-        has: &Option<T>,
+        requested: &Option<T>,
+        actual: &Option<T>,
         unset: &str,
     ) where
         T: PartialEq + Display,
     {
-        if let Some(asked) = asked.as_ref().filter(|_| asked != has) {
-            let has = has.as_ref().map_or_else(|| unset.into(), T::to_string);
-            let conflict = format!("its {name} is {has}, not {asked}");
+        if requested != actual
+            && let Some(requested) = requested
+        {
+            let actual = actual.as_ref().map_or_else(|| unset.into(), T::to_string);
+            let conflict = format!("its {name} is {actual}, not {requested}");
             self.conflicts.push(conflict);
         }
     }
 
     pub fn add_conflict_if(&mut self, applies: bool, message: &str) {
-        self.conflicts.extend(applies.then(|| message.into()));
+        if applies {
+            self.conflicts.push(message.into());
+        }
     }
 
     pub fn add_extra_if(&mut self, applies: bool, message: &str) {
-        self.extras.extend(applies.then(|| message.into()));
+        if applies {
+            self.extras.push(message.into());
+        }
     }
 
-    /// A conflict for each item that is only asked for. The item replaces `{}` in the message.
+    /// Adds a conflict for each requested item that the attachment lacks. The item replaces `{}` in
+    /// the message.
     fn add_missing_as_conflicts<T: PartialEq + Display>(
         &mut self,
-        asked: &[T],
-        has: &[T],
+        requested: &[T],
+        actual: &[T],
         message: &str,
     ) {
         self.conflicts
-            .extend(describe_items_only_in_first(asked, has, message));
+            .extend(describe_items_only_in_first(requested, actual, message));
     }
 
-    /// An extra for each item that only the attachment has.
+    /// Adds an extra for each item that the attachment has but the request lacks. The item replaces
+    /// `{}` in the message.
     pub fn add_unrequested_as_extras<T: PartialEq + Display>(
         &mut self,
-        asked: &[T],
-        has: &[T],
+        requested: &[T],
+        actual: &[T],
         message: &str,
     ) {
         self.extras
-            .extend(describe_items_only_in_first(has, asked, message));
+            .extend(describe_items_only_in_first(actual, requested, message));
     }
 }
 
@@ -396,8 +419,10 @@ fn describe_items_only_in_first<T: PartialEq + Display>(
     others: &[T],
     message: &str,
 ) -> impl Iterator<Item = String> {
-    let only = items.iter().filter(|item| !others.contains(item));
-    only.map(|item| message.replace("{}", &item.to_string()))
+    items
+        .iter()
+        .filter(|item| !others.contains(item))
+        .map(|item| message.replace("{}", &item.to_string()))
 }
 
 /// One example of each option, for the tests of engines, topology files, records and comparison.
@@ -408,8 +433,9 @@ pub mod option_samples {
 
     use super::AttachLinkArgs;
 
-    /// The arguments that the option needs | the option | the conflict with an attachment that was
-    /// made without the option | the extra of one that was made with it.
+    /// One row per option, with four columns: the arguments that the option needs; the option; the
+    /// conflict reported for an attachment created without the option; the extra reported for an
+    /// attachment created with the option.
     const SAMPLE_TABLE: &str = "\
 br0 10.0.0.5/24 | --reserved | |
 br0 none | --ifname=lan0 | |
@@ -459,15 +485,15 @@ br0 none | --no-announce | |
 br0 none | --no-firewall | |
 br0 none | --replace | |";
 
-    /// The rows, each with its four columns.
+    /// Returns the rows of the sample table, each split into its four columns.
     pub fn sample_rows() -> impl Iterator<Item = [&'static str; 4]> {
-        let columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
+        let split_columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
         SAMPLE_TABLE
             .lines()
-            .map(move |row| columns(row).try_into().unwrap())
+            .map(move |row| split_columns(row).try_into().unwrap())
     }
 
-    /// Parses what follows TARGET in `netpipe attach`.
+    /// Parses the arguments that follow TARGET in `netpipe attach`.
     pub fn parse_attach_args(line: &str) -> AttachLinkArgs {
         let command = AttachLinkArgs::augment_args(Command::new("attach")).no_binary_name(true);
         let matches = command.try_get_matches_from(line.split_whitespace());

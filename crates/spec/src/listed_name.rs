@@ -12,13 +12,14 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 validated_string_type! {
-    /// An attachment's interface, link, network, tenant, address, published port, alias or service.
-    /// Only the records can tell which of these it is.
+    /// A term that selects attachments by interface, link, network, tenant, address, published
+    /// port, alias or service. The kind of name is known only once the term is matched against the
+    /// records.
     AttachmentSearchTerm
 }
 
 impl AttachmentSearchTerm {
-    /// The address, if the name is one, with or without a prefix length.
+    /// Parses the term as an IP address, ignoring any prefix length.
     pub fn to_ip(&self) -> Option<IpAddr> {
         self.0.split('/').next()?.parse().ok()
     }
@@ -27,7 +28,7 @@ impl AttachmentSearchTerm {
         self.0.parse().ok()
     }
 
-    /// The bare word that was taken for a container's name.
+    /// Reinterprets a container name as a search term. Returns `None` for other kinds of target.
     pub fn from_target(target: &Target) -> Option<Self> {
         match target {
             Target::Container(name) => Some(Self(name.clone())),
@@ -53,7 +54,7 @@ impl FromStr for AttachmentSearchTerm {
             || text.parse::<PortMapping>().is_ok();
 
         if !is_valid {
-            // An interface is the usual argument, so its grammar explains the mistake.
+            // Users most often mean an interface, so report the error of the interface name parser.
             text.parse::<IfName>()?;
         }
         Ok(Self(text.to_owned()))
@@ -63,7 +64,8 @@ impl FromStr for AttachmentSearchTerm {
 /// The first argument of `show` and `detach`.
 #[derive(Debug, Clone)]
 pub enum TargetOrSearchTerm {
-    /// A target, or a bare word such as `br0`, which is a container if one has that name.
+    /// A target. A bare word such as `br0` also parses as a target, and means a container if a
+    /// container has that name.
     Target(TargetArg),
     /// A name that no target can have, such as `net:shop` or `fd00::5`.
     Name(AttachmentSearchTerm),

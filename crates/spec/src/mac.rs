@@ -1,4 +1,4 @@
-//! Hardware addresses.
+//! MAC addresses: parsing, formatting, and deriving stable addresses from a seed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ use netpipe_base::{Error, Result};
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
-    /// A locally administered unicast address that depends on `seed` alone.
+    /// Derives a locally administered unicast address from `seed` alone.
     ///
     /// The first byte is `02`: bit 1 (locally administered) set, bit 0 (group) clear.
     pub fn from_seed(seed: &[u8]) -> Self {
@@ -21,43 +21,46 @@ impl Mac {
         Self([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 
-    /// The same for a port of a bridge. A bridge without a fixed MAC takes the lowest of its ports' MACs
-    /// (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so this one is higher than any NIC's, as libvirt's are.
+    /// Derives the MAC of a bridge port from `seed`. A bridge without a fixed MAC adopts the lowest
+    /// MAC of its ports (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so the result
+    /// starts with `fe:ff` to be higher than any NIC's MAC. libvirt uses a high prefix too.
     pub fn from_seed_for_bridge_port(seed: &[u8]) -> Self {
         let digest = Md5::digest(seed);
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])
     }
 
-    /// Whether it has the form of [`Self::from_seed_for_bridge_port`].
+    /// Returns whether the MAC starts with `fe:ff`, like the results of
+    /// [`Self::from_seed_for_bridge_port`].
     pub fn has_bridge_port_prefix(self) -> bool {
         self.0.starts_with(&[0xfe, 0xff])
     }
 
-    /// pipework's `U:string`: the first ten hex digits of `echo $string | md5sum` behind
-    /// `02` (the MACADDR case of the pipework script). The shell leaves one blank between
-    /// words, and echo ends the line.
+    /// Derives the MAC for pipework's `U:string`: `02` followed by the first ten hex digits of
+    /// `echo $string | md5sum` (the MACADDR case of the pipework script). Like the shell and
+    /// `echo`, this collapses whitespace and appends a newline before hashing.
     pub fn from_unique_string(text: &str) -> Self {
         let words: Vec<_> = text.split_ascii_whitespace().collect();
         Self::from_seed(format!("{}\n", words.join(" ")).as_bytes())
     }
 }
 
-/// The bytes of an address as systems print it: with colons or dashes between them, in groups of
-/// two with dots, or without any sign.
+/// Parses a MAC in any common notation: bytes separated by colons or dashes, pairs of bytes
+/// separated by dots, or 12 digits without separators.
 fn parse_octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
-    let sign = text.chars().find(|sign| ":-.".contains(*sign));
-    let (groups, digits): (Vec<&str>, usize) = match sign {
+    let separator = text.chars().find(|separator| ":-.".contains(*separator));
+    let (groups, digits_per_group): (Vec<&str>, usize) = match separator {
         Some('.') => (text.split('.').collect(), 4),
-        Some(sign) => (text.split(sign).collect(), 2),
+        Some(separator) => (text.split(separator).collect(), 2),
         None => (vec![text], 12),
     };
+
     let is_hex = |group: &&str| {
-        group.len() == digits && group.bytes().all(|digit| digit.is_ascii_hexdigit())
+        group.len() == digits_per_group && group.bytes().all(|digit| digit.is_ascii_hexdigit())
     };
     let number = u64::from_str_radix(&groups.concat(), 16).ok();
     match (
         number.filter(|_| groups.iter().all(is_hex)),
-        groups.len() * digits,
+        groups.len() * digits_per_group,
     ) {
         (Some(number), 12) => {
             let [_, _, bytes @ ..] = number.to_be_bytes();
@@ -72,16 +75,19 @@ impl FromStr for Mac {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refuse = |why: &str| {
+        let invalid = |reason: &str| {
             let hint = "write six hex bytes such as 02:42:ac:11:00:02, or `U:some-string`";
-            invalid_value_error(text, format_args!("a MAC address: {why}"), hint)
+            invalid_value_error(text, format_args!("a MAC address: {reason}"), hint)
         };
-        let bytes = parse_octets(text).map_err(refuse)?;
+
+        let bytes = parse_octets(text).map_err(invalid)?;
         if bytes[0] & 1 == 1 {
-            return Err(refuse("the group bit is set, so it is a multicast address"));
+            return Err(invalid(
+                "the group bit is set, so it is a multicast address",
+            ));
         }
         if bytes == [0; 6] {
-            return Err(refuse("it is all zeros"));
+            return Err(invalid("it is all zeros"));
         }
         Ok(Self(bytes))
     }
@@ -102,7 +108,8 @@ impl fmt::Debug for Mac {
 
 serde_as_text!(Mac);
 
-/// A MAC address as the user gives it: literal, or `U:string` for a stable one.
+/// A MAC address argument: either a literal address, or `U:string`, which is hashed into a stable
+/// address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiteralOrHashedMac(pub Mac);
 
@@ -113,10 +120,10 @@ impl FromStr for LiteralOrHashedMac {
         match text.strip_prefix("U:") {
             Some("") => Err(Error::usage("`U:` needs a string after the colon")
                 .with_hint("as in `--mac U:web`, which gives the same address each time")),
-            Some(unique) if unique.len() > 4096 => Err(Error::usage(
+            Some(seed) if seed.len() > 4096 => Err(Error::usage(
                 "the string after `U:` is longer than 4096 bytes",
             )),
-            Some(unique) => Ok(Self(Mac::from_unique_string(unique))),
+            Some(seed) => Ok(Self(Mac::from_unique_string(seed))),
             None => text.parse().map(Self),
         }
     }
@@ -145,6 +152,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Mac>().unwrap(), mac, "{text}");
         }
+
         for bad in [
             "02:a1-00:00:00:07",
             "02a1.0000.00.07",

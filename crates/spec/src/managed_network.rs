@@ -1,14 +1,14 @@
-//! Served networks: those of tenants and those with NAT, whose gateway netpipe provides.
+//! Managed networks, whose gateway netpipe provides: tenant networks and networks with `--nat`.
 
 use std::str::FromStr;
 
 use crate::{NetworkSpec, VlanId, is_valid_name, validated_string_type};
 use netpipe_base::{Error, Result};
 
-/// The most subnets of a served network.
+/// The maximum number of subnets in a managed network.
 const MAX_SUBNETS: usize = 8;
 
-/// A VLAN's number, or `auto` for a free one.
+/// A VLAN ID, or `auto` to let netpipe choose a free ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VlanIdOrAuto {
@@ -37,14 +37,16 @@ impl FromStr for VlanIdOrAuto {
     }
 }
 
-/// A network as it is asked for. A served one may leave its subnets and gateways to netpipe.
+/// A request to add a network. For a managed network, netpipe chooses any subnets and gateways that
+/// the request omits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkRequest {
     pub spec: NetworkSpec,
+    /// Whether netpipe chooses a free VLAN ID (`--vlan auto`).
     pub auto_vlan: bool,
-    /// Whether it gets a subnet of IPv6 if it names none.
+    /// Whether to allocate an IPv6 subnet if the request has no IPv6 subnet.
     pub ipv6: bool,
-    /// Whether it gets a subnet of IPv4 even if it names one of IPv6.
+    /// Whether to allocate an IPv4 subnet even if the request names only an IPv6 subnet.
     pub ipv4: bool,
 }
 
@@ -58,7 +60,8 @@ impl From<NetworkSpec> for NetworkRequest {
 }
 
 impl NetworkRequest {
-    /// Checks that the parts agree, as far as they are given.
+    /// Checks that the request's options are consistent, ignoring values that netpipe has yet to
+    /// choose.
     pub fn validated(mut self) -> Result<Self> {
         if self.ipv6 && !self.spec.is_managed() {
             return Err(
@@ -66,39 +69,43 @@ impl NetworkRequest {
                     .with_hint("specify the subnet with --subnet"),
             );
         }
-        let given = self.spec.vlan;
+
+        let requested_vlan = self.spec.vlan;
         if self.auto_vlan {
-            // Any VLAN can stand in for the one that will be chosen.
+            // The VLAN ID is chosen later, so validate with an arbitrary placeholder.
             self.spec.vlan = VlanId::new(2);
         }
         self.spec = self.spec.validated()?;
-        self.spec.vlan = given;
+        self.spec.vlan = requested_vlan;
+
         Ok(self)
     }
 }
 
 impl NetworkSpec {
-    /// Whether netpipe provides its gateway.
+    /// Returns whether netpipe provides the network's gateway, in a tenant's router or with
+    /// `--nat`.
     pub fn is_managed(&self) -> bool {
         self.tenant.is_some() || self.nat
     }
 
-    /// Whether each container has a link of its own to the tenant's router.
+    /// Returns whether each container is connected directly to the tenant's router, without a
+    /// bridge on the host.
     pub fn is_routed(&self) -> bool {
         self.tenant.is_some() && self.bridge.is_none()
     }
 
-    /// Whether netpipe translates its containers' addresses for the outside.
+    /// Returns whether netpipe applies NAT to the network's outbound traffic.
     pub fn has_outbound_nat(&self) -> bool {
         self.is_managed() && !self.internal
     }
 
-    /// Whether its containers' outbound traffic takes the tenant's exit.
+    /// Returns whether the network's outbound traffic leaves through the tenant's exit.
     pub fn uses_exit(&self) -> bool {
         self.exit.is_some() && self.has_outbound_nat()
     }
 
-    /// Whether it has access lists or an exit, which release 0.2.0 would ignore.
+    /// Returns whether the network has access lists or an exit, which release 0.2.0 would ignore.
     pub fn has_access_lists_or_exit(&self) -> bool {
         self.has_access_lists() || self.exit.is_some()
     }
@@ -108,46 +115,48 @@ impl NetworkSpec {
     }
 
     pub(super) fn check_managed_options(&self) -> Result<()> {
-        let refuse = |why: &str, hint: &str| Err(Error::usage(why).with_hint(hint));
-        let tenant = self.tenant.is_some();
-        let bridge = self.bridge.is_some();
-        let vlan = self.vlan.is_some();
-        if tenant && self.nat {
-            return refuse(
+        let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
+        let has_tenant = self.tenant.is_some();
+        let has_bridge = self.bridge.is_some();
+        let has_vlan = self.vlan.is_some();
+
+        if has_tenant && self.nat {
+            return usage_error(
                 "--nat is for a network without a tenant",
                 "leave it out: a tenant's network has NAT unless it is --internal",
             );
         }
-        if self.internal && !tenant {
-            return refuse(
+        if self.internal && !has_tenant {
+            return usage_error(
                 "--internal is for a tenant's network",
                 "pass --tenant; any other network has no outbound access unless it has --nat",
             );
         }
-        if self.exit.is_some() && !tenant {
-            return refuse(
+        if self.exit.is_some() && !has_tenant {
+            return usage_error(
                 "--exit is for a tenant's network",
                 "pass --tenant, which has NAT too",
             );
         }
-        if self.layer2 && !tenant {
-            return refuse(
+        if self.layer2 && !has_tenant {
+            return usage_error(
                 "--layer2 is for a tenant's network",
                 "pass --tenant; a network on a bridge has broadcasts anyway",
             );
         }
-        if self.nat && (!bridge || vlan) {
-            return refuse(
+        if self.nat && (!has_bridge || has_vlan) {
+            return usage_error(
                 "--nat needs a bridge without a VLAN, which gets the gateway",
                 "pass only --bridge, or --tenant instead of --nat",
             );
         }
-        if tenant && bridge && !vlan {
-            return refuse(
+        if has_tenant && has_bridge && !has_vlan {
+            return usage_error(
                 "a tenant's network on a bridge needs a VLAN, which keeps others out",
                 "pass --vlan N or --vlan auto, or leave --bridge out",
             );
         }
+
         if !self.is_managed() {
             return Ok(());
         }
@@ -156,14 +165,17 @@ impl NetworkSpec {
                 "a network with --tenant or --nat has at most {MAX_SUBNETS} subnets"
             )));
         }
+
         for subnet in &self.subnets {
-            if subnet.prefix() > if subnet.is_ipv4() { 30 } else { 126 } {
+            let max_prefix_length = if subnet.is_ipv4() { 30 } else { 126 };
+            if subnet.prefix() > max_prefix_length {
                 return Err(Error::usage(format!(
                     "subnet {subnet} has no room for a gateway and a container"
                 ))
                 .with_hint("specify a larger one"));
             }
         }
+
         let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
         match self.gateways.iter().find(is_outside) {
             Some(gateway) => Err(Error::usage(format!(
@@ -176,7 +188,8 @@ impl NetworkSpec {
 }
 
 validated_string_type! {
-    /// The name of a tenant. It is part of the name of its router's network namespace.
+    /// A tenant's name, which also appears in the name of the network namespace of the tenant's
+    /// router.
     TenantName,
     |text| is_valid_name(text, 63, "", "._-"),
     "a tenant's name",
@@ -184,7 +197,7 @@ validated_string_type! {
 }
 
 validated_string_type! {
-    /// A further DNS name of a container, such as that of its Compose service.
+    /// An additional DNS name of a container, such as the name of its Compose service.
     DnsAlias,
     |text| {
         is_valid_name(text, 253, "_", "._-") && text.split('.').all(|label| (1..=63).contains(&label.len()))

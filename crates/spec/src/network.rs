@@ -1,4 +1,5 @@
-//! Networks: named segments with the address pools that `auto` draws from.
+//! Network definitions: a named segment, with its subnets and the ranges from which `auto`
+//! allocates addresses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,11 +18,12 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 validated_string_type! {
-    /// The name of a network: 1 to 63 of letters, digits, `.`, `_`, `-`, and `@` for those
-    /// named after a bridge in a namespace other than the first.
+    /// A network's name: 1 to 63 printable ASCII characters, with the same exclusions as interface
+    /// names. Names that netpipe derives for per-host address spaces contain `@`.
     NetworkName,
     |text| {
-        // Each name of a link is one, since records name the network of their link.
+        // Every valid interface name must be accepted, because a link's default network is named
+        // after the link.
         (1..=63).contains(&text.len())
             && !text.starts_with('-')
             && !matches!(text, "." | "..")
@@ -32,17 +34,19 @@ validated_string_type! {
 }
 
 impl NetworkName {
-    /// The name for an engine's network. A longer one than netpipe allows ends with a digest, which all hosts agree on.
+    /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
+    /// hash suffix, so that all hosts derive the same name.
     pub fn parse_or_shorten(text: &str) -> Result<Self> {
-        let Some((start, _)) = text.split_at_checked(54).filter(|_| text.len() > 63) else {
+        let Some((prefix, _)) = text.split_at_checked(54).filter(|_| text.len() > 63) else {
             return text.parse();
         };
+
         let [a, b, c, d, ..]: [u8; 16] = Md5::digest(text).into();
-        format!("{start}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
+        format!("{prefix}-{:08x}", u32::from_be_bytes([a, b, c, d])).parse()
     }
 
-    /// The network that attachments to this link belong to unless they name another; in a
-    /// VLAN it is one of its own, such as `br0.10`, for VLANs may use the same addresses.
+    /// Returns the network that attachments to `link` join by default. Each VLAN gets a separate
+    /// network, such as `br0.10`, because different VLANs may reuse the same addresses.
     pub fn default_for_link(link: &IfName, vlan: Option<VlanId>) -> Self {
         match vlan {
             None => Self(link.as_str().to_owned()),
@@ -50,27 +54,30 @@ impl NetworkName {
         }
     }
 
-    /// The address space of what the hosts themselves have on their links of this name.
+    /// Returns the name of the address space for the addresses that the hosts themselves have on
+    /// links called `link`.
     pub fn for_host_addresses(link: &IfName) -> Self {
         Self(format!("{link}@"))
     }
 
-    /// Whether it is an address space of [`Self::for_host_addresses`].
+    /// Returns whether the name was built by [`Self::for_host_addresses`].
     pub fn is_for_host_addresses(&self) -> bool {
         self.0.ends_with('@')
     }
 
-    /// One host's address space for a segment, since another host's link of the same name may lead
-    /// elsewhere. The host's name is cut to fit into a network name.
+    /// Returns the name of a per-host address space, `<NETWORK>@<HOST>`. Links with the same name
+    /// on two hosts may be on different segments. The host name is truncated to fit into a network
+    /// name.
     #[must_use]
     pub fn with_host_suffix(&self, host: &str) -> Self {
-        let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-        let host: String = host.chars().map(plain).take(40).collect();
+        let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
+        let host: String = host.chars().map(replace_invalid).take(40).collect();
         Self(format!("{self}@{host}"))
     }
 }
 
-/// `FIRST-LAST` or one address: an inclusive range of one family.
+/// An inclusive range of IP addresses of one family, written as `FIRST-LAST` or as a single
+/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressRange {
     /// The lowest address.
@@ -95,18 +102,20 @@ impl FromStr for AddressRange {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refuse = |why: &str| {
+        let invalid = |reason: &str| {
             let hint = "write FIRST-LAST such as 10.0.0.10-10.0.0.99, or one address";
-            invalid_value_error(text, format_args!("an address range: {why}"), hint)
+            invalid_value_error(text, format_args!("an address range: {reason}"), hint)
         };
+
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let first: IpAddr = first.parse().map_err(|_| refuse("bad first address"))?;
-        let last: IpAddr = last.parse().map_err(|_| refuse("bad last address"))?;
+        let first: IpAddr = first.parse().map_err(|_| invalid("bad first address"))?;
+        let last: IpAddr = last.parse().map_err(|_| invalid("bad last address"))?;
+
         if first.is_ipv4() != last.is_ipv4() {
-            return Err(refuse("it mixes address families"));
+            return Err(invalid("it mixes address families"));
         }
         if first > last {
-            return Err(refuse("it runs backwards"));
+            return Err(invalid("it runs backwards"));
         }
         Ok(Self { first, last })
     }
@@ -126,75 +135,83 @@ serde_as_text!(AddressRange);
 /// The properties of a network: its bridge, its subnets, and the addresses that `auto` may assign.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// The bridge attachments of this network are plugged into.
+    /// The bridge that the network's containers are attached to.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
-    /// The VLAN of that bridge.
+    /// The network's VLAN on its bridge. `None` if the network uses no VLAN.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<VlanId>,
-    /// The subnets, none overlapping another.
+    /// The network's subnets, which must not overlap.
     #[serde(default)]
     pub subnets: Vec<IpNetwork>,
-    /// The routers, at most one a subnet; never handed out.
+    /// The gateway addresses, at most one per subnet. They are never allocated to containers.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// Where `auto` draws from; a subnet without a range offers all of it.
+    /// The ranges from which `auto` allocates addresses. In a subnet without a range, `auto` uses
+    /// the whole subnet.
     #[serde(default)]
     pub ranges: Vec<AddressRange>,
     /// Addresses that `auto` never assigns.
     #[serde(default)]
     pub exclude: Vec<AddressRange>,
-    /// The tenant, whose router is its gateway.
+    /// The tenant that owns the network. The tenant's router is the network's gateway.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
-    /// Whether the tenant's router keeps it from the outside.
+    /// Whether the tenant's router blocks traffic between this network and external networks.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
-    /// Whether it is one Ethernet on all hosts of a fabric, by a bridge in the tenant's router.
+    /// Whether the network is a single Ethernet segment across all hosts of a fabric, joined by a
+    /// bridge in the tenant's router.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub layer2: bool,
-    /// Whether the host is its gateway, on the bridge, and translates its addresses.
+    /// Whether the host acts as the gateway on the network's bridge, and applies NAT to outbound
+    /// traffic.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub nat: bool,
-    /// Whether each container gets a default route by the gateway, as in a network that is served.
+    /// Whether each container gets a default route through the gateway, as containers in managed
+    /// networks always do.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub default_route: bool,
-    /// Whether each new attachment gets port security, unless it declines.
+    /// Whether new attachments get port security, unless they opt out with `--no-port-security`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub port_security: bool,
-    /// The list `in` of each container that has none of its own.
+    /// The default inbound access list, for containers that have no inbound list.
     #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
     pub inbound: Option<InboundList>,
-    /// The same for the list `out`.
+    /// The default outbound access list, for containers that have no outbound list.
     #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
     pub outbound: Option<OutboundList>,
-    /// The exit of its tenant. All networks of a tenant have the same.
+    /// The link or source addresses through which the tenant's outbound traffic leaves. All
+    /// networks of a tenant have the same exit.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub exit: Option<TenantExitSelector>,
 }
 
 impl NetworkSpec {
-    /// Checks that the parts agree.
+    /// Checks that the subnets, gateways, ranges and options are consistent with each other.
     ///
     /// # Errors
-    /// A usage error that names the part that does not fit.
+    /// A usage error that names the inconsistent setting.
     pub fn validated(self) -> Result<Self> {
         if self.vlan.is_some() && self.bridge.is_none() {
             return Err(Error::usage("a VLAN needs a bridge").with_hint("pass --bridge as well"));
         }
-        for (nth, subnet) in self.subnets.iter().enumerate() {
+
+        for (index, subnet) in self.subnets.iter().enumerate() {
             check_subnet_is_valid_for_hosts(*subnet)?;
-            let mut before = self.subnets[..nth].iter();
-            if let Some(other) = before.find(|other| subnets_overlap(**other, *subnet)) {
+            let mut earlier_subnets = self.subnets[..index].iter();
+            if let Some(other) = earlier_subnets.find(|other| subnets_overlap(**other, *subnet)) {
                 return Err(
                     Error::usage(format!("subnets {other} and {subnet} overlap"))
                         .with_hint("specify subnets that share no address"),
                 );
             }
         }
-        for (nth, gateway) in self.gateways.iter().enumerate() {
-            self.check_gateway(*gateway, &self.gateways[..nth])?;
+
+        for (index, gateway) in self.gateways.iter().enumerate() {
+            self.check_gateway(*gateway, &self.gateways[..index])?;
         }
+
         for range in self.ranges.iter().chain(&self.exclude) {
             let subnet = self.require_containing_subnet(range.first, "range")?;
             if !subnet.contains(range.last) {
@@ -203,6 +220,7 @@ impl NetworkSpec {
                 )));
             }
         }
+
         if self.default_route && self.gateways.is_empty() && !self.is_managed() {
             let error = Error::usage("--default-route needs the network's router");
             return Err(error
@@ -213,53 +231,61 @@ impl NetworkSpec {
                 Error::usage("port security needs a bridge").with_hint("pass --bridge as well")
             );
         }
+
         self.check_managed_options()?;
         self.default_access_lists()
             .check_enforceable(&"the network", &self)?;
         Ok(self)
     }
 
-    /// Refuses a gateway that serves no subnet, or one that has a gateway already.
-    fn check_gateway(&self, gateway: IpAddr, before: &[IpAddr]) -> Result<()> {
+    /// Checks that `gateway` belongs to one of the subnets, and that none of the `earlier_gateways`
+    /// is in that subnet.
+    fn check_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
         let in_subnet = self.subnets.iter().any(|subnet| subnet.contains(gateway));
         if is_ipv6_link_local(gateway) && !in_subnet {
-            return self.check_link_local_gateway(gateway, before);
+            return self.check_link_local_gateway(gateway, earlier_gateways);
         }
+
         let subnet = self.require_containing_subnet(gateway, "gateway")?;
-        if before.iter().any(|other| subnet.contains(*other)) {
+        if earlier_gateways.iter().any(|other| subnet.contains(*other)) {
             Err(two_gateways_in_subnet_error(subnet))
         } else {
             check_gateway_is_assignable(gateway, subnet.prefix())
         }
     }
 
-    /// The same for a link-local one, which serves each IPv6 subnet without a gateway in it.
-    fn check_link_local_gateway(&self, gateway: IpAddr, before: &[IpAddr]) -> Result<()> {
-        let subnets: Vec<_> = self.subnets.iter().filter(|one| one.is_ipv6()).collect();
-        let Some(first) = subnets.first() else {
+    /// Checks a link-local gateway, which serves every IPv6 subnet that contains no gateway. At
+    /// least one such subnet must exist, and only one link-local gateway is allowed.
+    fn check_link_local_gateway(&self, gateway: IpAddr, earlier_gateways: &[IpAddr]) -> Result<()> {
+        let ipv6_subnets: Vec<_> = self.subnets.iter().filter(|ip| ip.is_ipv6()).collect();
+        let Some(first) = ipv6_subnets.first() else {
             return Err(Error::usage(format!(
                 "gateway `{gateway}` is for IPv6, and the network has no subnet of it"
             ))
             .with_hint("add its subnet with --subnet, such as 2001:db8:5::/64"));
         };
-        let has_own = |subnet: &&IpNetwork| self.gateways.iter().any(|one| subnet.contains(*one));
-        if subnets.iter().all(has_own) || before.iter().any(|one| is_ipv6_link_local(*one)) {
+
+        let contains_gateway =
+            |subnet: &&IpNetwork| self.gateways.iter().any(|ip| subnet.contains(*ip));
+        if ipv6_subnets.iter().all(contains_gateway)
+            || earlier_gateways.iter().any(|ip| is_ipv6_link_local(*ip))
+        {
             Err(two_gateways_in_subnet_error(**first))
         } else {
             Ok(())
         }
     }
 
-    fn require_containing_subnet(&self, ip: IpAddr, what: &str) -> Result<IpNetwork> {
+    fn require_containing_subnet(&self, ip: IpAddr, role: &str) -> Result<IpNetwork> {
         let mut subnets = self.subnets.iter().copied();
         subnets.find(|subnet| subnet.contains(ip)).ok_or_else(|| {
-            Error::usage(format!("{what} `{ip}` is in no subnet of the network"))
+            Error::usage(format!("{role} `{ip}` is in no subnet of the network"))
                 .with_hint("add its subnet with --subnet")
         })
     }
 
-    /// The network with the subnets and ranges of an engine's `pool`. The addresses that either keeps
-    /// out stay out.
+    /// Returns the network with its subnets and ranges replaced by a container engine's address
+    /// `pool`. The gateways and excluded ranges of the network and the pool are combined.
     #[must_use]
     pub fn with_pool(mut self, pool: &Self) -> Self {
         self.subnets.clone_from(&pool.subnets);
@@ -271,12 +297,15 @@ impl NetworkSpec {
         self
     }
 
-    /// The gateway of the subnet that holds `ip`, or else a link-local one.
+    /// Returns the gateway in the subnet of `ip`, or else a link-local gateway.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
-        let reached = |gateway: &IpAddr| check_gateway_in_subnet(ip, *gateway).is_ok();
-        let mut reached = self.gateways.iter().copied().filter(reached);
-        let in_subnet = reached.clone().find(|gateway| ip.contains(*gateway));
-        in_subnet.or_else(|| reached.next())
+        let mut reachable = self
+            .gateways
+            .iter()
+            .copied()
+            .filter(|gateway| check_gateway_in_subnet(ip, *gateway).is_ok());
+        let in_subnet = reachable.clone().find(|gateway| ip.contains(*gateway));
+        in_subnet.or_else(|| reachable.next())
     }
 }
 
@@ -284,7 +313,7 @@ fn two_gateways_in_subnet_error(subnet: IpNetwork) -> Error {
     Error::usage(format!("subnet {subnet} has two gateways"))
 }
 
-/// Refuses a subnet with host bits set, or one that no host fits into.
+/// Rejects a subnet that has host bits set, or that is an unspecified, multicast or loopback range.
 fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     if subnet.ip() != subnet.network() {
         let network = subnet.network();
@@ -301,9 +330,9 @@ fn check_subnet_is_valid_for_hosts(subnet: IpNetwork) -> Result<()> {
     Ok(())
 }
 
-/// Whether two subnets share an address.
-pub fn subnets_overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    one.contains(other.network()) || other.contains(one.network())
+/// Returns whether two subnets have any address in common.
+pub fn subnets_overlap(a: IpNetwork, b: IpNetwork) -> bool {
+    a.contains(b.network()) || b.contains(a.network())
 }
 
 #[cfg(test)]
@@ -321,13 +350,14 @@ mod tests {
 
     #[test]
     fn parts_must_agree() {
-        let ok = sample_network(
+        let valid = sample_network(
             &["10.0.0.0/24", "fd00::/64"],
             &["10.0.0.1"],
             &["10.0.0.9-10.0.0.20"],
         );
-        assert!(ok.validated().is_ok());
-        for bad in [
+        assert!(valid.validated().is_ok());
+
+        for invalid in [
             sample_network(&["10.0.0.0/24"], &["10.0.0.0"], &[]),
             sample_network(&["10.0.0.0/24"], &["fe80::1"], &[]),
             sample_network(&["fd00::/64"], &["fe80::1", "fe80::2"], &[]),
@@ -341,7 +371,10 @@ mod tests {
             sample_network(&["0.0.0.0/24"], &[], &[]),
             sample_network(&["::/64"], &[], &[]),
         ] {
-            assert!(bad.clone().validated().is_err(), "{bad:?} was accepted");
+            assert!(
+                invalid.clone().validated().is_err(),
+                "{invalid:?} was accepted"
+            );
         }
     }
     #[test]
@@ -349,6 +382,7 @@ mod tests {
         let subnets = ["10.0.0.0/24", "fd00::/64", "fd01::/64"];
         let network = sample_network(&subnets, &["fe80::1", "fd01::1"], &[]);
         let network = network.validated().unwrap();
+
         for (ip, gateway) in [
             ("10.0.0.5/24", None),
             ("fd00::5/64", Some("fe80::1")),

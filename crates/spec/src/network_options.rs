@@ -75,7 +75,7 @@ define_options! {
 }
 
 impl NetworkAddOptions {
-    /// The request with only the given options. It is not yet validated.
+    /// Converts the options into a request, without filling in defaults or validating the request.
     pub fn into_request(self) -> Result<NetworkRequest> {
         let spec = NetworkSpec {
             tenant: self.tenant,
@@ -122,63 +122,71 @@ impl From<NetworkSpec> for NetworkAddOptions {
 
             vlan: spec.vlan.map(VlanIdOrAuto::Id),
             exit: Vec::from_iter(spec.exit),
-            // The subnet that was chosen is among the others.
+            // If `--ipv6` allocated a subnet, that subnet is already in `subnets`.
             ipv6: false,
         }
     }
 }
 
 impl NetworkSpec {
-    /// The command that adds this network.
+    /// Formats the `netpipe network add` command line that would create this network.
     pub fn format_add_command(&self, name: &NetworkName) -> String {
         let options = format_as_shell_options(&NetworkAddOptions::from(self.clone()));
         format!("netpipe network add {name}{options}")
     }
 
-    /// How this network differs from the wanted one, with a phrase for each option.
-    pub fn describe_differences(&self, wanted: &Self) -> Vec<String> {
-        let changed = self
-            .zip_options_with(wanted)
-            .filter(|(old, new)| old != new);
-        let phrases = changed.map(|(old, new)| {
-            format!(
-                "its `{}` is {}, not {}",
-                old.key,
-                old.describe_values(),
-                new.describe_values()
-            )
-        });
-        phrases
-            .chain(
-                self.default_access_lists()
-                    .describe_differences(&wanted.default_access_lists()),
-            )
-            .collect()
+    /// Describes how this network differs from `desired`, with one phrase per differing option.
+    pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
+        let option_differences = self
+            .zip_options_with(desired)
+            .filter(|(old, new)| old != new)
+            .map(|(old, new)| {
+                format!(
+                    "its `{}` is {}, not {}",
+                    old.key,
+                    old.describe_values(),
+                    new.describe_values()
+                )
+            });
+        let access_list_differences = self
+            .default_access_lists()
+            .describe_differences(&desired.default_access_lists());
+
+        option_differences.chain(access_list_differences).collect()
     }
 
-    /// Each option of this network beside that of another. The access lists are left empty.
+    /// Pairs each option of this network with the matching option of `other`. The access list
+    /// options are left empty.
     fn zip_options_with(
         &self,
         other: &Self,
     ) -> impl Iterator<Item = (OptionWithGivenValues, OptionWithGivenValues)> {
-        let list = |spec: &Self| {
+        let list_options = |spec: &Self| {
             collect_given_option_values(&NetworkAddOptions::from(
                 spec.with_access_lists(AccessLists::default()),
             ))
         };
-        list(self).into_iter().zip(list(other))
+        list_options(self).into_iter().zip(list_options(other))
     }
 }
 
 impl NetworkRequest {
-    /// Whether a registered network has all that the request names, apart from access lists and the exit.
-    pub fn is_satisfied_by(&self, known: &NetworkSpec) -> bool {
-        let has_values = self.spec.zip_options_with(known).all(|(asked, has)| {
-            asked.key == "exit" || asked.values.iter().all(|value| has.values.contains(value))
-        });
+    /// Returns whether the registered network has every setting that the request specifies. Access
+    /// lists and the exit are not compared.
+    pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
+        let has_values = self
+            .spec
+            .zip_options_with(registered)
+            .all(|(requested, actual)| {
+                requested.key == "exit"
+                    || requested
+                        .values
+                        .iter()
+                        .all(|value| actual.values.contains(value))
+            });
         has_values
-            && (!self.auto_vlan || known.vlan.is_some())
-            // IPv6 can be added later.
-            && (!self.ipv6 || known.is_managed())
+            && (!self.auto_vlan || registered.vlan.is_some())
+            // An IPv6 subnet can be added later to any managed network.
+            && (!self.ipv6 || registered.is_managed())
     }
 }

@@ -1,4 +1,5 @@
-//! The modes of links on a NIC, and the checks of their other options.
+//! The modes of macvlan, ipvlan and IPoIB subinterfaces, and validation of the options for links on
+//! a NIC.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,7 +39,7 @@ keyword_enum! {
 }
 
 impl NicSubinterfaceMode {
-    /// The kind of link that has it.
+    /// Returns the link kind that this mode belongs to: macvlan or ipvlan.
     pub fn link_kind(self) -> LinkKind {
         match self {
             Self::L2 | Self::L3 | Self::L3s => LinkKind::Ipvlan,
@@ -46,7 +47,8 @@ impl NicSubinterfaceMode {
         }
     }
 
-    /// The one that a kind of link has unless told; none if it has no modes.
+    /// Returns the default mode of a link kind, or `None` if the kind is neither macvlan nor
+    /// ipvlan.
     pub fn default_for_link_kind(kind: LinkKind) -> Option<Self> {
         match kind {
             LinkKind::Macvlan => Some(Self::Bridge),
@@ -55,31 +57,33 @@ impl NicSubinterfaceMode {
         }
     }
 
-    /// Whether the link has the NIC's own MAC, and no say in it.
+    /// Returns whether a subinterface in this mode always uses the parent NIC's MAC address.
     pub fn shares_parent_mac(self) -> bool {
         self == Self::Passthru || self.link_kind() == LinkKind::Ipvlan
     }
 
-    /// Whether there is no ARP on the link: neighbours cannot be told anything.
+    /// Returns whether the mode is routed (`l3` or `l3s`). A routed link has no ARP, so addresses
+    /// cannot be announced to neighbours.
     pub fn is_routed(self) -> bool {
         matches!(self, Self::L3 | Self::L3s)
     }
 
-    /// Whether a link of the host's in the same mode reaches it.
+    /// Returns whether the host can reach a subinterface in this mode through a host shim, which is
+    /// a sibling subinterface in the same mode.
     pub fn supports_host_shim(self) -> bool {
         matches!(self, Self::Bridge | Self::L2)
     }
 }
 
-/// The modes of a kind of link, for messages.
+/// Lists the modes of a link kind, separated by commas, for error messages.
 fn format_modes_for_link_kind(kind: LinkKind) -> String {
-    let own = NicSubinterfaceMode::ALL
+    let modes = NicSubinterfaceMode::ALL
         .into_iter()
         .filter(|mode| mode.link_kind() == kind);
-    join_with_commas(own)
+    join_with_commas(modes)
 }
 
-/// The most MACs that a macvlan accepts: each is one more comparison a frame.
+/// The maximum number of source MACs of a macvlan. Each MAC costs one more comparison per frame.
 const MAX_SOURCE_MACS: usize = 64;
 
 impl AttachLinkOptions {
@@ -94,10 +98,12 @@ impl AttachLinkOptions {
                 self.source_macs.len()
             )));
         }
+
         if self.svlan.is_some() && self.port_vlan().is_none() {
             return Err(Error::usage("--svlan needs --vlan")
                 .with_hint("specify both: --svlan 100 --vlan 10"));
         }
+
         match (self.nic_mode(), self.source_macs.is_empty()) {
             (Some(NicSubinterfaceMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
@@ -111,18 +117,22 @@ impl AttachLinkOptions {
         }
     }
 
-    /// Checks those options against the kind of link, and gives the link's mode if it has one.
+    /// Checks the NIC options against the link kind. Returns the macvlan or ipvlan mode, or `None`
+    /// for other kinds.
     ///
     /// # Errors
-    /// A usage error that names the option that is not for this kind.
+    /// A usage error that names the option that does not apply to this link kind.
     pub fn validated_nic_mode(&self, kind: LinkKind) -> Result<Option<NicSubinterfaceMode>> {
-        let Some(usual) = NicSubinterfaceMode::default_for_link_kind(kind) else {
-            let given = [
+        let Some(default_mode) = NicSubinterfaceMode::default_for_link_kind(kind) else {
+            let nic_options = [
                 (self.nic_mode().is_some(), "--mode"),
                 (self.svlan.is_some(), "--svlan"),
                 (self.host_shim, "--host-shim"),
             ];
-            return match given.into_iter().find(|(given, _)| *given) {
+            return match nic_options
+                .into_iter()
+                .find(|(nic_options, _)| *nic_options)
+            {
                 None => Ok(None),
                 Some((_, option)) => Err(Error::usage(format!(
                     "{option} is for a macvlan or ipvlan on a network interface, and this is a \
@@ -130,7 +140,8 @@ impl AttachLinkOptions {
                 ))),
             };
         };
-        let mode = self.nic_mode().unwrap_or(usual);
+
+        let mode = self.nic_mode().unwrap_or(default_mode);
         if mode.link_kind() != kind {
             return Err(Error::usage(format!(
                 "`{mode}` is a mode of {}, and this is a {kind}",
@@ -142,6 +153,7 @@ impl AttachLinkOptions {
                 mode.link_kind()
             )));
         }
+
         if self.host_shim && !mode.supports_host_shim() {
             return Err(Error::usage(format!(
                 "--host-shim cannot reach a {kind} in mode `{mode}`"
@@ -152,17 +164,18 @@ impl AttachLinkOptions {
     }
 }
 
-/// A mode: the names of the kinds' modes are all different.
+/// The value of `--mode`. The macvlan, ipvlan and IPoIB modes all have distinct names, so one
+/// option covers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkMode {
-    /// The mode of a link on a NIC.
+    /// The mode of a macvlan or ipvlan.
     Nic(NicSubinterfaceMode),
     /// The mode of a child of an InfiniBand NIC.
     Ipoib(IpoibMode),
 }
 
 impl LinkMode {
-    /// That of a link on a NIC, if it is one.
+    /// Returns the macvlan or ipvlan mode, or `None` for an IPoIB mode.
     pub fn nic_mode(self) -> Option<NicSubinterfaceMode> {
         match self {
             Self::Nic(mode) => Some(mode),
@@ -175,12 +188,14 @@ impl FromStr for LinkMode {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let nic = text.parse().map(Self::Nic);
-        nic.or_else(|_| text.parse().map(Self::Ipoib)).map_err(|_| {
-            let hint = "those of macvlan are bridge, private, vepa, passthru, source; those of \
+        let nic_mode = text.parse().map(Self::Nic);
+        nic_mode
+            .or_else(|_| text.parse().map(Self::Ipoib))
+            .map_err(|_| {
+                let hint = "those of macvlan are bridge, private, vepa, passthru, source; those of \
                         ipvlan l2, l3, l3s; those of ipoib datagram, connected";
-            invalid_value_error(text, "a mode", hint)
-        })
+                invalid_value_error(text, "a mode", hint)
+            })
     }
 }
 
@@ -218,9 +233,10 @@ mod tests {
                 .is_err()
         );
         assert!(options("source").check_nic_options().is_err());
-        let usual = AttachLinkOptions::default()
+
+        let default_mode = AttachLinkOptions::default()
             .validated_nic_mode(LinkKind::Ipvlan)
             .unwrap();
-        assert_eq!(usual, Some(NicSubinterfaceMode::L2));
+        assert_eq!(default_mode, Some(NicSubinterfaceMode::L2));
     }
 }

@@ -1,4 +1,4 @@
-//! Numbers with bounds of their own.
+//! Numeric types with a limited range, such as VNIs, MTUs and TTLs.
 
 use std::str::FromStr;
 
@@ -8,7 +8,7 @@ use crate::{bounded_number_type, invalid_value_error};
 use netpipe_base::{Error, Result};
 
 bounded_number_type! {
-    /// The network of a VXLAN or Geneve tunnel, 24 bits (RFC 7348, RFC 8926).
+    /// The 24-bit virtual network identifier of a VXLAN or Geneve tunnel (RFC 7348, RFC 8926).
     Vni(u32), 1..=0x00ff_ffff, "a VNI", "it is a number from 1 to 16777215"
 }
 bounded_number_type! {
@@ -24,16 +24,19 @@ bounded_number_type! {
     Mtu(u32), 68..=65535, "an MTU", "it is a number of bytes from 68 to 65535, usually 1500"
 }
 
-/// The least MTU with which IPv6 is on a link, in bytes (RFC 8200 section 5): with a smaller
-/// one the kernel has none there, nor its settings (`addrconf_notify` in net/ipv6/addrconf.c).
+/// The minimum MTU for IPv6, in bytes (RFC 8200 section 5). On a link with a smaller MTU, the
+/// kernel disables IPv6 and removes the link's IPv6 sysctls (`addrconf_notify` in
+/// net/ipv6/addrconf.c).
 pub const IPV6_MIN_MTU: u32 = 1280;
 
-/// The TTL of a tunnel's own packets: 1 to 255, or 0, written `inherit`, for the inner one's.
+/// The TTL of a tunnel's outer packets: 1 to 255. The value 0, written `inherit`, copies the inner
+/// packet's TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelTtl(pub u8);
 
-/// The type of service of a tunnel's own packets: 0 to 255, or 1, written `inherit`, for the
-/// inner one's (`INET_ECN_…` has the lowest bits, so 1 is no value of its own there).
+/// The type of service of a tunnel's outer packets: 0 to 255. The value 1, written `inherit`,
+/// copies the inner packet's TOS. (The lowest bits are for ECN, `INET_ECN_…`, so 1 is not a real
+/// TOS value.)
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelTos(pub u8);
 
@@ -42,8 +45,7 @@ impl FromStr for TunnelTtl {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 1 to 255, or `inherit`";
-        let number = parse_byte_or_inherit(text, 0);
-        number
+        parse_byte_or_inherit(text, 0)
             .map(Self)
             .ok_or_else(|| invalid_value_error(text, "a TTL", hint))
     }
@@ -54,8 +56,7 @@ impl FromStr for TunnelTos {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "it is a number from 0 to 255 (0x10 for low delay), or `inherit`";
-        let number = parse_byte_or_inherit(text, 1);
-        number
+        parse_byte_or_inherit(text, 1)
             .map(Self)
             .ok_or_else(|| invalid_value_error(text, "a type of service", hint))
     }
@@ -79,14 +80,19 @@ impl Serialize for TunnelTos {
     }
 }
 
-/// A byte in decimal, or in hexadecimal behind `0x`. `inherited` is written as a word alone.
-fn parse_byte_or_inherit(text: &str, inherited: u8) -> Option<u8> {
+/// Parses a byte in decimal, or in hexadecimal after `0x`. The keyword `inherit` yields
+/// `inherit_value`, which may not be written as a number.
+fn parse_byte_or_inherit(text: &str, inherit_value: u8) -> Option<u8> {
     let (digits, radix) = match text.strip_prefix("0x") {
-        _ if text == "inherit" => return Some(inherited),
+        _ if text == "inherit" => return Some(inherit_value),
         Some(digits) => (digits, 16),
         None => (text, 10),
     };
-    let good = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let number = good.then(|| u8::from_str_radix(digits, radix).ok());
-    number.flatten().filter(|number| *number != inherited)
+    if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+
+    u8::from_str_radix(digits, radix)
+        .ok()
+        .filter(|number| *number != inherit_value)
 }

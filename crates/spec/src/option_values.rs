@@ -1,4 +1,4 @@
-//! The values of declared options as text, for files, command lines and comparisons.
+//! Converts option structs back into text, for topology files, command lines and comparisons.
 
 use clap::{Args, Command};
 use serde::Serialize;
@@ -6,32 +6,36 @@ use serde_json::{Value, json};
 
 use crate::join_with_commas;
 
-/// One option, with the values that it was given.
+/// One command-line option and its non-default values, as text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OptionWithGivenValues {
     /// The option's name without the dashes.
     pub key: String,
-    /// Empty if the option has its default. A switch that is on has the value `true`.
+    /// The option's values. Empty if the option has its default. A flag that is set has the single
+    /// value `true`.
     pub values: Vec<String>,
+    /// Whether the option is a flag, which takes no value.
     pub is_switch: bool,
 }
 
-/// Lists all options in the order of their declaration.
+/// Lists every option of `options` with its non-default values, in declaration order.
 pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<OptionWithGivenValues> {
     let fields = json!(options);
     let command = T::augment_args(Command::new("netpipe"));
 
-    let all = command.get_arguments().map(|arg| {
-        let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
-        let defaults = arg.get_default_values();
-        values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
-        OptionWithGivenValues {
-            key: arg.get_long().unwrap_or_default().to_owned(),
-            values,
-            is_switch: !arg.get_action().takes_values(),
-        }
-    });
-    all.collect()
+    command
+        .get_arguments()
+        .map(|arg| {
+            let mut values = json_to_strings(&fields[arg.get_id().as_str()]);
+            let defaults = arg.get_default_values();
+            values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
+            OptionWithGivenValues {
+                key: arg.get_long().unwrap_or_default().to_owned(),
+                values,
+                is_switch: !arg.get_action().takes_values(),
+            }
+        })
+        .collect()
 }
 
 fn json_to_strings(value: &Value) -> Vec<String> {
@@ -43,9 +47,9 @@ fn json_to_strings(value: &Value) -> Vec<String> {
     }
 }
 
-/// Writes the options that are set for a shell, each after a blank.
+/// Formats the options that are set as shell arguments, each preceded by a space.
 pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
+    let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
 
     let mut line = String::new();
     for option in collect_given_option_values(options) {
@@ -53,10 +57,10 @@ pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
         for value in &option.values {
             line += &if option.is_switch {
                 format!(" --{key}")
-            } else if value.chars().all(is_plain) {
+            } else if value.chars().all(is_shell_safe) {
                 format!(" --{key} {value}")
             } else {
-                // No option's grammar allows a quote.
+                // Single quotes are safe, because no option's value may contain a quote.
                 format!(" --{key} '{value}'")
             };
         }
@@ -65,7 +69,8 @@ pub fn format_as_shell_options(options: &(impl Args + Serialize)) -> String {
 }
 
 impl OptionWithGivenValues {
-    /// The values for a sentence.
+    /// Formats the values for use in a message: `false` for an unset flag, and `none` for another
+    /// unset option.
     pub fn describe_values(&self) -> String {
         match self.values[..] {
             [] if self.is_switch => "false".into(),

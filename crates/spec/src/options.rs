@@ -1,6 +1,7 @@
-//! Options that the command line, engines and topology files share. `define_options!` defines each one
-//! once: clap reads it from words, and [`SettableOptions::set_option`] from any other [`OptionValueReader`], by the
-//! same grammar.
+//! Options shared by the command line, container engines and topology files. `define_options!`
+//! defines each option once. clap reads the option from command-line arguments, and
+//! [`SettableOptions::set_option`] reads it from any other [`OptionValueReader`], with the same
+//! parser.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,38 +16,47 @@ use serde_json::Value;
 use crate::{escape_and_truncate, find_similar_name};
 use netpipe_base::{Error, Result};
 
-/// The longest value, in bytes.
+/// The maximum length of a driver option's value, in bytes.
 const MAX_VALUE_BYTES: usize = 4096;
 
-/// Parses an argument for clap by the grammar of its type; hints go below the message.
+/// Parses an argument for clap with the type's `FromStr`. The error's hints are appended as extra
+/// lines.
 pub fn parse_for_clap<T: FromStr<Err = Error> + 'static>(text: &str) -> Result<T, String> {
     clap_parser_from(str::parse)(text)
 }
 
-/// The same for a grammar that is a function.
+/// Wraps a parsing function as a clap value parser. The error's hints are appended as extra lines.
 pub fn clap_parser_from<T: 'static>(
-    grammar: fn(&str) -> Result<T>,
+    parse: fn(&str) -> Result<T>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {
-        grammar(text).map_err(|error| {
-            let hints = error.hints().iter();
-            let hints: String = hints.map(|hint| format!("\nhint: {hint}")).collect();
+        parse(text).map_err(|error| {
+            let hints: String = error
+                .hints()
+                .iter()
+                .map(|hint| format!("\nhint: {hint}"))
+                .collect();
             format!("{error}{hints}")
         })
     }
 }
 
-/// clap's error in one line, without the usage.
+/// Formats a clap error as a single line, without the usage text.
 pub fn format_clap_error(error: &clap::Error) -> String {
     let text = error.to_string();
-    let lines = text.lines().map(str::trim);
-    let lines: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
-    // clap quotes a wrong word as it is, and engines pass the line on to a terminal.
+    let lines: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .take_while(|line| !line.is_empty())
+        .collect();
+
+    // Replace control characters: clap quotes invalid input verbatim, and engines print this line
+    // on a terminal.
     let line = lines.join(" ").replace(char::is_control, "\u{fffd}");
     line.trim_start_matches("error: ").to_owned()
 }
 
-/// Makes clap parse arguments of these types by their own grammars.
+/// Makes clap parse arguments of these types with their `FromStr`, keeping the errors' hints.
 macro_rules! impl_clap_value_parsers {
     ($($type:ident)*) => {$(
         impl ValueParserFactory for super::$type {
@@ -67,8 +77,9 @@ impl_clap_value_parsers! {
     TargetArg AttachmentSearchTerm TargetOrSearchTerm
 }
 
-/// Defines a struct of options as `#[derive(Args)]` does, and implements [`SettableOptions`] for it.
-/// `= grammar` after a type replaces its `FromStr`; `..field: Type` at the end adds other options.
+/// Defines a struct of options as `#[derive(Args)]` does, and implements [`SettableOptions`] for
+/// the struct. `= parser` after a field's type overrides the type's `FromStr`. A final
+/// `..field: Type` flattens another options struct into the new struct.
 #[macro_export]
 macro_rules! define_options {
     (
@@ -112,6 +123,8 @@ macro_rules! define_options {
     };
 }
 
+/// An options struct whose fields can be set one at a time, from a source other than the command
+/// line.
 pub trait SettableOptions: Args {
     /// Sets the field of `arg` to the value that `source` has for it.
     fn set_option<S: OptionValueReader>(
@@ -121,16 +134,16 @@ pub trait SettableOptions: Args {
     ) -> Result<(), S::Error>;
 }
 
-/// The value of one option, which is read as a switch, a list or a single value.
+/// A source of one option's value, which can be read as a flag, a list or a single value.
 pub trait OptionValueReader {
     type Error;
 
     fn read_flag(&mut self) -> Result<bool, Self::Error>;
-    fn read_list<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, Self::Error>;
-    fn read_single<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, Self::Error>;
+    fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>, Self::Error>;
+    fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, Self::Error>;
 }
 
-/// The error of a `FromStr`.
+/// Converts the error of a `FromStr` implementation into a netpipe usage error.
 pub trait IntoUsageError: Display + Sized {
     fn into_error(self) -> Error {
         Error::usage(self.to_string())
@@ -149,7 +162,8 @@ pub fn parse_option_value<T: FromStr<Err: IntoUsageError>>(text: &str) -> Result
     text.parse().map_err(IntoUsageError::into_error)
 }
 
-/// An engine's option with its value: a text, a number, a list of these, or a switch.
+/// One driver option from a container engine, with its JSON value: a string, a number, a list of
+/// strings or numbers, or a boolean.
 pub struct JsonOptionValue<'a> {
     pub arg: &'a Arg,
     pub key: &'a str,
@@ -163,18 +177,20 @@ impl OptionValueReader for JsonOptionValue<'_> {
         json_to_bool(self.key, self.value)
     }
 
-    fn read_list<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+    fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>> {
         let texts = json_to_strings(self.key, self.value)?;
         let delimiter = self.arg.get_value_delimiter();
-        let parts = texts
+
+        texts
             .iter()
-            .flat_map(|text| text.split(|c| Some(c) == delimiter));
-        let all: Result<_> = parts.map(grammar).collect();
-        all.map_err(|error| error.with_prefix(&format!("option `{}`", self.key)))
+            .flat_map(|text| text.split(|c| Some(c) == delimiter))
+            .map(parse)
+            .collect::<Result<_>>()
+            .map_err(|error| error.with_prefix(&format!("option `{}`", self.key)))
     }
 
-    fn read_single<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T> {
-        match <[T; 1]>::try_from(self.read_list(grammar)?) {
+    fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T> {
+        match <[T; 1]>::try_from(self.read_list(parse)?) {
             Ok([value]) => Ok(value),
             Err(_) => Err(Error::usage(format!(
                 "the option `{}` takes one value",
@@ -184,77 +200,83 @@ impl OptionValueReader for JsonOptionValue<'_> {
     }
 }
 
-/// Options by name, as an engine has them. Readers take theirs out, and [`DriverOptions::reject_unknown`] refuses
-/// the rest.
+/// The key-value options that a container engine passes to netpipe. Callers remove the options that
+/// they understand with the `take_*` methods, and [`DriverOptions::reject_unknown`] then rejects
+/// any that remain.
 #[derive(Debug, Default)]
 pub struct DriverOptions {
     values: BTreeMap<String, Value>,
-    /// The names that readers have looked for.
+    /// The option names that callers have tried to take, used for "did you mean" hints.
     known: Vec<String>,
 }
 
 impl DriverOptions {
     pub fn new(values: BTreeMap<String, Value>) -> Self {
-        let known = Vec::new();
-        Self { values, known }
+        Self {
+            values,
+            known: Vec::new(),
+        }
     }
 
-    /// Reads what [`DriverOptions::to_args`] wrote.
-    pub fn from_args(words: &[String]) -> Self {
+    /// Parses the `--KEY=VALUE` and `--KEY` arguments that [`DriverOptions::to_args`] produces.
+    pub fn from_args(args: &[String]) -> Self {
         let mut values = BTreeMap::new();
-        for word in words.iter().map(|word| word.trim_start_matches('-')) {
-            let Some((key, text)) = word.split_once('=') else {
-                values.insert(word.to_owned(), true.into());
+        for arg in args.iter().map(|arg| arg.trim_start_matches('-')) {
+            let Some((key, text)) = arg.split_once('=') else {
+                values.insert(arg.to_owned(), true.into());
                 continue;
             };
-            if let Value::Array(all) = values.entry(key.into()).or_insert(Value::Array(Vec::new()))
+            if let Value::Array(list) = values.entry(key.into()).or_insert(Value::Array(Vec::new()))
             {
-                all.push(text.into());
+                list.push(text.into());
             }
         }
         Self::new(values)
     }
 
-    /// The options of `T` as records store them: `--KEY=VALUE` or `--KEY`, sorted by key.
+    /// Formats the options that belong to `T` as records store them: `--KEY=VALUE` or `--KEY`,
+    /// sorted by key.
     pub fn to_args<T: SettableOptions>(&self) -> Result<Vec<String>> {
         let command = T::augment_args(Command::new("netpipe"));
-        let mut words = Vec::new();
+        let mut args = Vec::new();
+
         for (key, value) in &self.values {
             let arg = command
                 .get_arguments()
                 .find(|arg| arg.get_long() == Some(key));
             match arg.map(|arg| arg.get_action().takes_values()) {
                 Some(true) => {
-                    words.extend(
+                    args.extend(
                         json_to_strings(key, value)?
                             .iter()
                             .map(|text| format!("--{key}={text}")),
                     );
                 }
-                Some(false) if json_to_bool(key, value)? => words.push(format!("--{key}")),
+                Some(false) if json_to_bool(key, value)? => args.push(format!("--{key}")),
                 _ => {}
             }
         }
-        Ok(words)
+        Ok(args)
     }
 
     pub fn has(&self, key: &str) -> bool {
         self.values.contains_key(key)
     }
 
-    /// An option's text, which stays for its reader.
+    /// Returns an option's string value without removing the option.
     pub fn peek_text(&self, key: &str) -> Option<&str> {
         self.values.get(key)?.as_str()
     }
 
-    /// The name of one given option of `T`.
+    /// Returns the name of the first option of `T` that is present, in declaration order.
     pub fn first_present_key<T: SettableOptions>(&self) -> Option<String> {
         let command = T::augment_args(Command::new("netpipe"));
         let mut keys = command.get_arguments().filter_map(Arg::get_long);
         keys.find(|key| self.has(key)).map(Into::into)
     }
 
-    /// Takes the options of `T`. Those not given have their variable's value or their default.
+    /// Removes the options that belong to `T`, and parses them. An absent option gets the value of
+    /// its environment variable, or its default.
     pub fn take_options<T: SettableOptions>(&mut self) -> Result<T> {
         let is_given = |arg: &Arg| arg.get_long().is_some_and(|key| self.has(key));
         let command = T::augment_args(Command::new("netpipe"));
@@ -265,17 +287,22 @@ impl DriverOptions {
                 arg
             }
         });
+
         for arg in command.get_arguments().filter(|arg| is_given(arg)) {
-            let mut others = command.get_arg_conflicts_with(arg).into_iter();
-            if let Some(other) = others.find(|other| is_given(other)) {
-                let [one, other] = [arg, other].map(|arg| arg.get_long().unwrap_or_default());
-                let why = format!("the option `{one}` cannot be used with `{other}`");
-                return Err(Error::usage(why).with_hint("leave one of the two out"));
+            let mut conflicting_args = command.get_arg_conflicts_with(arg).into_iter();
+            if let Some(other) = conflicting_args.find(|other| is_given(other)) {
+                let [key, other_key] = [arg, other].map(|arg| arg.get_long().unwrap_or_default());
+                let message = format!("the option `{key}` cannot be used with `{other_key}`");
+                return Err(Error::usage(message).with_hint("leave one of the two out"));
             }
         }
-        let defaults = command.clone().try_get_matches_from(["netpipe"]);
-        let defaults = defaults.and_then(|found| T::from_arg_matches(&found));
-        let mut options = defaults.map_err(|error| Error::usage(format_clap_error(&error)))?;
+
+        let mut options = command
+            .clone()
+            .try_get_matches_from(["netpipe"])
+            .and_then(|matches| T::from_arg_matches(&matches))
+            .map_err(|error| Error::usage(format_clap_error(&error)))?;
+
         for arg in command.get_arguments() {
             let key = arg.get_long().unwrap_or_default();
             let value = self
@@ -304,15 +331,16 @@ impl DriverOptions {
         self.values.remove(key)
     }
 
-    /// Refuses an option that no reader took.
+    /// Fails if any option remains that no caller has taken.
     pub fn reject_unknown(self) -> Result<()> {
         let Some(key) = self.values.keys().next() else {
             return Ok(());
         };
+
         let error = Error::usage(format!("there is no option `{}`", escape_and_truncate(key)));
         Err(
             match find_similar_name(key, self.known.iter().map(String::as_str)) {
-                Some(near) => error.with_hint(format!("did you mean `{near}`?")),
+                Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
                 None => {
                     error.with_hint("the options are those of `netpipe attach`, without the dashes")
                 }
@@ -322,10 +350,13 @@ impl DriverOptions {
 }
 
 fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
-    let all = value
+    let elements = value
         .as_array()
         .map_or(std::slice::from_ref(value), Vec::as_slice);
-    all.iter().map(|value| json_to_string(key, value)).collect()
+    elements
+        .iter()
+        .map(|value| json_to_string(key, value))
+        .collect()
 }
 
 fn json_to_string(key: &str, value: &Value) -> Result<String> {
@@ -343,7 +374,8 @@ fn json_to_string(key: &str, value: &Value) -> Result<String> {
     }
 }
 
-/// Docker and Podman pass switches as texts.
+/// Reads a flag's value. Accepts strings as well as booleans, because Docker and Podman pass flags
+/// as strings.
 fn json_to_bool(key: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Bool(is_set) => Ok(*is_set),
@@ -360,27 +392,32 @@ mod tests {
     use super::{DriverOptions, SettableOptions};
     use crate::{AttachLinkOptions, TunnelEncapOptions, option_samples};
 
-    /// Checks that both ways read the same.
+    /// Asserts that clap and `DriverOptions` parse the options in `line` to the same values.
     fn assert_cli_and_driver_agree<T: SettableOptions + std::fmt::Debug>(line: &str) {
-        let words: Vec<String> = line.split_whitespace().map(Into::into).collect();
+        let args: Vec<String> = line.split_whitespace().map(Into::into).collect();
         let command = <T as Args>::augment_args(Command::new("netpipe")).no_binary_name(true);
-        let mut given = DriverOptions::from_args(&words);
-        let found = command.try_get_matches_from(&words).unwrap();
-        let typed = <T as FromArgMatches>::from_arg_matches(&found).unwrap();
-        let mut sorted = words;
-        sorted.sort_by_key(|word| word.split('=').next().unwrap().to_owned());
-        assert_eq!(given.to_args::<T>().unwrap(), sorted);
-        let taken: T = given.take_options().unwrap();
-        assert_eq!(format!("{taken:?}"), format!("{typed:?}"));
-        given.reject_unknown().unwrap();
+        let mut driver_options = DriverOptions::from_args(&args);
+        let matches = command.try_get_matches_from(&args).unwrap();
+        let from_cli = <T as FromArgMatches>::from_arg_matches(&matches).unwrap();
+
+        let mut sorted_args = args;
+        sorted_args.sort_by_key(|arg| arg.split('=').next().unwrap().to_owned());
+        assert_eq!(driver_options.to_args::<T>().unwrap(), sorted_args);
+
+        let from_driver: T = driver_options.take_options().unwrap();
+        assert_eq!(format!("{from_driver:?}"), format!("{from_cli:?}"));
+        driver_options.reject_unknown().unwrap();
     }
 
     #[test]
     fn engines_and_the_command_line_read_every_option_alike() {
-        for [needed, option, ..] in option_samples::sample_rows() {
-            let options = needed.find("--").map_or("", |at| &needed[at..]);
+        for [required_args, option, ..] in option_samples::sample_rows() {
+            let options = required_args
+                .find("--")
+                .map_or("", |start| &required_args[start..]);
             assert_cli_and_driver_agree::<AttachLinkOptions>(&format!("{options} {option}"));
         }
+
         let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0
             --ttl=inherit --port=4790 --mtu=1400";
         let command = TunnelEncapOptions::augment_args(Command::new("netpipe"));
@@ -390,6 +427,7 @@ mod tests {
                 "no --{key}"
             );
         }
+
         assert_cli_and_driver_agree::<TunnelEncapOptions>(line);
     }
 }

@@ -1,4 +1,5 @@
-//! What holds for every grammar and every text.
+//! Property tests that fuzz every parser of this crate: errors are well-formed, and values stay
+//! within bounds and round-trip.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -12,7 +13,8 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_fuzz::{assert_error_printable, assert_printable};
 use netpipe_store::MemberEndpointUrl;
 
-/// Each grammar reads some of these. All grammars get every text, since users mix them up too.
+/// The fuzzer's seed inputs. Each parser accepts some of them, but every parser gets every input,
+/// because users mix up arguments too.
 const SAMPLES: &str = "
     eth0 br-lan eth0.10 abcdefghijklmno veth@x web-1.lan my_project-1 0a1b2c3d
     docker:web pid:4194304 netns:blue cgroup:lxc/web /proc/42/ns/net path:/run/netns/blue
@@ -31,26 +33,28 @@ const SAMPLES: &str = "
     8080:80 127.0.0.1:5353:53/udp [fd00::1]:1-3:65533-65535/tcp :::80:80 udp _ldap._tcp.acme
     hairpin l3s passthru connected netdev vxlan ip6gretap";
 
-/// A refusal is the user's mistake, and quotes no more than the start of the text.
-fn parse_or_assert_usage_error<T>(text: &str, grammar: fn(&str) -> Result<T>) -> Option<T> {
-    let refused = |error: &Error| {
+/// Parses `text`. If parsing fails, asserts that the error is a printable usage error that does not
+/// quote long input in full.
+fn parse_or_assert_usage_error<T>(text: &str, parse: fn(&str) -> Result<T>) -> Option<T> {
+    let assert_usage_error = |error: &Error| {
         assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
         assert_error_printable(error);
         let length = error.to_string().len() + error.hints().concat().len();
         assert!(length < 2048, "{error}");
     };
-    grammar(text).inspect_err(refused).ok()
+    parse(text).inspect_err(assert_usage_error).ok()
 }
 
 fn assert_display_parses_back<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
     let printed = value.to_string();
     assert_printable(&printed.replace('\t', " "));
     assert!(!printed.contains('\n'), "{printed:?}");
-    let again = printed.parse::<T>().map_err(|error| error.to_string());
-    assert_eq!(again.as_ref(), Ok(value), "printed as {printed:?}");
+    let reparsed = printed.parse::<T>().map_err(|error| error.to_string());
+    assert_eq!(reparsed.as_ref(), Ok(value), "printed as {printed:?}");
 }
 
-/// If the grammar reads the text, the value is within its bounds, and its print means the same.
+/// Asserts that, if `text` parses, the value is within its bounds and its `Display` output parses
+/// back to an equal value.
 fn assert_text_round_trip<T>(text: &str, is_bounded: fn(&T) -> bool) -> Option<T>
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq,
@@ -61,7 +65,8 @@ where
     Some(value)
 }
 
-/// The same for a value in records, which another run must be able to read.
+/// Asserts the text round trip, and also that the value survives JSON serialisation, so that a
+/// later run can read it from a record.
 fn assert_json_round_trip<T>(text: &str, is_bounded: fn(&T) -> bool)
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq + Serialize + DeserializeOwned,
@@ -77,9 +82,10 @@ fn fuzz_with_samples(property: &dyn Fn(&str)) {
     netpipe_fuzz::fuzz_text(1500, &samples, property);
 }
 
-/// Whether a name is one component of a path or of a key, and cannot pass for an option.
-fn is_safe_path_component(name: &str, longest: usize) -> bool {
-    (1..=longest).contains(&name.len())
+/// Returns whether `name` is safe as a single component of a path or a store key, and cannot be
+/// mistaken for an option.
+fn is_safe_path_component(name: &str, max_length: usize) -> bool {
+    (1..=max_length).contains(&name.len())
         && !matches!(name, "." | "..")
         && !name.starts_with('-')
         && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
@@ -113,6 +119,7 @@ fn names_are_bounded_and_round_trip() {
         assert_json_round_trip::<LinkSpec>(text, |link| {
             is_safe_path_component(link.name.as_str(), 15)
         });
+
         assert_json_round_trip::<Target>(text, |target| match target {
             Target::Container(name) | Target::Netns(name) => is_safe_path_component(name, 255),
             Target::Host => false,
@@ -123,13 +130,15 @@ fn names_are_bounded_and_round_trip() {
         assert_json_round_trip::<Sysctl>(text, |setting| {
             setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
         });
+
         if let Some(LinkArg::Link(link)) = parse_or_assert_usage_error(text, LinkArg::from_str) {
             assert_display_parses_back(&link);
         }
         if let Some(service) = parse_or_assert_usage_error(text, AnnouncedPort::from_str) {
             assert!(AnnouncedPort::is_valid_name(&service.name) && service.port != 0);
         }
-        // Names that netpipe derives go into records too.
+
+        // Derived names are stored in records too, so they must also parse back.
         DhcpHostname::from_text_lossy(text).inspect(assert_display_parses_back);
         if let Ok(link) = text.parse::<IfName>() {
             let network = NetworkName::default_for_link(&link, VlanId::new(4094));
@@ -143,19 +152,23 @@ fn names_are_bounded_and_round_trip() {
 fn addresses_are_valid_and_round_trip() {
     fuzz_with_samples(&|text| {
         assert_json_round_trip::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
-            let is_other = |to: GatewayIp| to != ip.ip() && to.is_ipv4() == ip.is_ipv4();
+            let is_valid_gateway =
+                |gateway: GatewayIp| gateway != ip.ip() && gateway.is_ipv4() == ip.is_ipv4();
             let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
-            ip.prefix() > 0 && !is_special && gateway.is_none_or(is_other)
+            ip.prefix() > 0 && !is_special && gateway.is_none_or(is_valid_gateway)
         });
         assert_text_round_trip::<AddressSpec>(text, |_| true);
         assert_text_round_trip::<IpReservationSpec>(text, |_| true);
         assert_json_round_trip::<AddressRange>(text, |range| range.contains(range.last));
         assert_json_round_trip::<RouteSpec>(text, |route| {
-            let to = route.destination;
-            to.ip() == to.network()
-                && route.via.is_none_or(|via| via.is_ipv4() == to.is_ipv4())
+            let destination = route.destination;
+            destination.ip() == destination.network()
+                && route
+                    .via
+                    .is_none_or(|via| via.is_ipv4() == destination.is_ipv4())
                 && !matches!(route.table, Some(0 | 253..=255))
         });
+
         assert_json_round_trip::<PortMapping>(text, |ports| {
             let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
             fits(ports.host)
@@ -168,18 +181,20 @@ fn addresses_are_valid_and_round_trip() {
         {
             assert_display_parses_back(&mac);
         }
+
         assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
             OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
             OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
         });
         assert_text_round_trip::<MemberEndpointUrl>(text, |url| url.to_string().len() < 600);
+
         assert_eq!(
             parse_or_assert_usage_error(text, parse_ip),
             text.parse().ok()
         );
-        for grammar in [parse_subnet, parse_subnet_or_host_destination] {
-            if let Some(network) = parse_or_assert_usage_error(text, grammar) {
-                assert_eq!(grammar(&network.to_string()).unwrap(), network);
+        for parse in [parse_subnet, parse_subnet_or_host_destination] {
+            if let Some(network) = parse_or_assert_usage_error(text, parse) {
+                assert_eq!(parse(&network.to_string()).unwrap(), network);
             }
         }
     });
@@ -194,6 +209,7 @@ fn numbers_and_keywords_round_trip() {
         assert_json_round_trip::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
         assert_json_round_trip::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
         assert_json_round_trip::<Pkey>(text, |key| key.number() > 0x8000);
+
         assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
         match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
             Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
@@ -205,6 +221,7 @@ fn numbers_and_keywords_round_trip() {
             !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
         });
         assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
+
         assert_json_round_trip::<BytesPerSecond>(text, |rate| {
             (125..=125_000_000_000).contains(&rate.0)
         });
@@ -216,7 +233,8 @@ fn numbers_and_keywords_round_trip() {
             (1..=100_000_000).contains(&share.0)
                 && Percent::from_netem_probability(share.to_netem_probability()) == *share
         });
-        // The kernel's number for `inherit` has no other spelling.
+
+        // The number that means `inherit` to the kernel must be accepted only as the keyword.
         let inherits = text == "inherit";
         assert!(
             parse_or_assert_usage_error(text, TunnelTtl::from_str)
@@ -226,6 +244,7 @@ fn numbers_and_keywords_round_trip() {
             parse_or_assert_usage_error(text, TunnelTos::from_str)
                 .is_none_or(|tos| (tos.0 == 1) == inherits)
         );
+
         assert_json_round_trip::<VlanProtocol>(text, |_| true);
         assert_json_round_trip::<PortProtocol>(text, |_| true);
         assert_json_round_trip::<LinkKind>(text, |_| true);
@@ -238,7 +257,8 @@ fn numbers_and_keywords_round_trip() {
     });
 }
 
-/// A line means a request that `attach` could have got, whatever the host has under the name.
+/// Every accepted pipework command line must yield a valid attach request, whatever kind of link
+/// the host has under the given name.
 #[test]
 fn pipework_lines_give_valid_requests() {
     let samples = [
@@ -251,44 +271,47 @@ fn pipework_lines_give_valid_requests() {
         "route|web|add|10.0.5.0/24|via|10.0.0.1",
         "--wait|-i|ib0",
     ];
+
     netpipe_fuzz::fuzz_text(1000, &samples, &|line| {
-        let words = line.split('|').map(Into::into).collect();
-        let Ok(parsed) = pipework::parse_command_line(words).inspect_err(assert_error_printable)
+        let args = line.split('|').map(Into::into).collect();
+        let Ok(parsed) = pipework::parse_command_line(args).inspect_err(assert_error_printable)
         else {
             return;
         };
-        parsed
-            .warnings
-            .iter()
-            .for_each(|text| assert_printable(text));
+
+        for warning in &parsed.warnings {
+            assert_printable(warning);
+        }
         let PipeworkAction::Plug(plug) = parsed.line else {
             return;
         };
+
         let name = plug
             .link
             .to_string()
             .parse()
             .unwrap_or(IfName::eth_numbered(0));
         use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
-        for found in [Missing, Bridge, Ovs, Infiniband, Nic] {
-            let meaning = plug.clone().into_attach_request(&name, |_| Ok(found));
-            if let Ok(meaning) = meaning.inspect_err(assert_error_printable) {
-                let request = meaning.request;
+        for existing_kind in [Missing, Bridge, Ovs, Infiniband, Nic] {
+            let translation = plug
+                .clone()
+                .into_attach_request(&name, |_| Ok(existing_kind));
+            if let Ok(translation) = translation.inspect_err(assert_error_printable) {
+                let request = translation.request;
                 assert_display_parses_back(&request.target);
                 assert_display_parses_back(&request.link);
-                request
-                    .addresses
-                    .iter()
-                    .for_each(assert_display_parses_back);
-                request.routes.iter().for_each(assert_display_parses_back);
-                request
-                    .dhcp_timeout
-                    .iter()
-                    .for_each(assert_display_parses_back);
-                request
-                    .dhcp_client_id
-                    .iter()
-                    .for_each(assert_display_parses_back);
+                for address in &request.addresses {
+                    assert_display_parses_back(address);
+                }
+                for route in &request.routes {
+                    assert_display_parses_back(route);
+                }
+                if let Some(timeout) = &request.dhcp_timeout {
+                    assert_display_parses_back(timeout);
+                }
+                if let Some(client_id) = &request.dhcp_client_id {
+                    assert_display_parses_back(client_id);
+                }
                 request.validated().unwrap();
             }
         }

@@ -1,4 +1,4 @@
-//! Published ports: ports of the host that lead to a container.
+//! Published ports: host ports that are forwarded to a container.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,7 +9,8 @@ use crate::ip::is_ipv6_link_local;
 use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The most ports of one attachment. Each is an element in the kernel's maps.
+/// The maximum number of ports that one attachment may publish. Each port is an element in an
+/// nftables map.
 const MAX_PUBLISHED_PORTS: usize = 65_535;
 
 keyword_enum! {
@@ -21,22 +22,25 @@ keyword_enum! {
     }
 }
 
-/// The word in place of an address that opens a port on every host.
+/// The prefix, written in place of an address, that publishes a port on every host of the fabric.
 const FABRIC_PREFIX: &str = "fabric:";
 
-/// `[ADDRESS:]HOST[-END]:PORT[-END][/tcp|udp]`, as `docker run -p` has it. ADDRESS may also be `fabric`.
+/// A published port or port range, in the syntax of `docker run -p`:
+/// `[ADDRESS:]HOST[-END]:PORT[-END][/tcp|udp]`. ADDRESS may also be `fabric`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortMapping {
-    /// The host's address; `0.0.0.0` or `::` for all of one family, none for all of both.
+    /// The host address to publish on. `0.0.0.0` or `::` means all addresses of that family, and
+    /// `None` all addresses of both families.
     pub address: Option<IpAddr>,
-    /// The first port of the host.
+    /// The first host port of the range.
     pub host: u16,
-    /// The first port of the container.
+    /// The first container port of the range.
     pub port: u16,
     /// The number of consecutive ports.
     pub count: u16,
     pub protocol: PortProtocol,
-    /// Whether every host of the fabric opens it, for all backends of the container's service. It then has no address.
+    /// Whether every host of the fabric publishes the port, for all backends of the container's
+    /// service. If so, `address` is `None`.
     pub fabric: bool,
 }
 
@@ -45,46 +49,58 @@ impl PortMapping {
         self.host..=self.host.saturating_add(self.count.saturating_sub(1))
     }
 
-    /// The host's port that leads to this port of the container.
+    /// Returns the host port that is forwarded to the container's `port`, if this mapping covers
+    /// that port.
     pub fn host_port_for(&self, port: u16) -> Option<u16> {
-        let nth = port
+        let offset = port
             .checked_sub(self.port)
-            .filter(|nth| *nth < self.count)?;
-        self.host.checked_add(nth)
+            .filter(|offset| *offset < self.count)?;
+        self.host.checked_add(offset)
     }
 
-    /// Joins consecutive ports into ranges, which engines split.
-    pub fn merge_into_ranges(mut all: Vec<Self>) -> Vec<Self> {
-        all.sort_by_key(|port| (port.protocol == PortProtocol::Udp, port.address, port.host));
-        all.dedup();
-        all.dedup_by(|next, range| {
-            let goes_on = (next.protocol, next.address, next.fabric)
+    /// Merges consecutive ports into ranges, because container engines pass a range as single
+    /// ports.
+    pub fn merge_into_ranges(mut mappings: Vec<Self>) -> Vec<Self> {
+        mappings.sort_by_key(|mapping| {
+            (
+                mapping.protocol == PortProtocol::Udp,
+                mapping.address,
+                mapping.host,
+            )
+        });
+        mappings.dedup();
+
+        mappings.dedup_by(|next, range| {
+            let extends_range = (next.protocol, next.address, next.fabric)
                 == (range.protocol, range.address, range.fabric)
                 && range.host.checked_add(range.count) == Some(next.host)
                 && range.port.checked_add(range.count) == Some(next.port);
-            if goes_on {
+            if extends_range {
                 range.count = range.count.saturating_add(next.count);
             }
-            goes_on
+            extends_range
         });
-        all
+        mappings
     }
 
-    /// Limits the ports without an address to IPv4 where another entry has them at `[::]`. Before version 6,
-    /// Podman passes `0.0.0.0` as no address.
-    pub fn restrict_overlaps_to_ipv4(all: Vec<Self>) -> Vec<Self> {
-        let is_named = |one: &Self| one.address == Some(Ipv6Addr::UNSPECIFIED.into());
-        let named = Vec::from_iter(all.iter().copied().filter(is_named));
-        let is_shared = |one: &Self| {
-            one.address.is_none()
-                && named
+    /// Restricts each port without an address to IPv4 if another mapping publishes the same port on
+    /// `[::]`. This is needed because Podman before version 6 passes `0.0.0.0` as no address.
+    pub fn restrict_overlaps_to_ipv4(mappings: Vec<Self>) -> Vec<Self> {
+        let is_ipv6_wildcard =
+            |mapping: &Self| mapping.address == Some(Ipv6Addr::UNSPECIFIED.into());
+        let ipv6_wildcards = Vec::from_iter(mappings.iter().copied().filter(is_ipv6_wildcard));
+        let overlaps_ipv6_wildcard = |mapping: &Self| {
+            mapping.address.is_none()
+                && ipv6_wildcards
                     .iter()
-                    .any(|other| other.conflicting_host_port(one).is_some())
+                    .any(|other| other.conflicting_host_port(mapping).is_some())
         };
-        if !all.iter().any(is_shared) {
-            return all;
+
+        if !mappings.iter().any(overlaps_ipv6_wildcard) {
+            return mappings;
         }
-        let each = all.into_iter().flat_map(|range| {
+
+        let single_ports = mappings.into_iter().flat_map(|range| {
             let ports = range.host_ports().zip(range.port..=u16::MAX);
             ports.map(move |(host, port)| Self {
                 host,
@@ -93,49 +109,55 @@ impl PortMapping {
                 ..range
             })
         });
-        let limited = each.map(|mut one| {
-            if is_shared(&one) {
-                one.address = Some(Ipv4Addr::UNSPECIFIED.into());
+        let restricted = single_ports.map(|mut mapping| {
+            if overlaps_ipv6_wildcard(&mapping) {
+                mapping.address = Some(Ipv4Addr::UNSPECIFIED.into());
             }
-            one
+            mapping
         });
-        Self::merge_into_ranges(limited.collect())
+        Self::merge_into_ranges(restricted.collect())
     }
 
-    /// Whether it takes packets of that family.
+    /// Returns whether the mapping applies to IPv6 packets (if `ipv6`) or to IPv4 packets.
     pub fn covers_ip_family(&self, ipv6: bool) -> bool {
-        self.address.is_none_or(|own| own.is_ipv6() == ipv6)
+        self.address.is_none_or(|address| address.is_ipv6() == ipv6)
     }
 
-    /// The first port of the host that both would take.
+    /// Returns the first host port that both mappings claim for the same protocol and an
+    /// overlapping address.
     pub fn conflicting_host_port(&self, other: &Self) -> Option<u16> {
-        let meet = match (self.address, other.address) {
-            (Some(one), Some(other)) if one.is_ipv6() != other.is_ipv6() => false,
-            (Some(one), Some(other)) => {
-                one == other || one.is_unspecified() || other.is_unspecified()
-            }
+        let addresses_overlap = match (self.address, other.address) {
+            (Some(a), Some(b)) if a.is_ipv6() != b.is_ipv6() => false,
+            (Some(a), Some(b)) => a == b || a.is_unspecified() || b.is_unspecified(),
             _ => true,
         };
+
         let first = self.host.max(other.host);
-        let is_shared = self.host_ports().contains(&first) && other.host_ports().contains(&first);
-        (meet && is_shared && self.protocol == other.protocol).then_some(first)
+        let ports_overlap =
+            self.host_ports().contains(&first) && other.host_ports().contains(&first);
+        (addresses_overlap && ports_overlap && self.protocol == other.protocol).then_some(first)
     }
 
-    /// Checks ports that may have been put together without the grammar, and against each other.
-    pub fn validate_list(all: &[Self]) -> Result<()> {
-        let count: usize = all.iter().map(|one| usize::from(one.count)).sum();
+    /// Validates each mapping, since callers may build mappings without the parser, and checks that
+    /// no host port is published twice.
+    pub fn validate_list(mappings: &[Self]) -> Result<()> {
+        let count: usize = mappings
+            .iter()
+            .map(|mapping| usize::from(mapping.count))
+            .sum();
         if count > MAX_PUBLISHED_PORTS {
             return Err(Error::usage(format!(
                 "{count} ports are more than the {MAX_PUBLISHED_PORTS} that one interface can publish"
             )));
         }
-        for (nth, one) in all.iter().enumerate() {
-            one.validate()?;
-            if let Some(port) = all[..nth]
+
+        for (index, mapping) in mappings.iter().enumerate() {
+            mapping.validate()?;
+            if let Some(port) = mappings[..index]
                 .iter()
-                .find_map(|other| other.conflicting_host_port(one))
+                .find_map(|other| other.conflicting_host_port(mapping))
             {
-                let protocol = one.protocol;
+                let protocol = mapping.protocol;
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} of the host is published twice"
                 )));
@@ -145,10 +167,12 @@ impl PortMapping {
     }
 
     fn validate(&self) -> Result<()> {
-        let fits = |first: u16| first > 0 && u32::from(first) + u32::from(self.count) <= 1 << 16;
-        if self.count == 0 || !fits(self.host) || !fits(self.port) {
+        let is_valid_range =
+            |first: u16| first > 0 && u32::from(first) + u32::from(self.count) <= 1 << 16;
+        if self.count == 0 || !is_valid_range(self.host) || !is_valid_range(self.port) {
             return Err(Error::usage("ports are numbers from 1 to 65535"));
         }
+
         let Some(address) = self.address else {
             return Ok(());
         };
@@ -156,6 +180,7 @@ impl PortMapping {
             return Err(Error::usage("a port on every host cannot have an address")
                 .with_hint("write fabric:HOST-PORT:PORT, such as fabric:443:8000"));
         }
+
         let is_mapped = matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some());
         if address == Ipv6Addr::LOCALHOST
             || is_mapped
@@ -171,7 +196,7 @@ impl PortMapping {
     }
 }
 
-/// The first port and the number of ports.
+/// Parses `PORT` or `FIRST-LAST` into the first port and the number of ports.
 fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last): (u16, u16) = (
@@ -185,34 +210,38 @@ impl FromStr for PortMapping {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refuse = |why: &str| {
+        let invalid = |reason: &str| {
             let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp or fabric:443:8000";
-            invalid_value_error(text, format_args!("a published port: {why}"), hint)
+            invalid_value_error(text, format_args!("a published port: {reason}"), hint)
         };
+
         let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let rest = rest.to_ascii_lowercase();
         let fabric = rest.starts_with(FABRIC_PREFIX);
         let rest = rest.strip_prefix(FABRIC_PREFIX).unwrap_or(&rest);
         let (rest, port) = rest
             .rsplit_once(':')
-            .ok_or_else(|| refuse("it needs the host's port and the container's"))?;
+            .ok_or_else(|| invalid("it needs the host's port and the container's"))?;
+
         let (address, host) = match rest.rsplit_once(':') {
             Some((address, host)) => {
-                let bare = address
+                let unbracketed = address
                     .strip_prefix('[')
-                    .and_then(|it| it.strip_suffix(']'));
-                let parsed = bare.unwrap_or(address).parse();
-                (Some(parsed.map_err(|_| refuse("bad address"))?), host)
+                    .and_then(|address| address.strip_suffix(']'));
+                let parsed = unbracketed.unwrap_or(address).parse();
+                (Some(parsed.map_err(|_| invalid("bad address"))?), host)
             }
             None => (None, rest),
         };
+
         let ports = parse_port_range(host).zip(parse_port_range(port));
-        let ((host, count), (port, inside)) =
-            ports.ok_or_else(|| refuse("ports are numbers from 1 to 65535"))?;
-        if count != inside {
-            return Err(refuse("its ranges differ in length"));
+        let ((host, count), (port, container_count)) =
+            ports.ok_or_else(|| invalid("ports are numbers from 1 to 65535"))?;
+        if count != container_count {
+            return Err(invalid("its ranges differ in length"));
         }
-        let publish = Self {
+
+        let mapping = Self {
             address,
             host,
             port,
@@ -220,7 +249,7 @@ impl FromStr for PortMapping {
             protocol: protocol.parse()?,
             fabric,
         };
-        publish.validate().map(|()| publish)
+        mapping.validate().map(|()| mapping)
     }
 }
 
@@ -232,15 +261,16 @@ impl fmt::Display for PortMapping {
             None if self.fabric => f.write_str(FABRIC_PREFIX)?,
             None => {}
         }
-        let range = |first: u16| match self.count {
+
+        let format_range = |first: u16| match self.count {
             0 | 1 => first.to_string(),
             count => format!("{first}-{}", first.saturating_add(count - 1)),
         };
         write!(
             f,
             "{}:{}/{}",
-            range(self.host),
-            range(self.port),
+            format_range(self.host),
+            format_range(self.port),
             self.protocol
         )
     }
@@ -267,6 +297,7 @@ mod tests {
             assert_eq!(parse_mapping(text).to_string(), printed);
             assert_eq!(parse_mapping(printed), parse_mapping(text));
         }
+
         let bad =
             "80 0:80 80:65536 80:80/sctp 1-2:3 2-1:2-1 x:80:80 [::1]:80:80 :80 +1:2 [fe80::1]:1:1";
         for text in bad.split(' ') {
@@ -288,16 +319,16 @@ mod tests {
 
     #[test]
     fn a_port_without_an_address_leaves_ipv6_to_a_named_one() {
-        let limited = PortMapping::restrict_overlaps_to_ipv4(parse_mappings(
+        let restricted = PortMapping::restrict_overlaps_to_ipv4(parse_mappings(
             "80-82:80-82 [::]:82:90 [::]:80:80/udp",
         ));
         let expected = parse_mappings("80-81:80-81 0.0.0.0:82:82 [::]:82:90 [::]:80:80/udp");
-        assert_eq!(limited, expected);
+        assert_eq!(restricted, expected);
     }
 
     #[test]
     fn ports_clash_where_a_packet_would_fit_both() {
-        for (one, other, clash) in [
+        for (a, other, clash) in [
             ("80:1", "80:2", Some(80)),
             ("80:1", "80:1/udp", None),
             ("70-90:70-90", "10.0.0.1:85-95:85-95", Some(85)),
@@ -306,14 +337,14 @@ mod tests {
             ("[::]:80:1", "0.0.0.0:80:1", None),
         ] {
             assert_eq!(
-                parse_mapping(one).conflicting_host_port(&parse_mapping(other)),
+                parse_mapping(a).conflicting_host_port(&parse_mapping(other)),
                 clash,
-                "{one} {other}"
+                "{a} {other}"
             );
             assert_eq!(
-                parse_mapping(other).conflicting_host_port(&parse_mapping(one)),
+                parse_mapping(other).conflicting_host_port(&parse_mapping(a)),
                 clash,
-                "{other} {one}"
+                "{other} {a}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Routes the user asks for inside the target.
+//! Parsing of the extra routes (`--route`) that netpipe adds inside a target.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,29 +9,31 @@ use ipnetwork::IpNetwork;
 use crate::{escape_and_truncate, invalid_value_error, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The tables that the kernel's own rules use: none, `default`, `main` and `local`
+/// The routing table IDs that the kernel reserves: unspecified, `default`, `main` and `local`
 /// (linux/rtnetlink.h).
 const RESERVED_ROUTE_TABLES: [u32; 4] = [0, 253, 254, 255];
 
-/// `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`: one route in the target's main table, or in another
-/// one for packets from the link's own addresses.
+/// A route in the target, written as
+/// `DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]`. With `table=`, the route applies
+/// only to packets from the link's own addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteSpec {
     /// The destination; a prefix length of 0 is a default route.
     pub destination: IpNetwork,
-    /// The next hop, or none for a destination on the link itself.
+    /// The next hop. `None` if the destination is directly on the link.
     pub via: Option<IpAddr>,
-    /// The route's metric; none leaves the kernel's default.
+    /// The route's metric. `None` uses the kernel's default.
     pub metric: Option<u32>,
+    /// The routing table's ID. `None` means the main table.
     pub table: Option<u32>,
-    /// The MTU of the path in bytes, if it is not the link's.
+    /// The path MTU in bytes. `None` uses the link's MTU.
     pub mtu: Option<u16>,
-    /// The largest segment that TCP asks the destination for, in bytes.
+    /// The maximum segment size (MSS) that TCP advertises to the destination, in bytes.
     pub advmss: Option<u16>,
 }
 
 impl RouteSpec {
-    /// A route of the main table with the kernel's defaults.
+    /// Creates a route in the main table, with the kernel's default metric, MTU and MSS.
     pub fn new(destination: IpNetwork, via: Option<IpAddr>) -> Self {
         Self {
             destination,
@@ -43,7 +45,7 @@ impl RouteSpec {
         }
     }
 
-    /// Whether it says no more than its destination and next hop.
+    /// Returns whether the route specifies only a destination and, optionally, a next hop.
     pub fn has_no_extra_options(&self) -> bool {
         *self == Self::new(self.destination, self.via)
     }
@@ -52,76 +54,87 @@ impl RouteSpec {
         self.destination.prefix() == 0
     }
 
-    /// Sets what a part behind the destination says; none may be given twice.
-    fn parse_and_set_option(&mut self, part: &str) -> Result<()> {
-        let bad = |what: &str| {
+    /// Parses one `KEY=VALUE` option of the route and sets its field. Fails if the key is unknown
+    /// or repeated.
+    fn parse_and_set_option(&mut self, option: &str) -> Result<()> {
+        let invalid = |expected: &str| {
             let hint = "write DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N]";
-            invalid_value_error(part, format_args!("{what} of a route"), hint)
+            invalid_value_error(option, format_args!("{expected} of a route"), hint)
         };
-        let bytes =
-            |number: &str| parse_digits_only_number::<u16>(number).filter(|bytes| *bytes > 0);
-        match part.split_once('=') {
+        let parse_size = |number: &str| {
+            parse_digits_only_number::<u16>(number).filter(|parse_size| *parse_size > 0)
+        };
+
+        match option.split_once('=') {
             Some(("via", ip)) if self.via.is_none() => {
-                self.via = Some(ip.parse().map_err(|_| bad("a gateway"))?);
+                self.via = Some(ip.parse().map_err(|_| invalid("a gateway"))?);
             }
             Some(("metric", number)) if self.metric.is_none() => {
-                self.metric = Some(number.parse().map_err(|_| bad("a metric"))?);
+                self.metric = Some(number.parse().map_err(|_| invalid("a metric"))?);
             }
             Some(("table", number)) if self.table.is_none() => {
                 let table = parse_digits_only_number(number)
                     .filter(|table| !RESERVED_ROUTE_TABLES.contains(table));
                 self.table = Some(table.ok_or_else(|| {
-                    bad("the number of a table").replace_hints(
+                    invalid("the number of a table").replace_hints(
                         "a table has a number from 1 to 252, or above 255: the kernel reserves the \
                          others",
                     )
                 })?);
             }
             Some(("mtu", number)) if self.mtu.is_none() => {
-                self.mtu = Some(bytes(number).ok_or_else(|| bad("an MTU"))?);
+                self.mtu = Some(parse_size(number).ok_or_else(|| invalid("an MTU"))?);
             }
             Some(("advmss", number)) if self.advmss.is_none() => {
-                self.advmss = Some(bytes(number).ok_or_else(|| bad("a segment size"))?);
+                self.advmss = Some(parse_size(number).ok_or_else(|| invalid("a segment size"))?);
             }
-            _ => return Err(bad("a part")),
+            _ => return Err(invalid("a part")),
         }
         Ok(())
     }
 }
 
-/// `default` as the destination in a table of its own, of the gateway's family.
-fn parse_default_destination_for_table(to: &str, text: &str) -> Option<IpNetwork> {
-    let part = |key: &str| text.split(',').find_map(|part| part.strip_prefix(key));
-    if to != "default" || part("table=").is_none() {
+/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of `via=`. Returns
+/// `None` for other destinations, and unless the route has both `table=` and `via=`.
+fn parse_default_destination_for_table(destination: &str, text: &str) -> Option<IpNetwork> {
+    let option = |key: &str| text.split(',').find_map(|option| option.strip_prefix(key));
+    if destination != "default" || option("table=").is_none() {
         return None;
     }
-    part("via=")?.parse().ok().map(crate::default_route_prefix)
+
+    option("via=")?
+        .parse()
+        .ok()
+        .map(crate::default_route_prefix)
 }
 
-fn parse_destination(text: &str, of_table: bool) -> Result<IpNetwork> {
-    let refuse = |why: &str| {
+fn parse_destination(text: &str, has_table: bool) -> Result<IpNetwork> {
+    let invalid = |reason: &str| {
         let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";
-        invalid_value_error(text, format_args!("a route's destination: {why}"), hint)
+        invalid_value_error(text, format_args!("a route's destination: {reason}"), hint)
     };
-    if text == "default" && of_table {
+
+    if text == "default" && has_table {
         return Err(
-            refuse("a default route in a table of its own needs a next hop")
+            invalid("a default route in a table of its own needs a next hop")
                 .replace_hints("write default,via=GATEWAY,table=N"),
         );
     }
     if text == "default" {
-        return Err(refuse(
+        return Err(invalid(
             "pass --gateway or --default-route for a default route",
         ));
     }
+
     let network = crate::parse_subnet_or_host_destination(text).map_err(|error| {
         match text.parse::<IpAddr>() {
             Ok(_) => error,
-            Err(_) => refuse("it is not an address with a prefix length"),
+            Err(_) => invalid("it is not an address with a prefix length"),
         }
     })?;
+
     if network.ip() != network.network() {
-        return Err(refuse(&format!(
+        return Err(invalid(&format!(
             "host bits are set; did you mean {}/{}?",
             network.network(),
             network.prefix()
@@ -135,15 +148,17 @@ impl FromStr for RouteSpec {
 
     fn from_str(text: &str) -> Result<Self> {
         let mut parts = text.split(',');
-        let to = parts.next().unwrap_or_default();
-        let to = match parse_default_destination_for_table(to, text) {
+        let destination = parts.next().unwrap_or_default();
+        let destination = match parse_default_destination_for_table(destination, text) {
             Some(default) => default,
-            None => parse_destination(to, text.contains(",table="))?,
+            None => parse_destination(destination, text.contains(",table="))?,
         };
-        let mut route = Self::new(to, None);
-        for part in parts {
-            route.parse_and_set_option(part)?;
+
+        let mut route = Self::new(destination, None);
+        for option in parts {
+            route.parse_and_set_option(option)?;
         }
+
         let Some(via) = route.via else {
             return Ok(route);
         };
@@ -170,6 +185,7 @@ impl fmt::Display for RouteSpec {
         if let Some(via) = self.via {
             write!(f, ",via={via}")?;
         }
+
         let numbers = [
             ("metric", self.metric),
             ("table", self.table),

@@ -1,4 +1,4 @@
-//! The names of services, the label that lists them, and the health of their backends.
+//! Service names, the `netpipe.service` container label, and the health of service backends.
 
 use std::str::FromStr;
 
@@ -11,30 +11,32 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 validated_string_type! {
-    /// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
+    /// A service's name, unique within its tenant. The name is used in DNS, so it is stored in
+    /// lower case.
     ServiceName
 }
 
 impl ServiceName {
-    /// Checks the services of one attachment against each other.
-    pub fn check_count_and_duplicates(all: &[Self]) -> Result<()> {
-        if all.len() > ParsedServiceLabel::MAX_ENTRIES {
+    /// Checks that one attachment's list of services is not too long and has no duplicates.
+    pub fn check_count_and_duplicates(services: &[Self]) -> Result<()> {
+        if services.len() > ParsedServiceLabel::MAX_ENTRIES {
             return Err(ParsedServiceLabel::too_many_services_error());
         }
-        match first_duplicate(all.iter()) {
+        match first_duplicate(services.iter()) {
             Some(name) => Err(Error::usage(format!("the service `{name}` is given twice"))),
             None => Ok(()),
         }
     }
 
-    /// How the services of an attachment differ from the wanted ones, in words.
-    pub fn describe_list_difference(has: &[Self], wanted: &[Self]) -> Option<String> {
-        let [is, should] =
-            [has, wanted].map(|all| join_with_commas(all.iter().map(|it| format!("`{it}`"))));
-        (has != wanted).then(|| match (has, wanted) {
-            ([], _) => format!("it is not a backend of {should}"),
-            (_, []) => format!("it is a backend of {is}"),
-            _ => format!("it is a backend of {is}, not of {should}"),
+    /// Describes how an attachment's `actual` services differ from the `desired` services. Returns
+    /// `None` if the lists are equal.
+    pub fn describe_list_difference(actual: &[Self], desired: &[Self]) -> Option<String> {
+        let [actual_names, desired_names] = [actual, desired]
+            .map(|services| join_with_commas(services.iter().map(|name| format!("`{name}`"))));
+        (actual != desired).then(|| match (actual, desired) {
+            ([], _) => format!("it is not a backend of {desired_names}"),
+            (_, []) => format!("it is a backend of {actual_names}"),
+            _ => format!("it is a backend of {actual_names}, not of {desired_names}"),
         })
     }
 }
@@ -52,7 +54,8 @@ impl FromStr for ServiceName {
                 hint,
             ));
         }
-        // A resolver reads a number as an address.
+
+        // Reject all-digit names, because a resolver would read a number as an IP address.
         if is_valid_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
             Ok(Self(name))
         } else {
@@ -65,18 +68,18 @@ impl FromStr for ServiceName {
     }
 }
 
-/// A backend's container, as its engine last reported it.
+/// The state of a backend's container, as last reported by the container engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendHealth {
-    /// It runs, and passes its health check if it has one.
+    /// The container is running, and passes its health check if it has a health check.
     #[default]
     Healthy,
-    /// It does not run yet, or its health check has not passed yet.
+    /// The container is not running yet, or its health check has not passed yet.
     Starting,
     Unhealthy,
     Paused,
-    /// It has had its stop signal.
+    /// The container has been sent its stop signal.
     Stopping,
     Stopped,
 }
@@ -103,6 +106,7 @@ impl FromStr for AnnouncedPort {
             let name = name.to_owned();
             Self::is_valid_name(&name).then_some(Self { name, port })
         });
+
         parsed.ok_or_else(|| {
             Error::usage(format!("`{}` is no service and its port", escape_and_truncate(text)))
                 .with_hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
@@ -110,7 +114,8 @@ impl FromStr for AnnouncedPort {
     }
 }
 
-/// The value of the label `netpipe.service`: entries with commas between them.
+/// The parsed value of the `netpipe.service` label: a comma-separated list of `NAME` and
+/// `NAME:PORT` entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ParsedServiceLabel {
     /// The entries without a port: the services that the container is a backend of.
@@ -121,7 +126,7 @@ pub struct ParsedServiceLabel {
 impl ParsedServiceLabel {
     pub const LABEL_KEY: &str = "netpipe.service";
 
-    /// The most entries of one container.
+    /// The maximum number of services and announced ports of one container.
     pub const MAX_ENTRIES: usize = 16;
 
     fn too_many_services_error() -> Error {
@@ -139,6 +144,7 @@ impl FromStr for ParsedServiceLabel {
         if text.split([',', '\n']).count() > Self::MAX_ENTRIES {
             return Err(Self::too_many_services_error());
         }
+
         let mut label = Self::default();
         for entry in text.trim().split([',', '\n']).map(str::trim) {
             if entry.contains(':') {
@@ -161,9 +167,13 @@ mod tests {
     #[test]
     fn a_label_names_services_and_announced_ports() {
         let label: ParsedServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
-        let announced = label.announced.iter().map(|it| (it.name.as_str(), it.port));
+        let announced = label
+            .announced
+            .iter()
+            .map(|entry| (entry.name.as_str(), entry.port));
         assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
         assert_eq!(label.services, ["api".parse().unwrap()]);
+
         for text in "|shop:|:80|shop:0|a:70000|a/b:1|a:1,|a b|a.b|-a|80|host".split('|') {
             assert!(text.parse::<ParsedServiceLabel>().is_err(), "{text:?}");
         }

@@ -1,5 +1,5 @@
-//! How traffic is shaped and disturbed on its way out of a link: the words of tc(8), tc-tbf(8)
-//! and tc-netem(8).
+//! Traffic shaping and network emulation for a link's outgoing packets, with the option names of
+//! tc(8), tc-tbf(8) and tc-netem(8).
 
 use std::fmt;
 
@@ -11,7 +11,8 @@ use crate::join_with_commas;
 use crate::shape_value::{ByteSize, BytesPerSecond, Nanoseconds, Percent};
 use netpipe_base::{Error, Result};
 
-// The traffic control of a link. The comments of the fields are the help of `netpipe shape`.
+// The traffic control settings of a link. The fields' doc comments are the help text of
+// `netpipe shape`.
 define_options! {
     #[derive(Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(remote = "Self", default)]
@@ -56,12 +57,12 @@ define_options! {
     }
 }
 
-/// The longest jitter: the kernel takes no more nanoseconds than a signed 32-bit number holds
-/// (`netem_change` in net/sched/sch_netem.c).
+/// The maximum jitter. The kernel limits jitter to the nanoseconds that fit in a signed 32-bit
+/// integer (`netem_change` in net/sched/sch_netem.c).
 const MAX_JITTER: Nanoseconds = Nanoseconds(2_000_000_000);
 
 impl TrafficShape {
-    /// Each option's name, with its value if that is set.
+    /// Returns each option's name, with its value as text if the option is set.
     pub fn option_values(&self) -> [(&'static str, Option<String>); 9] {
         [
             ("rate", self.rate.map(|rate| rate.to_string())),
@@ -69,10 +70,13 @@ impl TrafficShape {
             ("latency", self.latency.map(|time| time.to_string())),
             ("delay", self.delay.map(|time| time.to_string())),
             ("jitter", self.jitter.map(|time| time.to_string())),
-            ("loss", self.loss.map(|part| part.to_string())),
-            ("duplicate", self.duplicate.map(|part| part.to_string())),
-            ("corrupt", self.corrupt.map(|part| part.to_string())),
-            ("reorder", self.reorder.map(|part| part.to_string())),
+            ("loss", self.loss.map(|percent| percent.to_string())),
+            (
+                "duplicate",
+                self.duplicate.map(|percent| percent.to_string()),
+            ),
+            ("corrupt", self.corrupt.map(|percent| percent.to_string())),
+            ("reorder", self.reorder.map(|percent| percent.to_string())),
         ]
     }
 
@@ -80,21 +84,23 @@ impl TrafficShape {
         Self::default().option_values().map(|(name, _)| name)
     }
 
-    /// Whether nothing is done.
+    /// Returns whether no shaping option is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether it needs more than a rate.
+    /// Returns whether the shape needs the netem qdisc, because it delays, drops, duplicates or
+    /// corrupts packets.
     pub fn needs_netem(&self) -> bool {
         let lossy = self.loss.is_some() || self.duplicate.is_some() || self.corrupt.is_some();
         self.delay.is_some() || lossy
     }
 
-    /// The same, its parts seen to agree.
+    /// Checks that the shaping options are consistent, and returns the shape unchanged.
     ///
     /// # Errors
-    /// Usage, if one of them needs another, or there is none.
+    /// A usage error if no option is set, an option lacks another option that it depends on, or the
+    /// jitter is too long.
     pub fn validated(self) -> Result<Self> {
         if self.is_empty() {
             return Err(
@@ -104,25 +110,31 @@ impl TrafficShape {
                 )),
             );
         }
-        let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| {
-            if is_given && !is_there {
-                Err(Error::usage(format!("--{part} needs --{other}")).with_hint(hint))
+
+        let check_dependency = |(option, is_set),
+                                (required_option, is_required_set): (&str, bool),
+                                hint: &str| {
+            if is_set && !is_required_set {
+                Err(Error::usage(format!("--{option} needs --{required_option}")).with_hint(hint))
             } else {
                 Ok(())
             }
         };
+
         let rate = ("rate", self.rate.is_some());
         let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \
                     --rate as well";
-        needs(("burst", self.burst.is_some()), rate, hint)?;
+        check_dependency(("burst", self.burst.is_some()), rate, hint)?;
         let hint = "the latency is the longest time in the queue of --rate; to delay all packets, \
                     pass --delay";
-        needs(("latency", self.latency.is_some()), rate, hint)?;
+        check_dependency(("latency", self.latency.is_some()), rate, hint)?;
+
         let delay = ("delay", self.delay.is_some());
         let hint = "jitter varies the delay: pass --delay as well";
-        needs(("jitter", self.jitter.is_some()), delay, hint)?;
+        check_dependency(("jitter", self.jitter.is_some()), delay, hint)?;
         let hint = "reordered packets overtake delayed ones: pass --delay as well";
-        needs(("reorder", self.reorder.is_some()), delay, hint)?;
+        check_dependency(("reorder", self.reorder.is_some()), delay, hint)?;
+
         match self.jitter {
             Some(jitter) if jitter > MAX_JITTER => {
                 Err(Error::usage(format!("a jitter of {jitter} is too long"))
@@ -133,17 +145,19 @@ impl TrafficShape {
     }
 }
 
-/// As `rate 10mbit, delay 100ms`.
+/// Formats the shape like `rate 10mbit, delay 100ms`.
 impl fmt::Display for TrafficShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let entries = self.option_values().into_iter();
-        let texts = entries.filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+        let texts = self
+            .option_values()
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("{name} {}", value?)));
         f.write_str(&join_with_commas(texts))
     }
 }
 
-// The derived ones, by serde's `remote`, are functions of the type's own, so that what is read
-// is validated as well.
+// `#[serde(remote = "Self")]` turns the derived implementations into inherent functions. The trait
+// implementations wrap those functions, so that deserialising also validates the shape.
 impl Serialize for TrafficShape {
     fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
         Self::serialize(self, out)
@@ -171,10 +185,12 @@ mod tests {
         let text = r#"{"rate":"10mbit","burst":"32kb","latency":"50ms","delay":"100ms","jitter":"10ms","loss":"1%","duplicate":"0.1%","corrupt":"0.01%","reorder":"25%"}"#;
         let shape = shape_from_json(text).unwrap();
         assert_eq!(serde_json::to_string(&shape).unwrap(), text);
+
         let fields: serde_json::Value = serde_json::from_str(text).unwrap();
         let names = TrafficShape::option_names();
         assert!(names.iter().all(|name| fields.get(name).is_some()));
         assert_eq!(fields.as_object().unwrap().len(), names.len());
+
         assert_eq!(
             shape_from_json(r#"{"rate":"10mbit","delay":"1500us"}"#)
                 .unwrap()

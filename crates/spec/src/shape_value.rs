@@ -1,5 +1,6 @@
-//! Rates, sizes, times and percents as tc(8) writes them (section PARAMETERS). A unit is never
-//! guessed: tc takes a bare time for microseconds, and people mean milliseconds.
+//! Rates, sizes, times and percentages in the notation of tc(8) (section PARAMETERS). Ambiguous
+//! units are rejected, not guessed: for example, tc reads a bare time as microseconds, while people
+//! usually mean milliseconds.
 
 use std::fmt;
 use std::ops::RangeBounds;
@@ -8,7 +9,8 @@ use std::str::FromStr;
 use crate::{escape_and_truncate, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// Bytes in a second. It is written in bits, of which a byte that is begun is not sent.
+/// A data rate in bytes per second. Users write the rate in bits per second, which is rounded down
+/// to whole bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BytesPerSecond(pub u64);
 
@@ -20,12 +22,13 @@ pub struct ByteSize(pub u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Nanoseconds(pub u64);
 
-/// A share, in millionths of a percent.
+/// A percentage, stored in millionths of a percent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Percent(pub u32);
 
-/// Units of a rate with their bits: tc reads them in any case, and people write `10M` or
-/// `10Mbit/s`. A bar is between the words for one.
+/// The rate units, each with its value in bits per second. `|` separates the spellings of one unit.
+/// As in tc, units are case-insensitive, and common forms such as `10M` and `10Mbit/s` are accepted
+/// too.
 const RATE_UNITS: [(&str, u64); 9] = [
     ("bit", 1),
     ("kbit|k|kbits", 1_000),
@@ -55,56 +58,69 @@ const TIME_UNITS: [(&str, u64); 4] = [
     ("ns|nsec|nsecs", 1),
 ];
 
-/// A kilobit a second: below, a single packet would take longer than the kernel can wait.
+/// The minimum rate, one kilobit per second. At a lower rate, a single packet would take longer
+/// than the kernel can wait.
 const MIN_RATE_BYTES_PER_SEC: u64 = 125;
 const MAX_RATE_BYTES_PER_SEC: u64 = 125_000_000_000;
 const HUNDRED_PERCENT: u64 = 100_000_000;
 
-/// A decimal number with a unit, in the least unit: digits behind the point that are less than
-/// that are cut.
+/// Parses a decimal number with a unit, and returns the value in the base unit (factor 1), rounded
+/// down.
 fn parse_decimal_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
-    let is_unit = |words: &str| words.split('|').any(|word| word.eq_ignore_ascii_case(unit));
-    let (_, factor) = units.iter().find(|(words, _)| is_unit(words))?;
-    let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
-    let good = !whole.is_empty() && !part.is_empty() && part.len() <= 9 && !part.contains('.');
-    if !good {
+    let is_unit = |spellings: &str| {
+        spellings
+            .split('|')
+            .any(|spelling| spelling.eq_ignore_ascii_case(unit))
+    };
+    let (_, factor) = units.iter().find(|(spellings, _)| is_unit(spellings))?;
+
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let is_well_formed =
+        !whole.is_empty() && !fraction.is_empty() && fraction.len() <= 9 && !fraction.contains('.');
+    if !is_well_formed {
         return None;
     }
+
     let whole = whole.parse::<u64>().ok()?.checked_mul(*factor)?;
-    let scale = 10u128.pow(u32::try_from(part.len()).ok()?);
-    let part = u128::from(part.parse::<u64>().ok()?) * u128::from(*factor) / scale;
-    whole.checked_add(u64::try_from(part).ok()?)
+    let scale = 10u128.pow(u32::try_from(fraction.len()).ok()?);
+    let fraction = u128::from(fraction.parse::<u64>().ok()?) * u128::from(*factor) / scale;
+    whole.checked_add(u64::try_from(fraction).ok()?)
 }
 
-/// A number in the first of these units that it is a whole number of, by the first of its words.
+/// Writes `number` in the first of `units` that divides it evenly, using that unit's first
+/// spelling.
 fn format_with_unit(number: u64, units: &[(&str, u64)], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let mut units = units.iter();
-    let whole = units.find(|(_, factor)| number.is_multiple_of(*factor));
-    let (words, factor) = whole.unwrap_or(&("", 1));
-    let unit = words.split('|').next().unwrap_or_default();
+    let (spellings, factor) = units
+        .iter()
+        .find(|(_, factor)| number.is_multiple_of(*factor))
+        .unwrap_or(&("", 1));
+    let unit = spellings.split('|').next().unwrap_or_default();
     write!(f, "{}{unit}", number / factor)
 }
 
-/// Reads a measure that has bounds, in the least unit.
+/// Parses a number with a unit into the base unit, and checks that the value is within `bounds`.
 fn parse_bounded_quantity<T: TryFrom<u64>>(
     text: &str,
     units: &[(&str, u64)],
     bounds: impl RangeBounds<u64>,
-    what: &str,
+    expected: &str,
     hint: &str,
 ) -> Result<T> {
-    let number = parse_decimal_with_unit(text, units).filter(|number| bounds.contains(number));
-    let number = number.and_then(|number| number.try_into().ok());
-    number.ok_or_else(|| invalid_value_error(text, what, hint))
+    parse_decimal_with_unit(text, units)
+        .filter(|number| bounds.contains(number))
+        .and_then(|number| number.try_into().ok())
+        .ok_or_else(|| invalid_value_error(text, expected, hint))
 }
 
-/// Both meanings of a rate whose unit is bits to most people and bytes to tc(8), such as `10Mbps`.
+/// Parses an ambiguous rate such as `10Mbps`, which means bits to most people but bytes to tc(8).
+/// Returns the rate read as bits and the rate read as bytes, or `None` if the unit is not
+/// ambiguous.
 fn parse_rate_as_bits_and_bytes(text: &str) -> Option<(BytesPerSecond, BytesPerSecond)> {
     let text = text.to_ascii_lowercase();
-    let mut endings = ["bps", "b/s", "b"].into_iter();
-    let number = endings.find_map(|ending| text.strip_suffix(ending))?;
+    let mut suffixes = ["bps", "b/s", "b"].into_iter();
+    let number = suffixes.find_map(|suffix| text.strip_suffix(suffix))?;
     let bits = parse_decimal_with_unit(&format!("{number}bit"), &RATE_UNITS)?;
     Some((BytesPerSecond(bits / 8), BytesPerSecond(bits)))
 }
@@ -120,16 +136,18 @@ impl FromStr for BytesPerSecond {
                     .with_hint(format!("write {bits} for bits, or {bytes} for bytes")),
             );
         }
+
         let hint = "write 500kbit, 10mbit or 1gbit in bits a second; from 1kbit to 1tbit";
-        let a_second = text.strip_suffix("/s").filter(|rate| {
+        let without_suffix = text.strip_suffix("/s").filter(|rate| {
             let rate = rate.to_ascii_lowercase();
             rate.ends_with("bit") || rate.ends_with("bits")
         });
-        let number = parse_decimal_with_unit(a_second.unwrap_or(text), &RATE_UNITS);
-        let number = number.filter(|bits| {
-            (8 * MIN_RATE_BYTES_PER_SEC..8 * (MAX_RATE_BYTES_PER_SEC + 1)).contains(bits)
-        });
-        let bits = number.ok_or_else(|| invalid_value_error(text, "a rate", hint))?;
+
+        let bits = parse_decimal_with_unit(without_suffix.unwrap_or(text), &RATE_UNITS)
+            .filter(|bits| {
+                (8 * MIN_RATE_BYTES_PER_SEC..8 * (MAX_RATE_BYTES_PER_SEC + 1)).contains(bits)
+            })
+            .ok_or_else(|| invalid_value_error(text, "a rate", hint))?;
         Ok(Self(bits / 8))
     }
 }
@@ -178,16 +196,16 @@ impl fmt::Display for Nanoseconds {
 }
 
 impl Percent {
-    /// The same as a share of the largest 32-bit number, as the kernel has it.
+    /// Converts the percentage to netem's scale, on which `u32::MAX` means 100%.
     pub fn to_netem_probability(self) -> u32 {
-        let share = u64::from(self.0) * u64::from(u32::MAX) + HUNDRED_PERCENT / 2;
-        u32::try_from(share / HUNDRED_PERCENT).unwrap_or(u32::MAX)
+        let scaled = u64::from(self.0) * u64::from(u32::MAX) + HUNDRED_PERCENT / 2;
+        u32::try_from(scaled / HUNDRED_PERCENT).unwrap_or(u32::MAX)
     }
 
-    /// Converts the kernel's value, as precisely as possible.
-    pub fn from_netem_probability(share: u32) -> Self {
-        let most = u64::from(u32::MAX);
-        let millionths = (u64::from(share) * HUNDRED_PERCENT + most / 2) / most;
+    /// Converts a netem probability, for which `u32::MAX` means 100%, to the nearest percentage.
+    pub fn from_netem_probability(probability: u32) -> Self {
+        let full_scale = u64::from(u32::MAX);
+        let millionths = (u64::from(probability) * HUNDRED_PERCENT + full_scale / 2) / full_scale;
         Self(u32::try_from(millionths).unwrap_or(u32::MAX))
     }
 }
@@ -211,11 +229,11 @@ impl FromStr for Percent {
 impl fmt::Display for Percent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let whole = self.0 / 1_000_000;
-        let part = self.0 % 1_000_000;
-        if part == 0 {
+        let fraction = self.0 % 1_000_000;
+        if fraction == 0 {
             return write!(f, "{whole}%");
         }
-        let digits = format!("{part:06}");
+        let digits = format!("{fraction:06}");
         write!(f, "{whole}.{}%", digits.trim_end_matches('0'))
     }
 }
@@ -237,15 +255,18 @@ mod tests {
         assert_eq!(rate("500kbit"), 62_500);
         assert_eq!(rate("1.5Mbit"), 187_500);
         assert_eq!(rate("8Kibit"), 1024);
+
         let size = |text: &str| text.parse::<ByteSize>().unwrap().0;
         assert_eq!(
             (size("32kb"), size("1600"), size("32kbit")),
             (32768, 1600, 4096)
         );
+
         let time = |text: &str| text.parse::<Nanoseconds>().unwrap().0;
         assert_eq!((size("32K"), size("1MiB")), (32768, 1 << 20));
         assert_eq!((time("100ms"), time("1.5s")), (100_000_000, 1_500_000_000));
         assert_eq!((time("200us"), time("0.5us")), (200_000, 500));
+
         let percent = |text: &str| text.parse::<Percent>().unwrap().0;
         assert_eq!(
             (percent("1%"), percent("0.1%"), percent("100%")),
@@ -276,12 +297,13 @@ mod tests {
     #[test]
     fn a_share_is_told_to_the_kernel_and_back() {
         for text in ["1%", "0.1%", "33.333333%", "100%", "0.000001%"] {
-            let share: Percent = text.parse().unwrap();
+            let percent: Percent = text.parse().unwrap();
             assert_eq!(
-                Percent::from_netem_probability(share.to_netem_probability()),
-                share
+                Percent::from_netem_probability(percent.to_netem_probability()),
+                percent
             );
         }
+
         assert_eq!(
             "100%".parse::<Percent>().unwrap().to_netem_probability(),
             u32::MAX

@@ -1,4 +1,4 @@
-//! Which store something belongs to.
+//! The ID of a store, and the owner marks by which kernel objects refer to their store.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -9,36 +9,39 @@ use md5::{Digest, Md5};
 use crate::{invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The start of the alias of every link of netpipe, in any store.
+/// The prefix of the interface alias that marks a link as netpipe's, whichever store the link
+/// belongs to.
 pub const OWNER_MARK_PREFIX: &str = "netpipe:";
 
-/// The name of a store among all that netpipe uses in one host's namespace, eight hex
-/// digits: part of the marks in the kernel, so that the links of another state directory
-/// are not taken for links that lost their record.
+/// Identifies a store among all stores that netpipe uses in one host namespace, as eight hex
+/// digits. Owner marks include the ID, so that links of another state directory are not mistaken
+/// for links that lost their record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StoreId(u32);
 
 impl StoreId {
-    /// One that no other store has, but for one chance in four thousand million.
+    /// Generates a random ID. Two IDs collide with a probability of about one in four billion.
     pub fn random() -> Self {
-        // Its keys are the kernel's random bytes (std::hash::RandomState).
+        // `RandomState` is seeded with random bytes from the kernel, so the hash is random.
         Self(RandomState::new().hash_one(()) as u32)
     }
 
-    /// The store that the mark of an attachment's link names: `netpipe:ID/OWNER`.
+    /// Extracts the store ID from a link's owner mark, which has the form `netpipe:ID/OWNER`.
     pub fn from_owner_mark(alias: &str) -> Option<Self> {
         let (id, _) = alias.strip_prefix(OWNER_MARK_PREFIX)?.split_once('/')?;
         id.parse().ok()
     }
 }
 
-/// The group that a link is born into which will be marked so, where its MAC cannot tell
-/// whose it is: the kernel takes a group with the message that makes a link, and an alias
-/// only with another (`rtnl_create_link` in net/core/rtnetlink.c). Its own when it is marked
-/// is the default, 0.
+/// Returns the interface group in which to create a link that will get the owner mark `mark`.
+///
+/// The group identifies the owner of a not yet marked link whose MAC cannot. The kernel accepts a
+/// group in the message that creates a link, but an alias only in a later message
+/// (`rtnl_create_link` in net/core/rtnetlink.c). Marking the link resets its group to the default,
+/// 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
-    // Above those that people write into /etc/iproute2/group.
+    // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.
     0x8000_0000 | u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
 }
 
@@ -52,13 +55,17 @@ impl FromStr for StoreId {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let good = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
-        let is_id = text.len() == 8 && text.bytes().all(good);
-        let number = is_id.then(|| u32::from_str_radix(text, 16).ok()).flatten();
-        let hint = "it has eight hex digits";
-        number
-            .map(Self)
-            .ok_or_else(|| invalid_value_error(text, "the id of a store", hint))
+        let is_lower_hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
+        let is_well_formed = text.len() == 8 && text.bytes().all(is_lower_hex);
+
+        match u32::from_str_radix(text, 16) {
+            Ok(number) if is_well_formed => Ok(Self(number)),
+            _ => Err(invalid_value_error(
+                text,
+                "the id of a store",
+                "it has eight hex digits",
+            )),
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Kernel settings of a network namespace.
+//! Parsing and comparison of the sysctls (`--sysctl`) of a network namespace.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,18 +6,18 @@ use std::str::FromStr;
 use crate::{IfName, invalid_value_error, is_valid_name, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// One setting below `net`, as `key=value`; the key is kept in its slash form, for
-/// an interface such as `eth0.10` breaks the dotted one (sysctl.d(5)).
+/// One sysctl under `net`, written as `key=value`. The key is stored with slashes, because the
+/// dotted form cannot express an interface name such as `eth0.10` (sysctl.d(5)).
 #[derive(Debug, Clone, Eq)]
 pub struct Sysctl {
-    /// `net/ipv4/conf/eth1/rp_filter`: relative to /proc/sys.
+    /// The path relative to /proc/sys, such as `net/ipv4/conf/eth1/rp_filter`.
     pub key: String,
-    /// The value as written into the file.
+    /// The text to write to the sysctl's file.
     pub value: String,
 }
 
 impl Sysctl {
-    /// A setting from parts netpipe itself made.
+    /// Creates a sysctl without validation, for keys and values that netpipe generates.
     pub fn new(key: impl Into<String>, value: impl Into<String>) -> Self {
         Self {
             key: key.into(),
@@ -25,8 +25,8 @@ impl Sysctl {
         }
     }
 
-    /// A setting as it was found, for the record: its key is one that a user could give, but
-    /// the kernel may have had any value for it, an empty one or a long list too.
+    /// Parses a sysctl whose previous value was saved in a record. The key is validated as usual.
+    /// The value came from the kernel, so it may also be empty or a long list.
     pub fn parse_saved(text: &str) -> Result<Self> {
         let (key, value) = split_and_check_assignment(text)?;
         if value.contains('\0') {
@@ -35,7 +35,8 @@ impl Sysctl {
         Ok(Self::new(key, value))
     }
 
-    /// Whether it is one of that interface: the kernel takes those away with the link.
+    /// Returns whether this is a per-interface sysctl of `dev`. The kernel removes such sysctls
+    /// when the interface is deleted.
     pub fn belongs_to_interface(&self, dev: &IfName) -> bool {
         ["conf", "neigh"]
             .iter()
@@ -43,10 +44,10 @@ impl Sysctl {
     }
 }
 
-/// Whether two values of a setting are the same to the kernel, which writes a tab between
-/// the parts and takes any white space.
-pub fn sysctl_values_equal(one: &str, other: &str) -> bool {
-    one.split_whitespace().eq(other.split_whitespace())
+/// Returns whether two sysctl values are equal, ignoring differences in whitespace. The kernel
+/// prints tabs between the parts of a value, but accepts any whitespace.
+pub fn sysctl_values_equal(a: &str, b: &str) -> bool {
+    a.split_whitespace().eq(b.split_whitespace())
 }
 
 impl PartialEq for Sysctl {
@@ -55,26 +56,28 @@ impl PartialEq for Sysctl {
     }
 }
 
-fn invalid_sysctl_error(text: &str, why: &str) -> Error {
+fn invalid_sysctl_error(text: &str, reason: &str) -> Error {
     let hint = "write KEY=VALUE below `net`, such as net.ipv4.ip_forward=1";
-    invalid_value_error(text, format_args!("a sysctl: {why}"), hint)
+    invalid_value_error(text, format_args!("a sysctl: {reason}"), hint)
 }
 
-/// The key in its slash form, checked, and the value as it stands.
+/// Splits `KEY=VALUE`. Returns the validated key in slash form, and the unchanged value.
 fn split_and_check_assignment(text: &str) -> Result<(String, &str)> {
     let (key, value) = text
         .split_once('=')
         .ok_or_else(|| invalid_sysctl_error(text, "there is no `=`"))?;
-    // With a slash present the text is in slash form already, and dots are data.
+
+    // A key that contains a slash is already in slash form, and its dots are part of the names.
     let key = if key.contains('/') {
         key.to_owned()
     } else {
         key.replace('.', "/")
     };
+
     let parts: Vec<_> = key.split('/').collect();
-    let part_is_good =
+    let is_valid_part =
         |part: &&str| is_valid_name(part, 128, "_-.@", "_-.@") && !matches!(*part, "." | "..");
-    if parts.len() < 3 || parts[0] != "net" || key.len() > 128 || !parts.iter().all(part_is_good) {
+    if parts.len() < 3 || parts[0] != "net" || key.len() > 128 || !parts.iter().all(is_valid_part) {
         return Err(invalid_sysctl_error(text, "the key is not one below `net`"));
     }
     Ok((key, value))
@@ -139,13 +142,16 @@ mod tests {
 
     #[test]
     fn a_setting_that_was_found_may_have_any_value() {
-        let ports = (1..999).map(|port| (port * 2).to_string());
-        let ports = ports.collect::<Vec<_>>().join(",");
+        let ports = (1..999)
+            .map(|port| (port * 2).to_string())
+            .collect::<Vec<_>>()
+            .join(",");
         for value in ["", "1", "a\tb\nc", &ports] {
-            let found = Sysctl::new("net/ipv4/ip_local_reserved_ports", value);
-            let read = Sysctl::parse_saved(&found.to_string()).unwrap();
-            assert_eq!((read.key, read.value.as_str()), (found.key, value));
+            let saved = Sysctl::new("net/ipv4/ip_local_reserved_ports", value);
+            let parsed = Sysctl::parse_saved(&saved.to_string()).unwrap();
+            assert_eq!((parsed.key, parsed.value.as_str()), (saved.key, value));
         }
+
         for bad in ["net/ipv4/x", "kernel/panic=", "net/../x/y=", "net/a/b=\0"] {
             assert!(Sysctl::parse_saved(bad).is_err(), "{bad:?} was accepted");
         }

@@ -8,13 +8,14 @@ use std::str::FromStr;
 use crate::{invalid_value_error, is_valid_name, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
-/// Where iproute2 keeps named namespaces (ip-netns(8)).
+/// The directory in which iproute2 keeps named network namespaces (ip-netns(8)).
 pub const NETNS_DIR: &str = "/run/netns";
 
-/// The word for this host, unless a container has it as its name.
+/// The TARGET that means this host, unless a container is named `host`.
 pub const HOST_KEYWORD: &str = "host";
 
-/// The spelling of this host that no container can take. Records have it too, because version 0.2.0 can read it.
+/// The unambiguous TARGET for this host, which no container can have as a name. Records store the
+/// host in this form too, because version 0.2.0 can read it.
 pub const HOST_NETNS_PATH: &str = "/proc/self/ns/net";
 
 /// A network namespace as the user names it.
@@ -31,21 +32,21 @@ pub enum Target {
     Cgroup(String),
     /// A namespace file: `/proc/4242/ns/net`.
     Path(PathBuf),
-    /// This host, as a member of a tenant's network. Only a [`TargetArg`] or a record gives this, so no name or
-    /// path that an engine passes on can mean the host.
+    /// This host, as a member of a tenant's network. Only a [`TargetArg`] or a record can produce
+    /// this variant, so no name or path from a container engine can select the host.
     Host,
 }
 
-/// The TARGET of a command or a topology that may be this host.
+/// The TARGET of a command or topology entry that also accepts this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TargetArg {
-    /// The bare word `host`: the container of that name if there is one, and otherwise this host.
+    /// The bare word `host`: the container named `host` if it exists, and otherwise this host.
     HostWord,
     Exact(Target),
 }
 
 impl TargetArg {
-    /// The target if `host` is a container.
+    /// Converts the argument into a target, reading the bare word `host` as a container's name.
     pub fn into_target_as_container(self) -> Target {
         match self {
             Self::HostWord => Target::Container(HOST_KEYWORD.into()),
@@ -60,7 +61,8 @@ impl FromStr for TargetArg {
     fn from_str(text: &str) -> Result<Self> {
         match text {
             HOST_KEYWORD => Ok(Self::HostWord),
-            // `denied` calls a member host so. No container can have this name.
+            // The `denied` command prints a member host as `host@NAME`, so accept that form. No
+            // real container can have such a name.
             _ if text.starts_with("host@") && is_valid_name(&text[5..], 253, "._-", "._-") => {
                 Ok(Self::Exact(Target::Container(text.into())))
             }
@@ -70,7 +72,8 @@ impl FromStr for TargetArg {
 }
 
 impl Target {
-    /// Its text in keys and records, which tells this host from a container named `host`.
+    /// Returns the target's text for store keys and records. Unlike `Display`, this text
+    /// distinguishes this host from a container named `host`.
     pub fn to_stored_text(&self) -> Cow<'_, str> {
         match self {
             Self::Host => HOST_NETNS_PATH.into(),
@@ -79,7 +82,7 @@ impl Target {
         }
     }
 
-    /// Reads the text of [`Target::to_stored_text`].
+    /// Parses the text that [`Target::to_stored_text`] produces.
     pub fn from_stored_text(text: &str) -> Result<Self> {
         Ok(match text.parse()? {
             Self::Path(path) if path == Path::new(HOST_NETNS_PATH) => Self::Host,
@@ -87,20 +90,23 @@ impl Target {
         })
     }
 
-    /// Whether it names a process by its id, which another one may get later.
+    /// Returns whether the target is identified by a process ID, which the kernel may later reuse
+    /// for another process.
     pub fn is_pid_based(&self) -> bool {
         match self {
             Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) | Self::Host => false,
             Self::Pid(_) => true,
             Self::Path(path) => {
-                let below = path.strip_prefix("/proc").ok();
-                let first = below.and_then(|rest| rest.iter().next()?.to_str());
-                first.is_some_and(|id| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit()))
+                let under_proc = path.strip_prefix("/proc").ok();
+                let first_component = under_proc.and_then(|rest| rest.iter().next()?.to_str());
+                first_component
+                    .is_some_and(|id| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit()))
             }
         }
     }
 
-    /// The namespace file this target names, if it names one without an engine.
+    /// Returns the path of the target's namespace file. Returns `None` for a container, a cgroup or
+    /// the host, which need a lookup.
     pub fn netns_path(&self) -> Option<PathBuf> {
         match self {
             Self::Container(_) | Self::Cgroup(_) | Self::Host => None,
@@ -111,7 +117,7 @@ impl Target {
     }
 }
 
-/// Container names as Docker and Podman accept them; the ids are a subset.
+/// Parses a container name as Docker and Podman accept it. Container IDs are valid names too.
 fn parse_container_target(text: &str) -> Result<Target> {
     let hint = "TARGET is a container's name or id, `pid:N`, `netns:NAME`, `cgroup:NAME`, or the \
                 path of a namespace file";
@@ -129,7 +135,7 @@ fn parse_pid_target(text: &str) -> Result<Target> {
         .ok_or_else(|| invalid_value_error(text, "a process id", hint))
 }
 
-/// Whether a directory or file below a known one may have that name.
+/// Returns whether `name` is safe to use as a single path component below a trusted directory.
 fn is_valid_file_name(name: &str) -> bool {
     (1..=255).contains(&name.len())
         && !matches!(name, "." | "..")
@@ -166,8 +172,9 @@ fn parse_path_target(text: &str) -> Result<Target> {
         let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
         return Err(invalid_value_error(text, "a usable path", hint));
     }
-    let below = Path::new(text).strip_prefix(NETNS_DIR).ok();
-    match below.and_then(Path::to_str) {
+
+    let under_netns_dir = Path::new(text).strip_prefix(NETNS_DIR).ok();
+    match under_netns_dir.and_then(Path::to_str) {
         Some(name) if !name.is_empty() && !name.contains('/') => parse_named_netns_target(name),
         _ => Ok(Target::Path(text.into())),
     }
@@ -180,6 +187,7 @@ impl FromStr for Target {
         if text.starts_with('/') {
             return parse_path_target(text);
         }
+
         match text.split_once(':') {
             None => parse_container_target(text),
             Some(("docker", rest)) => parse_container_target(rest),

@@ -1,4 +1,5 @@
-//! The values that each grammar reads, their output, and the refused ones.
+//! Table tests of the parsers: which inputs each parser accepts, how values print, and which inputs
+//! are rejected.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -6,27 +7,32 @@ use std::str::FromStr;
 use crate::*;
 use netpipe_base::Error;
 
-/// Each word is written as it was read.
-fn assert_round_trips<T: FromStr<Err = Error> + Display>(words: &str) {
-    for word in words.split_whitespace() {
-        let read = word.parse::<T>().map_err(|error| error.to_string());
-        assert_eq!(read.map(|read| read.to_string()).as_deref(), Ok(word));
+/// Asserts that each whitespace-separated input parses, and prints back unchanged.
+fn assert_round_trips<T: FromStr<Err = Error> + Display>(inputs: &str) {
+    for input in inputs.split_whitespace() {
+        let parsed = input.parse::<T>().map_err(|error| error.to_string());
+        assert_eq!(
+            parsed.map(|parsed| parsed.to_string()).as_deref(),
+            Ok(input)
+        );
     }
 }
 
-/// The first text of each pair means the same as the second, and is written so.
+/// Asserts that the first text of each pair parses to the same value as the second text, and prints
+/// as the second text.
 fn assert_normalizes<T>(pairs: &[(&str, &str)])
 where
     T: FromStr<Err = Error> + Display + Debug + PartialEq,
 {
-    for (text, same) in pairs {
-        let read: T = text.parse().unwrap();
-        assert_eq!(read.to_string(), *same, "{text}");
-        assert_eq!(same.parse::<T>().unwrap(), read, "{text}");
+    for (text, canonical) in pairs {
+        let parsed: T = text.parse().unwrap();
+        assert_eq!(parsed.to_string(), *canonical, "{text}");
+        assert_eq!(canonical.parse::<T>().unwrap(), parsed, "{text}");
     }
 }
 
-/// No text at all is refused, and so is each of these words and of the texts that are no words.
+/// Asserts that the parser rejects the empty string, each whitespace-separated input in `words`,
+/// and each of `texts`, which may contain whitespace.
 fn assert_rejects<T: FromStr>(words: &str, texts: &[&str]) {
     let texts = texts.iter().copied().chain([""]);
     for bad in words.split_whitespace().chain(texts) {
@@ -34,7 +40,7 @@ fn assert_rejects<T: FromStr>(words: &str, texts: &[&str]) {
     }
 }
 
-/// Each text is refused with its reason.
+/// Asserts that each input is rejected with an error that contains the paired reason.
 fn assert_rejects_with_reason<T: FromStr<Err = Error> + Debug>(texts: &[(&str, &str)]) {
     for (bad, reason) in texts {
         let error = bad.parse::<T>().unwrap_err().to_string();
@@ -49,16 +55,20 @@ fn names() {
         ". .. abcdefghijklmnop a/b a:b é -x eth%d",
         &["a b", "a\n", "a\0"],
     );
+
     assert_round_trips::<NetworkName>("lan br0.10@h1 +x .x");
     assert_rejects::<NetworkName>(". .. a/b -a é", &["a b", "a\n"]);
+
     assert_round_trips::<ComposeName>("a lamp my_project-1 web.1 0 _x");
     assert_rejects::<ComposeName>(
         "-a . a/b é",
         &["a b", "a\n", "a\u{1b}[31m", &"a".repeat(65)],
     );
+
     assert_round_trips::<DhcpHostname>("web web-1.lan 3com");
     assert_rejects::<DhcpHostname>(". a..b -a a- a_b ä", &["a b", "a\n", &"a".repeat(64)]);
     assert_rejects::<DhcpHostname>(&vec!["a".repeat(63); 4].join("."), &[]);
+
     let id = StoreId::random();
     assert_eq!(id.to_string().parse::<StoreId>().unwrap(), id);
     assert_rejects::<StoreId>("123 0123456g 0123456A +1234567 012345678", &[]);
@@ -72,6 +82,7 @@ fn targets() {
         ("/run/netns/blue", "netns:blue"),
         ("path:/proc/42/ns/net", "/proc/42/ns/net"),
     ]);
+
     assert_rejects::<Target>(
         "-web a/b docker: pid:0 pid:-1 pid:+1 pid:x pid:99999999999 netns: netns:.. netns:a/b lxc:x
          cgroup: cgroup:/web cgroup:web/ cgroup:a/../b path:x wéb $(reboot)",
@@ -97,9 +108,11 @@ fn links() {
         "mac: mac:eth0 macvlan:mac:26:2e x:mac:26:2e:71:98:60:8f",
         &[],
     );
+
     assert_round_trips::<NicSubinterfaceMode>("bridge private vepa passthru source l2 l3 l3s");
     assert_rejects::<NicSubinterfaceMode>("l4", &[]);
     assert_rejects::<IpoibMode>("datagrams", &[]);
+
     for text in ["0x8001", "0x1", "1", "32769", "0X0001"] {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");
     }
@@ -131,12 +144,14 @@ fn addresses() {
          198.51.100.9/32@255.255.255.255 198.51.100.9/32@fe80::1",
         &[],
     );
+
     assert_rejects::<AddressRange>("10.0.0.9-10.0.0.1 10.0.0.1-fd00::1 x-y 10.0.0.1-", &[]);
     assert_round_trips::<IpReservationSpec>("10.0.0.5 web=10.0.0.5 auto db-2=auto v6=fd00::5");
     assert_rejects::<IpReservationSpec>(
         "=10.0.0.5 web= 10.0.0.5/24 1=10.0.0.5 a=b=10.0.0.5 web=10.0.0.256",
         &["a b=auto"],
     );
+
     assert_normalizes::<Mac>(&[("02:AB:cd:00:00:01", "02:ab:cd:00:00:01")]);
     assert_rejects::<LiteralOrHashedMac>(
         "02:00:00:00:00 02:00:00:00:00:00:00 01:00:5e:00:00:01 ff:ff:ff:ff:ff:ff 00:00:00:00:00:00
@@ -158,7 +173,9 @@ fn subnets() {
             network
         );
     }
-    // No length is guessed: zeros at the end say which was meant, most likely.
+
+    // A missing prefix length is an error. The hint suggests the likely length, based on the
+    // trailing zeros.
     for (text, hint) in [
         ("10.0.0.0", "write 10.0.0.0/8"),
         ("10.1.0.0", "write 10.1.0.0/16"),
@@ -171,6 +188,7 @@ fn subnets() {
             [hint]
         );
     }
+
     assert_eq!(
         parse_subnet("10.1.2.3").unwrap_err().hints(),
         ["write 10.1.2.0/24"]
@@ -192,6 +210,7 @@ fn routes_and_settings() {
     assert_round_trips::<RouteSpec>("0.0.0.0/0,via=10.0.0.1,table=100 fd01::/48,table=4294967295");
     let default: RouteSpec = "default,via=fe80::1,table=7".parse().unwrap();
     assert_eq!(default.to_string(), "::/0,via=fe80::1,table=7");
+
     assert_rejects::<RouteSpec>(
         "default,table=7 10.1.0.0/16,table=main 10.1.0.0/16,table=0 10.1.0.0/16,table=254",
         &[],
@@ -202,6 +221,7 @@ fn routes_and_settings() {
          10.1.0.0/16,via=0.0.0.0",
         &[],
     );
+
     assert_rejects::<Sysctl>(
         "net.ipv4.ip_forward net.ipv4.ip_forward= kernel.panic=1 net/../kernel/panic=1 net//x=1
          vm.swappiness=1 =1",
@@ -221,6 +241,7 @@ fn places_of_a_switchs_database() {
         ("tcp:[::1]:6640", "tcp:[::1]:6640"),
         ("tcp:[::1]", "tcp:[::1]:6640"),
     ]);
+
     assert_rejects::<OvsdbRemote>(
         "unix: unix:db.sock db.sock tcp:10.0.0.1:6640 tcp:0.0.0.0:6640 tcp:127.0.0.1:0
          tcp:127.0.0.1:65536 tcp:localhost:6640 tcp: ssl:127.0.0.1:6640 punix:/run/db.sock
@@ -236,10 +257,12 @@ fn numbers() {
     assert_eq!("4294967295".parse::<TunnelKey>().unwrap().0, u32::MAX);
     assert_rejects::<TunnelKey>("4294967296", &[]);
     assert_rejects::<UdpPort>("0 65536", &[]);
+
     assert_eq!("inherit".parse::<TunnelTtl>().unwrap().0, 0);
     assert_rejects::<TunnelTtl>("0 256 +1 0x -1", &[]);
     assert_eq!("0x10".parse::<TunnelTos>().unwrap().0, 16);
     assert_rejects::<TunnelTos>("256 1", &[]);
+
     assert_rejects::<Mtu>("67 65536 +1500 1500x -1", &[]);
     assert_eq!("3600".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(3600));
     assert_eq!("1m30s".parse::<DhcpTimeout>().unwrap(), DhcpTimeout(90));
@@ -269,6 +292,7 @@ fn vlans() {
     ]);
     assert_eq!(serde_json::to_string(&VlanId::new(10)).unwrap(), "10");
     assert!(serde_json::from_str::<VlanId>("4095").is_err());
+
     assert_round_trips::<VlanSet>("1 10,20-29 63-65,4094");
     assert_normalizes::<VlanSet>(&[("29,20-28", "20-29"), ("5-5", "5")]);
     assert_rejects_with_reason::<VlanSet>(&[
@@ -296,6 +320,7 @@ fn ports_in_vlans() {
         ("10,11,12", "10-12"),
         ("10-12,native=11", "10,12,native=11"),
     ]);
+
     assert_rejects_with_reason::<Trunk>(&[
         ("", "it is empty"),
         ("native=5", "once, after the list"),
@@ -306,6 +331,7 @@ fn ports_in_vlans() {
         ("10,native=", "`` is not a VLAN"),
         ("10,", "`` is not a VLAN"),
     ]);
+
     assert_round_trips::<PortVlanMode>("10 trunk:10 trunk:10,20-29,native=5");
     assert_round_trips::<VlanProtocol>("802.1Q 802.1ad");
     assert_rejects::<VlanProtocol>("802.1x", &[]);
@@ -319,6 +345,7 @@ fn measures_of_a_shape() {
          99999999999999999999tbit ١mbit",
         &["10 mbit", "10mbit\n"],
     );
+
     assert_round_trips::<ByteSize>("1601b 32kb 1mb");
     assert_rejects::<ByteSize>("0 4gb kb -1 10q 0.1", &[]);
     assert_round_trips::<Nanoseconds>("1s 1500ms 200us 1ns");
@@ -330,7 +357,7 @@ fn measures_of_a_shape() {
 #[test]
 fn near_misses_of_names() {
     let names = ["web", "db", "shop-api-1", "shop-api-2", "proxy"];
-    for (word, meant) in [
+    for (input, expected) in [
         ("wbe", Some("web")),
         ("Web", Some("web")),
         ("web1", Some("web")),
@@ -340,7 +367,8 @@ fn near_misses_of_names() {
         ("cache", None),
         ("br0", None),
     ] {
-        assert_eq!(find_similar_name(word, names), meant, "{word}");
+        assert_eq!(find_similar_name(input, names), expected, "{input}");
     }
+
     assert_eq!(find_similar_name("H2", ["h1", "h2"]), Some("h2"));
 }

@@ -1,4 +1,4 @@
-//! Tunnels between hosts: their kinds, and what each costs a packet.
+//! The kinds of tunnel between hosts, their kernel parameters and their per-packet overhead.
 
 use std::net::IpAddr;
 
@@ -25,17 +25,19 @@ keyword_enum! {
 }
 
 impl TunnelKind {
-    /// Whether it is one of GRE, told apart by a key.
+    /// Returns whether the kind is a GRE variant. GRE tunnels are identified by a key instead of a
+    /// VNI.
     pub fn is_gre(self) -> bool {
         matches!(self, Self::Gre | Self::Gretap | Self::Ip6gretap)
     }
 
-    /// Whether it carries Ethernet frames, so that it can be a bridge's port.
+    /// Returns whether the tunnel carries Ethernet frames, and so can be a bridge port.
     pub fn carries_ethernet(self) -> bool {
         self != Self::Gre
     }
 
-    /// Refuses a tunnel that cannot lead to several hosts.
+    /// Checks that the tunnel can connect to more than one remote host, which requires VXLAN or a
+    /// bridge.
     pub fn check_supports_peers(self, has_bridge: bool) -> Result<()> {
         if has_bridge || self == Self::Vxlan {
             return Ok(());
@@ -46,7 +48,7 @@ impl TunnelKind {
         )
     }
 
-    /// The UDP port that the standard gives it.
+    /// Returns the standard UDP port of VXLAN or Geneve, or `None` for GRE.
     pub fn default_udp_port(self) -> Option<u16> {
         match self {
             Self::Vxlan => Some(4789),
@@ -55,7 +57,7 @@ impl TunnelKind {
         }
     }
 
-    /// The kind of link as rtnetlink spells it (IFLA_INFO_KIND).
+    /// Returns the link kind's name in rtnetlink (`IFLA_INFO_KIND`).
     pub fn link_kind(self, over_ipv6: bool) -> &'static str {
         match (self, over_ipv6) {
             (Self::Gre, true) => "ip6gre",
@@ -64,7 +66,7 @@ impl TunnelKind {
         }
     }
 
-    /// The kernel module it is in.
+    /// Returns the name of the kernel module that implements the tunnel.
     pub fn kernel_module(self, over_ipv6: bool) -> &'static str {
         match self {
             Self::Vxlan => "vxlan",
@@ -74,91 +76,94 @@ impl TunnelKind {
         }
     }
 
-    /// The overhead of each packet, in bytes: the outer IP header of 20 or 40, GRE's 4 and 4 more
-    /// with a key (RFC 2890), or UDP's and VXLAN's or Geneve's 8 each; and the 14 of the inner
-    /// Ethernet header, which the MTU of a link does not count.
+    /// Returns the encapsulation overhead per packet, in bytes. It consists of the outer IP header
+    /// (20 or 40); the GRE header (4, plus 4 with a key, RFC 2890) or the UDP and VXLAN or Geneve
+    /// headers (8 each); and any inner Ethernet header (14), which a link's MTU does not count.
     pub fn overhead(self, over_ipv6: bool, keyed: bool) -> u32 {
-        let outer = if over_ipv6 { 40 } else { 20 };
-        let own = match self {
+        let ip_header = if over_ipv6 { 40 } else { 20 };
+        let tunnel_header = match self {
             Self::Vxlan | Self::Geneve => 8 + 8,
             _ if keyed => 4 + 4,
             _ => 4,
         };
-        outer + own + if self.carries_ethernet() { 14 } else { 0 }
+        ip_header + tunnel_header + if self.carries_ethernet() { 14 } else { 0 }
     }
 }
 
-/// The parameters of a tunnel in the kernel, without the device below it.
+/// The parameters of a tunnel link in the kernel, except for its underlying device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelEncapParams {
     pub kind: TunnelKind,
-    /// This host's end.
+    /// The tunnel's source address on this host.
     pub local: Option<IpAddr>,
-    /// The other end, or a multicast group.
+    /// The remote host's address, or a multicast group.
     pub remote: Option<IpAddr>,
-    /// The key or VNI.
+    /// The GRE key, or the VNI of VXLAN or Geneve. `None` for GRE without a key.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub id: Option<u32>,
-    /// The outer packets' TTL; 0 for that of the inner one.
+    /// The TTL of the outer packets. 0 copies the inner packet's TTL.
     pub ttl: u8,
-    /// The outer packets' type of service; 1 for that of the inner one.
+    /// The type of service of the outer packets. 1 copies the inner packet's TOS.
     pub tos: u8,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port: Option<u16>,
-    /// Whether it learns from frames which host has a MAC.
+    /// Whether the tunnel learns from received frames which remote host has each MAC.
     #[serde(default)]
     pub learning: bool,
 }
 
 impl TunnelEncapParams {
-    /// Whether the packets between the hosts are IPv6.
+    /// Returns whether the outer packets between the hosts are IPv6.
     pub fn is_over_ipv6(&self) -> bool {
-        let end = self.remote.or(self.local);
-        self.kind == TunnelKind::Ip6gretap || end.is_some_and(|ip| ip.is_ipv6())
+        let endpoint = self.remote.or(self.local);
+        self.kind == TunnelKind::Ip6gretap || endpoint.is_some_and(|ip| ip.is_ipv6())
     }
 
-    /// The kind of link as rtnetlink spells it.
+    /// Returns the link kind's name in rtnetlink.
     pub fn link_kind(&self) -> &'static str {
         self.kind.link_kind(self.is_over_ipv6())
     }
 
-    /// The largest packet that gets over an underlay of that MTU in one piece.
-    pub fn mtu_over_underlay(&self, underlay: u32) -> u32 {
+    /// Returns the largest inner packet that fits into the underlay's MTU without fragmentation.
+    pub fn mtu_over_underlay(&self, underlay_mtu: u32) -> u32 {
         let keyed = self.kind.is_gre() && self.id.is_some();
         let overhead = self.kind.overhead(self.is_over_ipv6(), keyed);
-        underlay.saturating_sub(overhead)
+        underlay_mtu.saturating_sub(overhead)
     }
 
-    /// The same as the kernel keeps it: gretap over IPv6 has a name of its own there, and
-    /// Geneve has no end here.
+    /// Returns the parameters as the kernel stores them: gretap over IPv6 becomes `ip6gretap`, and
+    /// Geneve has no local address.
     #[must_use]
     pub fn to_kernel_form(&self) -> Self {
-        let mut kept = self.clone();
+        let mut params = self.clone();
         match self.kind {
-            TunnelKind::Gretap if self.is_over_ipv6() => kept.kind = TunnelKind::Ip6gretap,
-            TunnelKind::Geneve => kept.local = None,
+            TunnelKind::Gretap if self.is_over_ipv6() => params.kind = TunnelKind::Ip6gretap,
+            TunnelKind::Geneve => params.local = None,
             _ => {}
         }
-        kept
+        params
     }
 
-    /// Whether the kernel would take the two for one tunnel and refuse the second
-    /// (`ip_tunnel_find` in net/ipv4/ip_tunnel.c, `vxlan_vni_in_use` in
+    /// Returns whether the kernel would treat the two tunnels as duplicates and refuse to create
+    /// the second (`ip_tunnel_find` in net/ipv4/ip_tunnel.c, `vxlan_vni_in_use` in
     /// drivers/net/vxlan/vxlan_core.c, `geneve_find_dev` in drivers/net/geneve.c).
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        let one = self.to_kernel_form();
+        let this = self.to_kernel_form();
         let other = other.to_kernel_form();
-        let same = one.kind == other.kind
-            && one.id == other.id
-            && one.is_over_ipv6() == other.is_over_ipv6();
-        same && match one.kind {
-            TunnelKind::Vxlan => one.port == other.port,
-            TunnelKind::Geneve => one.port == other.port && one.remote == other.remote,
-            _ => one.local == other.local && one.remote == other.remote,
-        }
+
+        let same_id = this.kind == other.kind
+            && this.id == other.id
+            && this.is_over_ipv6() == other.is_over_ipv6();
+        same_id
+            && match this.kind {
+                TunnelKind::Vxlan => this.port == other.port,
+                TunnelKind::Geneve => this.port == other.port && this.remote == other.remote,
+                _ => this.local == other.local && this.remote == other.remote,
+            }
     }
 
-    /// The identity of a tunnel among others, in words: `VNI 10 on UDP port 4789`.
+    /// Describes what distinguishes this tunnel from others, for messages:
+    /// `VNI 10 on UDP port 4789`.
     pub fn describe_key_or_vni(&self) -> String {
         match (self.kind.is_gre(), self.id) {
             (true, Some(key)) => format!("key {key} between these ends"),

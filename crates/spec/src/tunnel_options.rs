@@ -9,7 +9,7 @@ use crate::{
     UdpPort, VlanEdits, VlanId, Vni, define_options, parse_ip, parse_subnet_or_host_destination,
 };
 
-// The ends and the encapsulation. Docker's networks have these options too.
+// The tunnel's endpoints and encapsulation. Docker networks accept these options too.
 define_options! {
     #[derive(serde::Serialize)]
     pub struct TunnelEncapOptions {
@@ -48,7 +48,7 @@ define_options! {
 }
 
 impl TunnelEncapOptions {
-    /// A tunnel with these options, and without a bridge or addresses.
+    /// Builds a tunnel request from these options, with no bridge, addresses or routes.
     pub fn into_spec(self, kind: TunnelKind, name: IfName) -> TunnelSpec {
         TunnelSpec {
             kind,
@@ -74,7 +74,7 @@ impl TunnelEncapOptions {
     }
 }
 
-// The use of the tunnel's link on this host.
+// How this host uses the tunnel's link: as a bridge port, or with addresses and routes.
 define_options! {
     #[derive(serde::Serialize)]
     pub struct TunnelBridgeAndIpOptions {

@@ -1,4 +1,4 @@
-//! One request for a tunnel, and whether its parts agree.
+//! The request to create a tunnel, and the checks that its options are consistent.
 
 use std::net::IpAddr;
 
@@ -11,55 +11,58 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// Everything `netpipe tunnel add` was asked for, each part well-formed by itself.
+/// The arguments and options of `netpipe tunnel add`. Each field is well-formed, but only
+/// `validated` checks the fields against each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelSpec {
     pub kind: TunnelKind,
     pub name: IfName,
-    /// This host's end; the address that the route to the other one prefers if none.
+    /// The tunnel's source address on this host. If `None`, the preferred source address of the
+    /// route to `remote` is used.
     pub local: Option<IpAddr>,
-    /// The other host's end.
+    /// The address of the first remote host. `None` for a VXLAN tunnel that uses a multicast group,
+    /// or whose peers are added later.
     pub remote: Option<IpAddr>,
-    /// The ends of further hosts.
+    /// The addresses of additional remote hosts, after `remote`.
     pub peers: Vec<IpAddr>,
-    /// The multicast group that frames to everybody go to.
+    /// The multicast group to which VXLAN sends broadcast and flooded frames.
     pub group: Option<IpAddr>,
-    /// GRE's key.
+    /// The GRE key, which separates tunnels between the same two hosts.
     pub key: Option<TunnelKey>,
-    /// VXLAN's or Geneve's network.
+    /// The virtual network identifier of a VXLAN or Geneve tunnel.
     pub vni: Option<Vni>,
-    /// The device that packets leave by.
+    /// The interface through which the outer packets leave. If `None`, the routing table decides.
     pub dev: Option<IfName>,
-    /// The outer packets' TTL; 0 for that of the inner one.
+    /// The TTL of the outer packets. 0 copies the inner packet's TTL.
     pub ttl: u8,
-    /// The outer packets' type of service; 1 for that of the inner one.
+    /// The type of service of the outer packets. 1 copies the inner packet's TOS.
     pub tos: u8,
     pub port: Option<UdpPort>,
-    /// The MTU; what the underlay leaves if none.
+    /// The tunnel's MTU. If `None`, it is the underlay's MTU minus the encapsulation overhead.
     pub mtu: Option<Mtu>,
-    /// Whether it learns which host has a MAC.
+    /// Whether the tunnel learns from received frames which remote host has each MAC.
     pub learning: bool,
-    /// The bridge that it becomes a port of.
+    /// The bridge to add the tunnel to as a port.
     pub bridge: Option<IfName>,
-    /// The VLAN of that bridge that its port is in.
+    /// The access VLAN of the tunnel's bridge port.
     pub vlan: Option<VlanId>,
-    /// The VLANs that it carries otherwise.
+    /// The VLANs of the tunnel's bridge port if it is a trunk. Cannot be combined with `vlan`.
     pub vlans: VlanEdits,
-    /// The host's own addresses on it.
+    /// The addresses that this host gets on the tunnel interface.
     pub addresses: Vec<StaticAddress>,
-    /// Subnets behind the other end.
+    /// The subnets to route through the tunnel to the remote host.
     pub routes: Vec<IpNetwork>,
 }
 
-fn usage_error(what: impl Into<String>, hint: impl Into<String>) -> Error {
-    Error::usage(what).with_hint(hint)
+fn usage_error(message: impl Into<String>, hint: impl Into<String>) -> Error {
+    Error::usage(message).with_hint(hint)
 }
 
 impl TunnelSpec {
-    /// The same if its parts agree.
+    /// Checks that the options are consistent with each other, and returns the request unchanged.
     ///
     /// # Errors
-    /// A usage error that says which do not.
+    /// A usage error that names the conflicting options.
     pub fn validated(self) -> Result<Self> {
         self.check_endpoints()?;
         self.check_families()?;
@@ -69,9 +72,9 @@ impl TunnelSpec {
         Ok(self)
     }
 
-    /// The parameters for the kernel, with the host's own address.
+    /// Returns the tunnel's kernel parameters, with `local` as the source address.
     pub fn encap(&self, local: Option<IpAddr>) -> TunnelEncapParams {
-        let usual = self.kind.default_udp_port();
+        let default_port = self.kind.default_udp_port();
         TunnelEncapParams {
             kind: self.kind,
             local,
@@ -79,7 +82,7 @@ impl TunnelSpec {
             id: self.key.map(|key| key.0).or(self.vni.map(|vni| vni.0)),
             ttl: self.ttl,
             tos: self.tos,
-            port: self.port.map(|port| port.0).or(usual),
+            port: self.port.map(|port| port.0).or(default_port),
             learning: self.learning && self.kind == TunnelKind::Vxlan,
         }
     }
@@ -88,14 +91,16 @@ impl TunnelSpec {
         self.remote.iter().chain(&self.peers).copied()
     }
 
-    /// The tunnel of a network in `vlan`: a trunk that has this VLAN, or else an access port.
+    /// Sets the tunnel's VLANs so that it carries a network in `vlan`. With a `trunk`, the trunk
+    /// must include that VLAN. Without a trunk, the tunnel becomes an access port.
     pub fn with_network_vlan(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
         let vlans = VlanEdits::from_trunk(trunk);
         if let Some(id) = vlan.filter(|id| !vlans.is_empty() && !vlans.added.contains(*id)) {
-            let why = format!("the tunnel's trunk lacks the network's VLAN {id}");
-            return Err(usage_error(why, "add that VLAN to the option `trunk`"));
+            let message = format!("the tunnel's trunk lacks the network's VLAN {id}");
+            return Err(usage_error(message, "add that VLAN to the option `trunk`"));
         }
-        let vlan = vlan.filter(|_| vlans.is_empty());
+
+        let vlan = if vlans.is_empty() { vlan } else { None };
         Ok(Self {
             vlan,
             vlans,
@@ -115,6 +120,7 @@ impl TunnelSpec {
                 "specify the other host's address; pass a multicast group of VXLAN to --group",
             )?;
         }
+
         self.check_group_or_remote()?;
         if self.remotes().any(|remote| Some(remote) == self.local) {
             return Err(usage_error(
@@ -122,6 +128,7 @@ impl TunnelSpec {
                 "specify the other host's address as --remote",
             ));
         }
+
         if *kind == TunnelKind::Geneve && dev.is_some() {
             return Err(usage_error(
                 "a geneve tunnel takes no --dev",
@@ -131,7 +138,8 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// The group, and that something tells where the tunnel leads.
+    /// Checks the multicast group, and that the tunnel has a destination: a remote host, a group,
+    /// or for VXLAN a local address so that peers can be added later.
     fn check_group_or_remote(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         match self.group {
@@ -164,8 +172,8 @@ impl TunnelSpec {
     }
 
     fn check_families(&self) -> Result<()> {
-        let ends = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
-        let mut families = ends.iter().map(IpAddr::is_ipv6);
+        let endpoints = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
+        let mut families = endpoints.iter().map(IpAddr::is_ipv6);
         let ipv6 = families.next().unwrap_or_default();
         if families.any(|family| family != ipv6) {
             return Err(usage_error(
@@ -173,13 +181,15 @@ impl TunnelSpec {
                 "specify both as IPv4 or both as IPv6 addresses",
             ));
         }
+
         if self.kind == TunnelKind::Ip6gretap && !ipv6 {
             return Err(usage_error(
                 "an ip6gretap tunnel goes over IPv6, and its ends are IPv4 addresses",
                 "write gretap, or specify IPv6 addresses",
             ));
         }
-        if ends.iter().any(|ip| is_ipv6_link_local(*ip)) && self.dev.is_none() {
+
+        if endpoints.iter().any(|ip| is_ipv6_link_local(*ip)) && self.dev.is_none() {
             return Err(usage_error(
                 "a link-local end needs --dev",
                 "specify the link that it is on: --dev eth0",
@@ -214,6 +224,7 @@ impl TunnelSpec {
                 "specify the number of its network, 1 to 16777215, the same on all hosts",
             ));
         }
+
         if !self.learning && kind != TunnelKind::Vxlan {
             return Err(usage_error(
                 format!("a {kind} tunnel does not learn MACs, so --no-learning has no effect"),
@@ -232,6 +243,7 @@ impl TunnelSpec {
                 "write gretap, or give it --address and --route",
             ));
         }
+
         if self.vlan.is_some() && bridge.is_none() {
             return Err(usage_error(
                 "--vlan needs --bridge",
@@ -244,6 +256,7 @@ impl TunnelSpec {
                 "--trunk carries several VLANs of a bridge with tags, and --vlan one without",
             ));
         }
+
         if !self.peers.is_empty() {
             kind.check_supports_peers(bridge.is_some())?;
         }
@@ -269,22 +282,32 @@ impl TunnelSpec {
                 "a route over frames needs a next hop: `ip route add SUBNET via HOST`",
             ));
         }
-        if let Some(address) = self.addresses.iter().find(|one| one.gateway.is_some()) {
+        if let Some(address) = self
+            .addresses
+            .iter()
+            .find(|address| address.gateway.is_some())
+        {
             return Err(usage_error(
                 format!("`{address}` names a gateway"),
                 "the address of a tunnel has no gateway; pass --route SUBNET",
             ));
         }
-        if let Some(route) = self.routes.iter().find(|one| one.ip() != one.network()) {
+
+        if let Some(route) = self
+            .routes
+            .iter()
+            .find(|route| route.ip() != route.network())
+        {
             return Err(usage_error(
                 format!("`{route}` has host bits set"),
                 format!("did you mean {}/{}?", route.network(), route.prefix()),
             ));
         }
-        let ipv6 = self.addresses.iter().any(|one| one.ip.is_ipv6())
+
+        let has_ipv6 = self.addresses.iter().any(|address| address.ip.is_ipv6())
             || self.routes.iter().any(IpNetwork::is_ipv6);
         match self.mtu {
-            Some(mtu) if ipv6 && mtu.0 < IPV6_MIN_MTU => Err(usage_error(
+            Some(mtu) if has_ipv6 && mtu.0 < IPV6_MIN_MTU => Err(usage_error(
                 format!("IPv6 needs an MTU of at least {IPV6_MIN_MTU}"),
                 "pass a larger --mtu",
             )),
@@ -293,17 +316,18 @@ impl TunnelSpec {
     }
 }
 
-/// Refuses what can be no end of a tunnel.
+/// Checks that `ip` can be a tunnel endpoint: it must not be unspecified, multicast, loopback or
+/// reserved.
 ///
 /// # Errors
 /// A usage error that says why.
 pub fn check_tunnel_endpoint(option: &str, ip: IpAddr, hint: &str) -> Result<()> {
-    let why = match ip {
+    let reason = match ip {
         ip if ip.is_unspecified() => "is the unspecified address",
         ip if ip.is_multicast() => "is a multicast group",
         ip if ip.is_loopback() => "is a loopback address",
         IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => "is reserved",
         _ => return Ok(()),
     };
-    Err(usage_error(format!("{option} `{ip}` {why}"), hint))
+    Err(usage_error(format!("{option} `{ip}` {reason}"), hint))
 }

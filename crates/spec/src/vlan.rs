@@ -1,4 +1,4 @@
-//! VLANs: their numbers, lists of them, and what a port does with them (IEEE 802.1Q).
+//! VLAN IDs, sets of VLANs, and the VLAN membership of bridge ports (IEEE 802.1Q).
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,23 +8,23 @@ use serde::{Deserialize, Serialize};
 use crate::{invalid_value_error, keyword_enum, parse_digits_only_number, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// The number of a VLAN, 1 to 4094.
+/// A VLAN ID, 1 to 4094.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct VlanId(u16);
 
 impl VlanId {
-    /// The largest number that a VLAN can have.
+    /// The largest valid VLAN ID.
     pub const MAX: u16 = 4094;
 
-    /// The VLAN of a new bridge's ports (`br_vlan_init` in net/bridge/br_vlan.c).
+    /// The VLAN that a new bridge assigns to its ports (`br_vlan_init` in net/bridge/br_vlan.c).
     pub const DEFAULT: Self = Self(1);
 
     pub fn get(self) -> u16 {
         self.0
     }
 
-    /// The VLAN of that number; none if there can be none.
+    /// Returns the VLAN ID `number`, or `None` if the number is outside 1 to 4094.
     pub fn new(number: u16) -> Option<Self> {
         (1..=Self::MAX).contains(&number).then_some(Self(number))
     }
@@ -51,8 +51,9 @@ impl FromStr for VlanId {
         if let Some(id) = parse_digits_only_number(text).and_then(Self::new) {
             return Ok(id);
         }
-        // IEEE 802.1Q-2018, table 9-2.
-        let why = match parse_digits_only_number::<u64>(text) {
+
+        // The IDs 0 and 4095 are reserved by IEEE 802.1Q-2018, table 9-2.
+        let reason = match parse_digits_only_number::<u64>(text) {
             _ if text.is_empty() => "it is empty",
             Some(0) => "0 means no VLAN",
             Some(4095) => "4095 is reserved",
@@ -62,7 +63,7 @@ impl FromStr for VlanId {
         let hint = "a VLAN is a number from 1 to 4094";
         Err(invalid_value_error(
             text,
-            format_args!("a VLAN: {why}"),
+            format_args!("a VLAN: {reason}"),
             hint,
         ))
     }
@@ -87,7 +88,8 @@ keyword_enum! {
 }
 
 impl VlanProtocol {
-    /// The number that stands in the frame (ETH_P_8021Q, ETH_P_8021AD in linux/if_ether.h).
+    /// Returns the EtherType of the protocol's VLAN tag (`ETH_P_8021Q` or `ETH_P_8021AD` in
+    /// linux/if_ether.h).
     pub fn ethertype(self) -> u16 {
         match self {
             Self::Dot1q => 0x8100,
@@ -95,9 +97,11 @@ impl VlanProtocol {
         }
     }
 
-    /// The protocol with that number in the frame.
+    /// Returns the VLAN protocol with the given EtherType, if any.
     pub fn from_ethertype(number: u16) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.ethertype() == number)
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.ethertype() == number)
     }
 }
 
@@ -105,18 +109,20 @@ impl FromStr for VlanProtocol {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let is_meant = |protocol: &Self| protocol.as_str().eq_ignore_ascii_case(text);
-        let found = Self::ALL.into_iter().find(is_meant);
         let hint = "write 802.1Q, or 802.1ad for VLANs that have VLANs in them";
-        found.ok_or_else(|| invalid_value_error(text, "a VLAN protocol", hint))
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.as_str().eq_ignore_ascii_case(text))
+            .ok_or_else(|| invalid_value_error(text, "a VLAN protocol", hint))
     }
 }
 
-/// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All but the native one
-/// are tagged; what comes without a tag is in the native one, or refused if there is none.
+/// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All VLANs except the native VLAN
+/// are tagged. Untagged frames belong to the native VLAN, or are dropped if the trunk has no native
+/// VLAN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trunk {
-    /// Those that are tagged: one at least, and never the native one.
+    /// The tagged VLANs. The set is never empty, and never contains the native VLAN.
     tagged: VlanSet,
     native: Option<VlanId>,
 }
@@ -126,7 +132,7 @@ impl Trunk {
         &self.tagged
     }
 
-    /// The VLAN of frames without a tag.
+    /// Returns the native VLAN, which untagged frames belong to.
     pub fn native(&self) -> Option<VlanId> {
         self.native
     }
@@ -137,23 +143,26 @@ impl FromStr for Trunk {
 
     fn from_str(text: &str) -> Result<Self> {
         const NATIVE_PREFIX: &str = "native=";
-        let refuse =
-            |why: &str, hint: &str| invalid_value_error(text, format_args!("a trunk: {why}"), hint);
+        let invalid = |reason: &str, hint: &str| {
+            invalid_value_error(text, format_args!("a trunk: {reason}"), hint)
+        };
+
         let (list, last) = text.rsplit_once(',').unwrap_or((text, ""));
         let (list, native) = match last.strip_prefix(NATIVE_PREFIX) {
             Some(id) => (list, Some(id.parse::<VlanId>()?)),
             None => (text, None),
         };
         if list.contains(NATIVE_PREFIX) {
-            let why = "`native=` comes once, after the list";
-            return Err(refuse(why, "write it as in 10,20-29,native=5"));
+            let reason = "`native=` comes once, after the list";
+            return Err(invalid(reason, "write it as in 10,20-29,native=5"));
         }
+
         let mut tagged: VlanSet = list.parse()?;
         if let Some(native) = native {
             tagged.remove(native);
         }
         if tagged.is_empty() {
-            return Err(refuse(
+            return Err(invalid(
                 "it has no VLAN but the native one",
                 "for a port in one VLAN, untagged, pass --vlan",
             ));
@@ -177,14 +186,14 @@ serde_as_text!(Trunk);
 /// The VLANs of an attachment's port: `10` or `trunk:10,20-29,native=5`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortVlanMode {
-    /// It is in one VLAN, and its frames have no tag.
+    /// The port is in a single VLAN, and its frames are untagged.
     Access(VlanId),
-    /// It is in several, told apart by tags.
+    /// The port carries several VLANs, distinguished by their tags.
     Trunk(Trunk),
 }
 
 impl PortVlanMode {
-    /// The one VLAN that the port is in without a tag.
+    /// Returns the VLAN of an access port, or `None` for a trunk.
     pub fn access_vlan(&self) -> Option<VlanId> {
         match self {
             Self::Access(id) => Some(*id),
@@ -217,22 +226,22 @@ impl fmt::Display for PortVlanMode {
 
 serde_as_text!(PortVlanMode);
 
-/// The VLANs that a port of a bridge is in.
+/// The VLAN membership of a bridge port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortVlans {
-    /// Those whose frames leave it with a tag.
+    /// The VLANs whose frames leave the port with a tag.
     #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
     pub tagged: VlanSet,
-    /// Those whose frames leave it without one.
+    /// The VLANs whose frames leave the port without a tag.
     #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
     pub untagged: VlanSet,
-    /// The one of them that frames without a tag come into.
+    /// The port VLAN ID: the VLAN that incoming untagged frames are assigned to.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pvid: Option<VlanId>,
 }
 
 impl PortVlans {
-    /// One VLAN, whose frames have no tag either way.
+    /// Returns the membership of an access port: a single VLAN, untagged in both directions.
     pub fn for_access_port(id: VlanId) -> Self {
         let mut vlans = Self {
             pvid: Some(id),
@@ -242,7 +251,8 @@ impl PortVlans {
         vlans
     }
 
-    /// The VLANs of a port without any setting: the bridge's default, if it has one.
+    /// Returns the membership of an unconfigured port: the bridge's default VLAN, if the bridge has
+    /// a default.
     pub fn from_default_pvid(default_pvid: Option<VlanId>) -> Self {
         default_pvid.map(Self::for_access_port).unwrap_or_default()
     }
@@ -259,7 +269,7 @@ impl PortVlans {
         self.tagged.union(&self.untagged)
     }
 
-    /// The trunk that has just these VLANs, if one can.
+    /// Returns the trunk with exactly this membership, or `None` if no trunk can express it.
     pub fn as_trunk(&self) -> Option<Trunk> {
         let tagged = self.tagged.clone();
         let native = self.pvid;
@@ -267,18 +277,19 @@ impl PortVlans {
         is_trunk.then_some(Trunk { tagged, native })
     }
 
-    /// Puts it into these VLANs, tagged or not.
+    /// Adds the port to the VLANs `ids` as a tagged or untagged member, replacing any earlier
+    /// membership in those VLANs.
     pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
-        let (to, from) = if untagged {
+        let (add_to, remove_from) = if untagged {
             (&mut self.untagged, &mut self.tagged)
         } else {
             (&mut self.tagged, &mut self.untagged)
         };
-        to.insert_all(ids);
-        from.remove_all(ids);
+        add_to.insert_all(ids);
+        remove_from.remove_all(ids);
     }
 
-    /// Takes it out of these VLANs.
+    /// Removes the port from the VLANs `ids`, and clears the PVID if it is among them.
     pub fn remove(&mut self, ids: &VlanSet) {
         self.tagged.remove_all(ids);
         self.untagged.remove_all(ids);
@@ -286,13 +297,16 @@ impl PortVlans {
     }
 }
 
-/// The VLANs in words: `10,20-29 tagged, 5 untagged, PVID 5`, or `none`.
+/// Formats the membership like `10,20-29 tagged, 5 untagged, PVID 5`, or as `none`.
 impl fmt::Display for PortVlans {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let vlans = [(&self.tagged, "tagged"), (&self.untagged, "untagged")];
-        let vlans = vlans.into_iter().filter(|(ids, _)| !ids.is_empty());
-        let mut parts: Vec<_> = vlans.map(|(ids, how)| format!("{ids} {how}")).collect();
+        let mut parts: Vec<_> = [(&self.tagged, "tagged"), (&self.untagged, "untagged")]
+            .into_iter()
+            .filter(|(ids, _)| !ids.is_empty())
+            .map(|(ids, tagging)| format!("{ids} {tagging}"))
+            .collect();
         parts.extend(self.pvid.map(|pvid| format!("PVID {pvid}")));
+
         if parts.is_empty() {
             f.write_str("none")
         } else {
@@ -313,8 +327,8 @@ impl From<&PortVlanMode> for PortVlans {
     }
 }
 
-/// A set of VLANs. Written, it is a list of numbers and ascending ranges; read, none of
-/// them may be named twice.
+/// A set of VLAN IDs, stored as a bitmap. Its text form is a list of IDs and ascending ranges, such
+/// as `10,20-29`, in which no VLAN may appear twice.
 #[derive(Clone, PartialEq, Eq)]
 pub struct VlanSet(Box<[u64; 64]>);
 
@@ -335,12 +349,12 @@ impl VlanSet {
         self.0[word] & bit != 0
     }
 
-    /// Puts a VLAN in; whether it was not there.
+    /// Adds a VLAN. Returns `true` if the set did not already contain the VLAN.
     pub fn insert(&mut self, id: VlanId) -> bool {
         let (word, bit) = Self::bit_position(id);
-        let new = self.0[word] & bit == 0;
+        let is_new = self.0[word] & bit == 0;
         self.0[word] |= bit;
-        new
+        is_new
     }
 
     pub fn remove(&mut self, id: VlanId) {
@@ -348,35 +362,35 @@ impl VlanSet {
         self.0[word] &= !bit;
     }
 
-    /// Puts all of another set in.
+    /// Adds all VLANs of `other` to this set.
     pub fn insert_all(&mut self, other: &Self) {
-        for (word, more) in self.0.iter_mut().zip(other.0.iter()) {
-            *word |= more;
+        for (word, other_word) in self.0.iter_mut().zip(other.0.iter()) {
+            *word |= other_word;
         }
     }
 
-    /// Takes all of another set out.
+    /// Removes all VLANs of `other` from this set.
     pub fn remove_all(&mut self, other: &Self) {
-        for (word, less) in self.0.iter_mut().zip(other.0.iter()) {
-            *word &= !less;
+        for (word, other_word) in self.0.iter_mut().zip(other.0.iter()) {
+            *word &= !other_word;
         }
     }
 
-    /// This set without another one's VLANs.
+    /// Returns the VLANs that are in this set but not in `other`.
     pub fn without(&self, other: &Self) -> Self {
-        let mut rest = self.clone();
-        rest.remove_all(other);
-        rest
+        let mut difference = self.clone();
+        difference.remove_all(other);
+        difference
     }
 
-    /// This set and another one's VLANs.
+    /// Returns the VLANs that are in this set or in `other`.
     pub fn union(&self, other: &Self) -> Self {
-        let mut all = self.clone();
-        all.insert_all(other);
-        all
+        let mut combined = self.clone();
+        combined.insert_all(other);
+        combined
     }
 
-    /// Whether every VLAN of it is in another set.
+    /// Returns whether `other` contains every VLAN of this set.
     pub fn is_subset(&self, other: &Self) -> bool {
         self.without(other).is_empty()
     }
@@ -385,14 +399,14 @@ impl VlanSet {
         self.0.iter().all(|word| *word == 0)
     }
 
-    /// Its VLANs in ascending order.
+    /// Returns the VLAN IDs in ascending order.
     pub fn ids(&self) -> impl Iterator<Item = VlanId> {
         (1..=VlanId::MAX)
             .filter_map(VlanId::new)
             .filter(|id| self.contains(*id))
     }
 
-    /// Its VLANs as ranges, first and last, that are apart from each other.
+    /// Returns the VLANs as maximal runs of consecutive IDs, each as `(first, last)`.
     pub fn ranges(&self) -> Vec<(VlanId, VlanId)> {
         let mut ranges: Vec<(VlanId, VlanId)> = Vec::new();
         for id in self.ids() {
@@ -404,16 +418,16 @@ impl VlanSet {
         ranges
     }
 
-    /// Its ranges as they are written: `10` or `20-29`.
+    /// Formats each run of consecutive IDs, as `10` or `20-29`.
     pub fn range_strings(&self) -> Vec<String> {
-        let part = |(first, last)| {
+        let format_range = |(first, last)| {
             if first == last {
                 format!("{first}")
             } else {
                 format!("{first}-{last}")
             }
         };
-        self.ranges().into_iter().map(part).collect()
+        self.ranges().into_iter().map(format_range).collect()
     }
 }
 
@@ -431,25 +445,27 @@ impl FromStr for VlanSet {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let refuse = |why: String| {
+        let invalid = |reason: String| {
             let hint = "write numbers and ascending ranges, each VLAN once, as in 10,20-29";
-            invalid_value_error(text, format_args!("a list of VLANs: {why}"), hint)
+            invalid_value_error(text, format_args!("a list of VLANs: {reason}"), hint)
         };
         if text.is_empty() {
-            return Err(refuse("it is empty".into()));
+            return Err(invalid("it is empty".into()));
         }
+
         let mut set = Self::default();
         for part in text.split(',') {
             let range = part.split_once('-').filter(|(first, _)| !first.is_empty());
             let (first, last) = range.unwrap_or((part, part));
             let (first, last): (VlanId, VlanId) = (first.parse()?, last.parse()?);
             if first > last {
-                return Err(refuse(format!("`{first}-{last}` is not ascending")));
+                return Err(invalid(format!("`{first}-{last}` is not ascending")));
             }
-            // As no VLAN may come twice, there are no more turns than VLANs.
+            // A repeated VLAN is an error, so this loop runs at most once per VLAN ID, however long
+            // the input is.
             for id in (first.get()..=last.get()).filter_map(VlanId::new) {
                 if !set.insert(id) {
-                    return Err(refuse(format!("{id} is in it twice")));
+                    return Err(invalid(format!("{id} is in it twice")));
                 }
             }
         }
@@ -483,10 +499,12 @@ mod tests {
             let json = serde_json::to_string(&port).unwrap();
             assert_eq!(serde_json::from_str::<PortVlanMode>(&json).unwrap(), port);
         }
+
         let trunk = PortVlans::from(&"trunk:10,20-29,native=5".parse().unwrap());
         assert_eq!(trunk.tagged.to_string(), "10,20-29");
         assert_eq!(trunk.untagged.to_string(), "5");
         assert_eq!(trunk.pvid.map(VlanId::get), Some(5));
+
         let bare = PortVlans::from(&"trunk:10".parse().unwrap());
         assert!(bare.pvid.is_none() && bare.untagged.is_empty());
     }
@@ -502,10 +520,10 @@ mod tests {
 
     #[test]
     fn a_protocol_is_one_of_two() {
-        for good in ["802.1Q", "802.1ad"] {
-            let protocol: VlanProtocol = good.parse().unwrap();
-            let same = VlanProtocol::from_ethertype(protocol.ethertype());
-            assert_eq!(same, Some(protocol));
+        for text in ["802.1Q", "802.1ad"] {
+            let protocol: VlanProtocol = text.parse().unwrap();
+            let decoded = VlanProtocol::from_ethertype(protocol.ethertype());
+            assert_eq!(decoded, Some(protocol));
         }
     }
 

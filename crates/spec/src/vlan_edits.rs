@@ -1,16 +1,19 @@
-//! What commands have done to the VLANs of a bridge port. Only that is recorded, and not the port's
-//! whole list, so that a repair leaves the VLANs alone that somebody else has set.
+//! The changes that netpipe's commands have made to the VLANs of a bridge port. Only the changes
+//! are recorded, not the port's whole VLAN list, so that a repair does not touch VLANs that
+//! somebody else has set.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{PortVlanMode, PortVlans, Trunk, VlanId, VlanSet};
 
-/// In the methods, `default` is the VLAN that the bridge gives to new ports.
+/// The changes that netpipe has made to a bridge port's VLANs. In the methods, `default_pvid` is
+/// the VLAN that the bridge assigns to new ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VlanEdits {
     #[serde(flatten)]
     pub added: PortVlans,
-    /// Whether the port leaves the default VLAN before it gets the others.
+    /// Whether the port is removed from the bridge's default VLAN before the `added` VLANs are
+    /// applied.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub no_default: bool,
 }
@@ -23,18 +26,22 @@ impl VlanEdits {
         })
     }
 
-    /// The `--trunk` that has the same effect, if there is one.
+    /// Returns the `--trunk` value that has the same effect as these edits, if any.
     pub fn as_trunk(&self) -> Option<Trunk> {
-        self.added.as_trunk().filter(|_| self.no_default)
+        if self.no_default {
+            self.added.as_trunk()
+        } else {
+            None
+        }
     }
 
     pub fn is_empty(&self) -> bool {
         self.added.is_empty() && !self.no_default
     }
 
-    pub fn applied_to(&self, mut port: PortVlans, default: Option<VlanId>) -> PortVlans {
+    pub fn applied_to(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         if self.no_default {
-            port.remove(&default.into_iter().collect());
+            port.remove(&default_pvid.into_iter().collect());
         }
         port.add(&self.added.tagged, false);
         port.add(&self.added.untagged, true);
@@ -42,16 +49,16 @@ impl VlanEdits {
         port
     }
 
-    pub fn reverted_from(&self, mut port: PortVlans, default: Option<VlanId>) -> PortVlans {
+    pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
-        if self.no_default || default.is_some_and(|id| self.added.contains(id)) {
-            port.add(&default.into_iter().collect(), true);
-            port.pvid = port.pvid.or(default);
+        if self.no_default || default_pvid.is_some_and(|id| self.added.contains(id)) {
+            port.add(&default_pvid.into_iter().collect(), true);
+            port.pvid = port.pvid.or(default_pvid);
         }
         port
     }
 
-    /// These edits together with later ones.
+    /// Returns the combined effect of these edits followed by `later`.
     #[must_use]
     pub fn merged_with(&self, later: &Self) -> Self {
         Self {
@@ -60,23 +67,29 @@ impl VlanEdits {
         }
     }
 
-    /// These edits after a command that has named some VLANs, and has left the port with `now`.
+    /// Returns the edits updated for a VLAN command that named `named_vlans` and left the port with
+    /// the membership `current`.
     #[must_use]
     pub fn updated_for_vlan_command(
         &self,
-        named: &VlanSet,
-        now: &PortVlans,
-        default: Option<VlanId>,
+        named_vlans: &VlanSet,
+        current: &PortVlans,
+        default_pvid: Option<VlanId>,
     ) -> Self {
-        let is_usual = |id| now.pvid == Some(id) && now.untagged.contains(id);
-        let keeps_usual = |id| is_usual(id) && !(self.no_default && self.added.contains(id));
-        let no_default = default.is_some_and(|id| !keeps_usual(id));
-        let mut own = self.added.all_vlans().union(named);
-        // Without the default VLAN, untagged frames need the one that has replaced it.
-        let untagged = default.into_iter().chain(now.pvid);
-        own.insert_all(&untagged.filter(|_| no_default).collect());
-        let mut added = now.clone();
-        added.remove(&now.all_vlans().without(&own));
+        let is_untagged_pvid = |id| current.pvid == Some(id) && current.untagged.contains(id);
+        let keeps_default =
+            |id| is_untagged_pvid(id) && !(self.no_default && self.added.contains(id));
+        let no_default = default_pvid.is_some_and(|id| !keeps_default(id));
+
+        let mut edited_vlans = self.added.all_vlans().union(named_vlans);
+        // If the port left the default VLAN, also record the default VLAN's new state and the PVID
+        // that replaced it, which untagged frames need.
+        if no_default {
+            edited_vlans.insert_all(&default_pvid.into_iter().chain(current.pvid).collect());
+        }
+
+        let mut added = current.clone();
+        added.remove(&current.all_vlans().without(&edited_vlans));
         Self { added, no_default }
     }
 }
@@ -89,23 +102,25 @@ mod tests {
 
     #[test]
     fn a_new_port_gets_what_any_commands_have_left() {
-        // Each digit is one of four commands on one of three VLANs.
+        // Try every sequence of three commands. Each base-12 digit selects one of four commands and
+        // one of three VLANs.
         for mut digits in 0..12_u16.pow(3) {
             let mut port = PortVlans::from_default_pvid(DEFAULT_PVID);
             let mut edits = VlanEdits::default();
             for _ in 0..3 {
                 let id = VlanId::new(1 + digits % 3);
-                let named: VlanSet = id.into_iter().collect();
+                let named_vlans: VlanSet = id.into_iter().collect();
                 let command = digits / 3 % 4;
                 match command {
-                    0 => port.remove(&named),
-                    _ => port.add(&named, command > 1),
+                    0 => port.remove(&named_vlans),
+                    _ => port.add(&named_vlans, command > 1),
                 }
                 port.pvid = id.filter(|_| command == 3).or(port.pvid);
-                edits = edits.updated_for_vlan_command(&named, &port, DEFAULT_PVID);
-                let new = PortVlans::from_default_pvid(DEFAULT_PVID);
-                assert_eq!(edits.reverted_from(port.clone(), DEFAULT_PVID), new);
-                assert_eq!(edits.applied_to(new, DEFAULT_PVID), port);
+
+                edits = edits.updated_for_vlan_command(&named_vlans, &port, DEFAULT_PVID);
+                let new_port = PortVlans::from_default_pvid(DEFAULT_PVID);
+                assert_eq!(edits.reverted_from(port.clone(), DEFAULT_PVID), new_port);
+                assert_eq!(edits.applied_to(new_port, DEFAULT_PVID), port);
                 digits /= 12;
             }
         }

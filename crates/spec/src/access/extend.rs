@@ -1,4 +1,5 @@
-//! Extends a list so that it allows the traffic that was seen, as narrowly as the limits of a list permit.
+//! Extends an access list so that it allows the observed traffic, with entries as narrow as the
+//! list's size limits permit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,16 @@ use super::{
 };
 use crate::PortProtocol;
 
-/// Stands for pings in a list `in`. Any entry allows them, and one without ports would open all ports.
+/// The port written into an inbound list for a client that only sent pings. Any entry allows its
+/// clients to ping, and an entry without ports would open all ports.
 pub const PING_PLACEHOLDER_PORT: u16 = 7;
 
-/// With more public addresses than this at one port, the port is taken to be open to `internet`.
+/// If more public addresses than this connect to one port, the port is opened to `internet` instead
+/// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The attempts in their order: how much wider the other ends are named, and whether their ports become one range.
+/// The widening levels, in the order they are tried. Each has an index into a peer's names (0 is
+/// the narrowest, 3 the widest), and whether to merge the peer's ports into one range.
 const WIDENING_LEVELS: [(usize, bool); 8] = [
     (0, false),
     (1, false),
@@ -27,134 +31,178 @@ const WIDENING_LEVELS: [(usize, bool); 8] = [
     (3, true),
 ];
 
-/// How closely an extended list follows the traffic.
+/// How closely an extended access list matches the observed traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListExtensionPrecision {
     Exact,
-    /// Exact entries would pass the limits, so it allows more than was seen.
+    /// Exact entries would exceed the size limits, so the list allows more than was observed.
     Widened,
-    /// It has no room for further entries, and got none.
+    /// The list has no room for further entries, so no entries were added.
     Full,
 }
 
-/// Ever wider words for one end of a connection, and its traffic.
+/// One observed connection: four names for the peer, from the narrowest to the widest, and the
+/// protocol and port.
 type ObservedTraffic<W> = ([W; 4], TrafficProtocolPort);
 
 impl InboundList {
-    /// Its entries, and those that the traffic needs, without `watch`.
+    /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
+    /// turned off.
     pub fn extended_to_allow(
         &self,
-        seen: &[(&InboundClient, TrafficProtocolPort)],
+        observed: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
         let is_public = |client: &InboundClient| client.known_as.contains(&InboundSource::Internet);
-        let mut public: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> = BTreeMap::new();
-        for (client, traffic) in seen.iter().filter(|(client, _)| is_public(client)) {
-            public
+        let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
+            BTreeMap::new();
+        for (client, traffic) in observed.iter().filter(|(client, _)| is_public(client)) {
+            public_clients
                 .entry(*traffic)
                 .or_default()
                 .insert(client.preferred_source());
         }
-        let words = |&(client, traffic): &(&InboundClient, TrafficProtocolPort)| {
-            let own = client.preferred_source();
-            let widest = client.known_as.last().unwrap_or(&own).clone();
-            let wider = if is_public(client) { &widest } else { &own };
-            let is_crowd = |all: &BTreeSet<InboundSource>| {
-                all.len() > MAX_LISTED_PUBLIC_CLIENTS || all.contains(wider)
+
+        let with_peer_names = |&(client, traffic): &(&InboundClient, TrafficProtocolPort)| {
+            let preferred = client.preferred_source();
+            let widest = client.known_as.last().unwrap_or(&preferred).clone();
+            let wider = if is_public(client) {
+                &widest
+            } else {
+                &preferred
             };
-            let is_crowd = public.get(&traffic).is_some_and(is_crowd);
-            let first = if is_crowd { wider } else { &own };
+
+            let should_widen = |clients: &BTreeSet<InboundSource>| {
+                clients.len() > MAX_LISTED_PUBLIC_CLIENTS || clients.contains(wider)
+            };
+            let is_crowd = public_clients.get(&traffic).is_some_and(should_widen);
+            let narrowest = if is_crowd { wider } else { &preferred };
             (
-                [first.clone(), wider.clone(), widest, InboundSource::Any],
+                [narrowest.clone(), wider.clone(), widest, InboundSource::Any],
                 traffic,
             )
         };
-        let seen = Vec::from_iter(seen.iter().map(words));
-        let (mut list, fit) =
-            build_narrowest_extended_list(self, &seen, TrafficProtocolPort::Ping, |needs| {
+
+        let observed = Vec::from_iter(observed.iter().map(with_peer_names));
+        let (mut list, precision) = build_narrowest_extended_list(
+            self,
+            &observed,
+            TrafficProtocolPort::Ping,
+            |required_ports| {
                 let mut by_ports: BTreeMap<Vec<PortRange>, Vec<InboundSource>> = BTreeMap::new();
-                for (who, ports) in needs {
-                    let echo = || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
-                    let ports = ports.unwrap_or_else(echo);
-                    by_ports.entry(ports).or_default().push(who);
+                for (source, ports) in required_ports {
+                    let ping_ports =
+                        || vec![PortRange::single(PortProtocol::Tcp, PING_PLACEHOLDER_PORT)];
+                    let ports = ports.unwrap_or_else(ping_ports);
+                    by_ports.entry(ports).or_default().push(source);
                 }
-                let all = by_ports.into_iter();
-                all.map(|(ports, from)| InboundEntry { ports, from })
+                by_ports
+                    .into_iter()
+                    .map(|(ports, from)| InboundEntry { ports, from })
                     .collect()
-            });
-        // Behind an entry with ports, one without any reads as if it had the same.
+            },
+        );
+
+        // Put entries without ports first: after an entry with ports, a reader would assume that
+        // those ports still apply.
         list.entries.sort_by_key(|entry| !entry.ports.is_empty());
-        (list, fit)
+        (list, precision)
     }
 }
 
 impl OutboundList {
-    /// Its entries, and those that the traffic needs, without `watch`.
+    /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
+    /// turned off.
     pub fn extended_to_allow(
         &self,
-        seen: &[(&OutboundPeer, TrafficProtocolPort)],
+        observed: &[(&OutboundPeer, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
-        let mut all = Vec::new();
-        for (to, traffic) in seen {
-            for own in to.preferred_destinations() {
-                let (wider, widest) = match &own {
+        let mut named_traffic = Vec::new();
+        for (peer, traffic) in observed {
+            for preferred in peer.preferred_destinations() {
+                let (wider, widest) = match &preferred {
                     OutboundDestination::Domain(domain) => {
-                        let above = parent_domain_wildcard(domain).filter(|_| !to.is_lan);
-                        (own.clone(), above.unwrap_or_else(|| own.clone()))
+                        let parent_wildcard =
+                            parent_domain_wildcard(domain).filter(|_| !peer.is_lan);
+                        (
+                            preferred.clone(),
+                            parent_wildcard.unwrap_or_else(|| preferred.clone()),
+                        )
                     }
-                    _ => (to.lan_or_internet(), to.lan_or_internet()),
+                    _ => (peer.lan_or_internet(), peer.lan_or_internet()),
                 };
-                all.push(([own, wider, widest, to.lan_or_internet()], *traffic));
+                named_traffic.push(([preferred, wider, widest, peer.lan_or_internet()], *traffic));
             }
         }
-        build_narrowest_extended_list(self, &all, TrafficProtocolPort::Lookup, |needs| {
-            let mut entries = Vec::new();
-            for (to, ports) in needs {
-                let ports = ports.unwrap_or_default();
-                let whole = ports.is_empty().then_some(None);
-                for ports in ports.into_iter().map(Some).chain(whole) {
-                    let to = to.clone();
-                    entries.push(OutboundEntry { to, ports });
+
+        build_narrowest_extended_list(
+            self,
+            &named_traffic,
+            TrafficProtocolPort::Lookup,
+            |required_ports| {
+                let mut entries = Vec::new();
+                for (to, ports) in required_ports {
+                    let ports = ports.unwrap_or_default();
+                    let all_ports = ports.is_empty().then_some(None);
+                    for ports in ports.into_iter().map(Some).chain(all_ports) {
+                        let to = to.clone();
+                        entries.push(OutboundEntry { to, ports });
+                    }
                 }
-            }
-            entries
-        })
+                entries
+            },
+        )
     }
 }
 
-/// `*.example.com` for `api.example.com`, but never the wildcard of a top-level domain.
+/// Returns the wildcard of the parent domain, such as `*.example.com` for `api.example.com`.
+/// Returns `None` if the parent is a top-level domain.
 fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination> {
-    let (_, above) = domain.name.as_str().split_once('.')?;
-    let name = above.parse().ok().filter(|_| above.contains('.'))?;
-    let is_wildcard = true;
+    let (_, parent) = domain.name.as_str().split_once('.')?;
+    if !parent.contains('.') {
+        return None;
+    }
+
     Some(OutboundDestination::Domain(DomainPattern {
-        name,
-        is_wildcard,
+        name: parent.parse().ok()?,
+        is_wildcard: true,
     }))
 }
 
-/// Takes the first attempt that gives a valid list. `write` gets the ports that each word needs: an empty list for
-/// all ports, and none if there was only the `incidental` traffic that any entry allows.
+/// Extends `list` at the first widening level that yields a valid list.
+///
+/// `build_entries` receives each peer name with the ports that it needs. An empty list means all
+/// ports, and `None` means that the peer had only the `incidental` traffic that any entry allows.
 fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntryGrammar>(
     list: &AccessList<E>,
-    seen: &[ObservedTraffic<W>],
+    observed: &[ObservedTraffic<W>],
     incidental: TrafficProtocolPort,
-    write: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
+    build_entries: impl Fn(Vec<(W, Option<Vec<PortRange>>)>) -> Vec<E>,
 ) -> (AccessList<E>, ListExtensionPrecision) {
-    let with = |more: Vec<E>| AccessList::from_entries([list.entries.clone(), more].concat());
+    let with_entries = |new_entries: Vec<E>| {
+        AccessList::from_entries([list.entries.clone(), new_entries].concat())
+    };
+
     for (width, as_ranges) in WIDENING_LEVELS {
-        let mut all: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
-        for (words, traffic) in seen {
-            let own = all.entry(&words[width]).or_default();
-            own.extend((*traffic != incidental).then_some(*traffic));
+        let mut traffic_by_peer: BTreeMap<&W, BTreeSet<TrafficProtocolPort>> = BTreeMap::new();
+        for (peer_names, traffic) in observed {
+            let peer_traffic = traffic_by_peer.entry(&peer_names[width]).or_default();
+            peer_traffic.extend((*traffic != incidental).then_some(*traffic));
         }
-        let needs = all.into_iter().map(|(word, own)| {
-            let ports = (!own.is_empty()).then(|| traffic_to_port_ranges(&own, as_ranges));
-            (word.clone(), ports)
-        });
-        if let Ok(longer) = AccessList::parse_lenient(&with(write(needs.collect())).to_string()) {
+
+        let required_ports = traffic_by_peer
+            .into_iter()
+            .map(|(peer_name, peer_traffic)| {
+                let ports = (!peer_traffic.is_empty())
+                    .then(|| traffic_to_port_ranges(&peer_traffic, as_ranges));
+                (peer_name.clone(), ports)
+            });
+
+        if let Ok(extended) = AccessList::parse_lenient(
+            &with_entries(build_entries(required_ports.collect())).to_string(),
+        ) {
             let is_exact = width == 0 && !as_ranges;
             return (
-                longer,
+                extended,
                 if is_exact {
                     ListExtensionPrecision::Exact
                 } else {
@@ -163,25 +211,28 @@ fn build_narrowest_extended_list<W: Ord + Clone, E: AccessEntryGrammar>(
             );
         }
     }
-    (with(Vec::new()), ListExtensionPrecision::Full)
+
+    (with_entries(Vec::new()), ListExtensionPrecision::Full)
 }
 
-/// Joins neighbouring ports, or all of each protocol. The result is empty if some of the traffic has no port.
+/// Merges adjacent ports into ranges, or with `as_ranges` all ports of each protocol into one
+/// range. Returns an empty list, meaning all ports, if any of the traffic has no port.
 fn traffic_to_port_ranges(
     traffic: &BTreeSet<TrafficProtocolPort>,
     as_ranges: bool,
 ) -> Vec<PortRange> {
-    let all: Option<Vec<PortRange>> = traffic.iter().map(|one| one.ports()).collect();
-    let mut all = all.unwrap_or_default();
-    all.dedup_by(|next, range| {
-        let goes_on =
+    let ranges: Option<Vec<PortRange>> = traffic.iter().map(|item| item.ports()).collect();
+    let mut ranges = ranges.unwrap_or_default();
+
+    ranges.dedup_by(|next, range| {
+        let extends_range =
             next.protocol == range.protocol && (as_ranges || next.first - 1 == range.last);
-        if goes_on {
+        if extends_range {
             range.last = next.last;
         }
-        goes_on
+        extends_range
     });
-    all
+    ranges
 }
 
 #[cfg(test)]
@@ -191,36 +242,39 @@ mod tests {
 
     fn extended_inbound_text(
         list: &str,
-        seen: &[(InboundClient, TrafficProtocolPort)],
+        observed: &[(InboundClient, TrafficProtocolPort)],
     ) -> (String, ListExtensionPrecision) {
-        let seen = Vec::from_iter(seen.iter().map(|(from, traffic)| (from, *traffic)));
-        let (list, fit) = list
+        let observed = Vec::from_iter(observed.iter().map(|(client, traffic)| (client, *traffic)));
+        let (list, precision) = list
             .parse::<InboundList>()
             .unwrap()
-            .extended_to_allow(&seen);
-        let is_allowed = |(from, traffic): &(&InboundClient, _)| {
-            list.find_allowing_entry(from, *traffic).is_some()
+            .extended_to_allow(&observed);
+
+        let is_allowed = |(client, traffic): &(&InboundClient, _)| {
+            list.find_allowing_entry(client, *traffic).is_some()
         };
         assert!(
-            fit == ListExtensionPrecision::Full || seen.iter().all(is_allowed),
+            precision == ListExtensionPrecision::Full || observed.iter().all(is_allowed),
             "{list}"
         );
-        (list.to_string(), fit)
+        (list.to_string(), precision)
     }
 
     fn extended_outbound_text(
         list: &str,
-        seen: &[(OutboundPeer, TrafficProtocolPort)],
+        observed: &[(OutboundPeer, TrafficProtocolPort)],
     ) -> (String, ListExtensionPrecision) {
-        let seen = Vec::from_iter(seen.iter().map(|(to, traffic)| (to, *traffic)));
-        let (list, fit) = list
+        let observed = Vec::from_iter(observed.iter().map(|(peer, traffic)| (peer, *traffic)));
+        let (list, precision) = list
             .parse::<OutboundList>()
             .unwrap()
-            .extended_to_allow(&seen);
-        let is_allowed =
-            |(to, traffic): &(&OutboundPeer, _)| list.find_allowing_entry(to, *traffic).is_some();
-        assert!(seen.iter().all(is_allowed), "{list}");
-        (list.to_string(), fit)
+            .extended_to_allow(&observed);
+
+        let is_allowed = |(peer, traffic): &(&OutboundPeer, _)| {
+            list.find_allowing_entry(peer, *traffic).is_some()
+        };
+        assert!(observed.iter().all(is_allowed), "{list}");
+        (list.to_string(), precision)
     }
 
     #[test]
@@ -238,7 +292,7 @@ mod tests {
     #[test]
     fn clients_with_the_same_ports_share_an_entry() {
         let member = |name: &str| sample_client("10.1.0.5", &format!("{name} net:shop"));
-        let seen = [
+        let observed = [
             (member("api"), tcp_traffic(5432)),
             (member("api"), TrafficProtocolPort::Ping),
             (member("backup"), tcp_traffic(5432)),
@@ -255,38 +309,40 @@ mod tests {
             ),
             (member("vpn"), tcp_traffic(1723)),
         ];
+
         let expected = "vpn, 22 from lan, 7 from monitor, 5432 from api backup, \
                         8000-8001 53/udp from web";
         assert_eq!(
-            extended_inbound_text("22 from lan, watch", &seen).0,
+            extended_inbound_text("22 from lan, watch", &observed).0,
             expected
         );
     }
 
     #[test]
     fn a_few_public_clients_keep_their_addresses_and_many_are_the_internet() {
-        let public = |last: u8, port| {
+        let public_client = |last: u8, port| {
             let address = format!("203.0.113.{last}");
             (
                 sample_client(&address, &format!("{address} internet")),
                 tcp_traffic(port),
             )
         };
-        let mut seen = Vec::from_iter((1..=4).map(|last| public(last, 443)));
-        seen.extend([
-            public(9, 22),
+        let mut observed = Vec::from_iter((1..=4).map(|last| public_client(last, 443)));
+        observed.extend([
+            public_client(9, 22),
             (sample_client("192.168.1.9", "lan"), tcp_traffic(443)),
         ]);
+
         let expected = "22 from 203.0.113.9, 443 from lan internet";
         assert_eq!(
-            extended_inbound_text("watch", &seen),
+            extended_inbound_text("watch", &observed),
             (expected.into(), ListExtensionPrecision::Exact)
         );
     }
 
     #[test]
     fn destinations_are_named_where_a_name_is_known() {
-        let seen = [
+        let observed = [
             (
                 sample_destination("203.0.113.1", "api.example.com"),
                 tcp_traffic(443),
@@ -305,38 +361,44 @@ mod tests {
             ),
             (sample_destination("2001:db8::1", ""), tcp_traffic(25)),
         ];
+
         let expected = "[2001:db8::1]:25, api.example.com:443, new.example.com";
         assert_eq!(
-            extended_outbound_text("watch", &seen),
+            extended_outbound_text("watch", &observed),
             (expected.into(), ListExtensionPrecision::Exact)
         );
     }
 
     #[test]
     fn too_many_entries_are_widened() {
-        let many = || (0..100u16).map(|nth| (nth, tcp_traffic(1000 + 2 * nth)));
-        let member = |nth: u16| sample_client("10.1.0.5", &format!("c{nth} net:shop"));
-        let clients = Vec::from_iter(many().map(|(nth, _)| (member(nth), tcp_traffic(80))));
+        let many = || (0..100u16).map(|index| (index, tcp_traffic(1000 + 2 * index)));
+        let member = |index: u16| sample_client("10.1.0.5", &format!("c{index} net:shop"));
+        let clients = Vec::from_iter(many().map(|(index, _)| (member(index), tcp_traffic(80))));
         let ports = Vec::from_iter(many().map(|(_, port)| (member(0), port)));
-        let both = Vec::from_iter(many().map(|(nth, port)| (member(nth), port)));
-        let named = |nth| sample_destination("203.0.113.1", &format!("n{nth}.example.com"));
-        let names = Vec::from_iter(many().map(|(nth, _)| (named(nth), tcp_traffic(443))));
-        let bare = |nth| sample_destination(&format!("203.0.113.{nth}"), "");
-        let addresses = Vec::from_iter(many().map(|(nth, _)| (bare(nth), tcp_traffic(443))));
-        for (found, expected) in [
+        let clients_and_ports = Vec::from_iter(many().map(|(index, port)| (member(index), port)));
+
+        let named_peer =
+            |index| sample_destination("203.0.113.1", &format!("n{index}.example.com"));
+        let names = Vec::from_iter(many().map(|(index, _)| (named_peer(index), tcp_traffic(443))));
+        let unnamed_peer = |index| sample_destination(&format!("203.0.113.{index}"), "");
+        let addresses =
+            Vec::from_iter(many().map(|(index, _)| (unnamed_peer(index), tcp_traffic(443))));
+
+        for (actual, expected) in [
             (extended_inbound_text("watch", &clients), "80 from net:shop"),
             (extended_inbound_text("watch", &ports), "1000-1198 from c0"),
             (
-                extended_inbound_text("watch", &both),
+                extended_inbound_text("watch", &clients_and_ports),
                 "1000-1198 from net:shop",
             ),
             (extended_outbound_text("watch", &names), "*.example.com:443"),
             (extended_outbound_text("watch", &addresses), "internet:443"),
         ] {
-            assert_eq!(found, (expected.into(), ListExtensionPrecision::Widened));
+            assert_eq!(actual, (expected.into(), ListExtensionPrecision::Widened));
         }
-        let full = Vec::from_iter((0..64).map(|nth| format!("d{nth}"))).join(" ");
-        let found = extended_inbound_text(&full, &clients);
-        assert_eq!(found, (full, ListExtensionPrecision::Full));
+
+        let full_list = Vec::from_iter((0..64).map(|index| format!("d{index}"))).join(" ");
+        let actual = extended_inbound_text(&full_list, &clients);
+        assert_eq!(actual, (full_list, ListExtensionPrecision::Full));
     }
 }

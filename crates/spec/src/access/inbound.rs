@@ -1,4 +1,4 @@
-//! The list `in`: entries of the form `[PORT… from] WHO…`.
+//! The inbound access list (`in`), whose entries have the form `[PORT… from] CLIENT…`.
 
 use std::fmt;
 
@@ -14,12 +14,13 @@ use netpipe_base::Result;
 const SOURCE_SYNTAX_HINT: &str =
     "write a container's name, net:NETWORK, an address, a subnet, host, lan, internet or any";
 
-/// Who may connect to a container.
+/// The list of clients that may connect to a container.
 pub type InboundList = AccessList<InboundEntry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InboundEntry {
-    /// The container's own ports, not the published ones. Empty for all ports and protocols.
+    /// The allowed ports inside the container, not the published host ports. Empty for all ports
+    /// and protocols.
     pub ports: Vec<PortRange>,
     pub from: Vec<InboundSource>,
 }
@@ -29,9 +30,10 @@ pub enum InboundSource {
     Any,
     /// A client outside the tenant, with a private address or one in the host's subnets.
     Lan,
-    /// Any other client outside the tenant.
+    /// A client outside the tenant that does not count as `Lan`.
     Internet,
-    /// The container's host at a published port, and each host that is a member of the tenant.
+    /// The container's host, when it connects through a published port, and every host that is a
+    /// member of the tenant.
     Host,
     Subnet(IpNetwork),
     /// All members of one of the tenant's networks.
@@ -71,26 +73,34 @@ impl InboundSource {
 
 impl AccessEntryGrammar for InboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
-        let all = list.split([',', '\n']).map(str::trim_ascii);
-        all.filter(|entry| !entry.is_empty()).collect()
+        list.split([',', '\n'])
+            .map(str::trim_ascii)
+            .filter(|entry| !entry.is_empty())
+            .collect()
     }
 
     fn parse_entry(text: &str, written: &str) -> Result<Self> {
-        let words = text.split_ascii_whitespace();
-        let words = Vec::from_iter(words.zip(written.split_ascii_whitespace()));
+        // Pair each lower-case word with the word as the user wrote it.
+        let words: Vec<_> = text
+            .split_ascii_whitespace()
+            .zip(written.split_ascii_whitespace())
+            .collect();
         let (ports, clients) = match words.iter().position(|(word, _)| *word == "from") {
-            Some(at) => (&words[..at], &words[at + 1..]),
+            Some(from_index) => (&words[..from_index], &words[from_index + 1..]),
             None => (&[][..], &words[..]),
         };
-        let ports = ports.iter().map(|(word, _)| word.parse());
-        let from = clients
+
+        let ports = ports
             .iter()
-            .map(|(word, own)| InboundSource::parse(word, own));
-        let ports = ports.collect::<Result<_>>()?;
-        let from: Vec<InboundSource> = from.collect::<Result<_>>()?;
+            .map(|(word, _)| word.parse())
+            .collect::<Result<_>>()?;
+        let from: Vec<InboundSource> = clients
+            .iter()
+            .map(|(word, written_word)| InboundSource::parse(word, written_word))
+            .collect::<Result<_>>()?;
         if from.is_empty() {
-            let what = "an entry: it specifies no client";
-            return Err(invalid_value_error(written, what, SOURCE_SYNTAX_HINT));
+            let expected = "an entry: it specifies no client";
+            return Err(invalid_value_error(written, expected, SOURCE_SYNTAX_HINT));
         }
         Ok(Self { ports, from })
     }
@@ -119,7 +129,9 @@ impl AccessEntryGrammar for InboundEntry {
 impl fmt::Display for InboundEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut words = Vec::from_iter(self.ports.iter().map(PortRange::to_string));
-        words.extend((!self.ports.is_empty()).then(|| "from".to_owned()));
+        if !self.ports.is_empty() {
+            words.push("from".to_owned());
+        }
         words.extend(self.from.iter().map(InboundSource::to_string));
         f.write_str(&words.join(" "))
     }

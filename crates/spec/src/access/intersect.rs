@@ -1,5 +1,6 @@
-//! Lists that only narrow another list. Engines do not tell a container's label from the same label of its image, and
-//! the builder of an image must not open what the host's administrator has closed.
+//! Intersection of access lists, for lists that may only narrow another list. Container engines do
+//! not distinguish a container's label from the same label in its image, and an image's author must
+//! not be able to open what the host's administrator has closed.
 
 use ipnetwork::IpNetwork;
 
@@ -9,83 +10,107 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// The list in force, given an `own` one and the one that it would replace.
-    pub fn effective_list(own: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
-        let Some((own, replaced)) = own.filter(|it| it.only_narrows).zip(replaced) else {
-            return own.or(replaced).cloned();
+    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. Normally
+    /// that is `overriding`, but if `overriding` may only narrow, the result is the intersection of
+    /// both lists.
+    pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
+        let Some((overriding, replaced)) =
+            overriding.filter(|list| list.only_narrows).zip(replaced)
+        else {
+            return overriding.or(replaced).cloned();
         };
-        if own.watch || own.entries == replaced.entries && !replaced.watch {
+        if overriding.watch || overriding.entries == replaced.entries && !replaced.watch {
             return Some(replaced.clone());
         }
+
         let mut entries = Vec::new();
-        for one in &own.entries {
+        for overriding_entry in &overriding.entries {
             let common = replaced
                 .entries
                 .iter()
-                .flat_map(|other| one.intersection(other));
-            for entry in common.chain(replaced.watch.then(|| one.clone())) {
-                entries.extend((!entries.contains(&entry)).then_some(entry));
+                .flat_map(|replaced_entry| overriding_entry.intersection(replaced_entry));
+            for entry in common.chain(replaced.watch.then(|| overriding_entry.clone())) {
+                if !entries.contains(&entry) {
+                    entries.push(entry);
+                }
             }
         }
-        // A list past the limits could not be read again.
-        let both =
+
+        // An intersection over the size limits could not be parsed back from a record, so fall back
+        // to `none`.
+        let intersection =
             Self::parse_lenient(&Self::from_entries(entries).to_string()).unwrap_or(Self::NONE);
         Some(Self {
             only_narrows: replaced.only_narrows,
-            ..both
+            ..intersection
         })
     }
 }
 
-fn intersect_port_ranges(one: PortRange, other: PortRange) -> Option<PortRange> {
-    let first = one.first.max(other.first);
-    let last = one.last.min(other.last);
-    (one.protocol == other.protocol && first <= last).then_some(PortRange { first, last, ..one })
+fn intersect_port_ranges(a: PortRange, b: PortRange) -> Option<PortRange> {
+    let first = a.first.max(b.first);
+    let last = a.last.min(b.last);
+    (a.protocol == b.protocol && first <= last).then_some(PortRange { first, last, ..a })
 }
 
-/// The one of the two that the other covers.
-fn narrower_of<T: Clone + PartialEq>(one: &T, other: &T, covers: fn(&T, &T) -> bool) -> Option<T> {
-    let mut both = [(one, other), (other, one)].into_iter();
-    let found = both.find(|(outer, inner)| outer == inner || covers(outer, inner));
-    found.map(|(_, inner)| inner.clone())
+/// Returns whichever of `a` and `b` is covered by the other, or `None` if neither covers the other.
+fn narrower_of<T: Clone + PartialEq>(a: &T, b: &T, covers: fn(&T, &T) -> bool) -> Option<T> {
+    [(a, b), (b, a)]
+        .into_iter()
+        .find(|(outer, inner)| outer == inner || covers(outer, inner))
+        .map(|(_, inner)| inner.clone())
 }
 
 fn contains_subnet(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
 }
 
-pub(super) fn intersect_inbound_entries(
-    one: &InboundEntry,
-    other: &InboundEntry,
-) -> Vec<InboundEntry> {
+pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> Vec<InboundEntry> {
     let covers = |outer: &InboundSource, inner: &InboundSource| match (outer, inner) {
         (InboundSource::Subnet(outer), InboundSource::Subnet(inner)) => {
             contains_subnet(*outer, *inner)
         }
         _ => *outer == InboundSource::Any,
     };
-    let with = |who| (other.from.iter()).filter_map(move |it| narrower_of(who, it, covers));
-    let from = Vec::from_iter(one.from.iter().flat_map(with));
-    let ports = match (&one.ports[..], &other.ports[..]) {
-        ([], all) | (all, []) => Some(all.to_vec()),
-        (own, others) => {
-            let with = |own: &PortRange| {
-                Vec::from_iter(
-                    others
+
+    let from: Vec<_> = a
+        .from
+        .iter()
+        .flat_map(|a_source| {
+            b.from
+                .iter()
+                .filter_map(move |b_source| narrower_of(a_source, b_source, covers))
+        })
+        .collect();
+    if from.is_empty() {
+        return Vec::new();
+    }
+
+    // An entry without ports allows all ports, so an empty intersection must yield no entry.
+    let ports = match (&a.ports[..], &b.ports[..]) {
+        ([], ports) | (ports, []) => ports.to_vec(),
+        (a_ports, b_ports) => {
+            let common_ports: Vec<_> = a_ports
+                .iter()
+                .flat_map(|a_range| {
+                    b_ports
                         .iter()
-                        .filter_map(|it| intersect_port_ranges(*own, *it)),
-                )
-            };
-            Some(Vec::from_iter(own.iter().flat_map(with))).filter(|all| !all.is_empty())
+                        .filter_map(move |b_range| intersect_port_ranges(*a_range, *b_range))
+                })
+                .collect();
+            if common_ports.is_empty() {
+                return Vec::new();
+            }
+            common_ports
         }
     };
-    let ports = ports.filter(|_| !from.is_empty());
-    Vec::from_iter(ports.map(|ports| InboundEntry { ports, from }))
+
+    vec![InboundEntry { ports, from }]
 }
 
 pub(super) fn intersect_outbound_entries(
-    one: &OutboundEntry,
-    other: &OutboundEntry,
+    a: &OutboundEntry,
+    b: &OutboundEntry,
 ) -> Option<OutboundEntry> {
     let covers = |outer: &OutboundDestination, inner: &OutboundDestination| match (outer, inner) {
         (OutboundDestination::Subnet(outer), OutboundDestination::Subnet(inner)) => {
@@ -98,15 +123,17 @@ pub(super) fn intersect_outbound_entries(
         (OutboundDestination::Internet, OutboundDestination::Domain(domain)) => domain.is_wildcard,
         _ => *outer == OutboundDestination::Any,
     };
-    let ports = match (one.ports, other.ports) {
-        (Some(own), Some(other)) => Some(intersect_port_ranges(own, other)?),
-        (own, other) => own.or(other),
+
+    let ports = match (a.ports, b.ports) {
+        (Some(a_ports), Some(b)) => Some(intersect_port_ranges(a_ports, b)?),
+        (a_ports, b) => a_ports.or(b),
     };
-    let to = narrower_of(&one.to, &other.to, covers)?;
+    let to = narrower_of(&a.to, &b.to, covers)?;
     Some(OutboundEntry { to, ports })
 }
 
-/// An attachment's list in its record. One that only narrows starts with a comma, which earlier releases skip.
+/// The serde format of an attachment's access list in its record. A list that may only narrow is
+/// stored with a leading comma, which earlier releases ignore.
 pub mod record_serde {
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
 
@@ -116,15 +143,15 @@ pub mod record_serde {
         list: &Option<AccessList<E>>,
         out: S,
     ) -> Result<S::Ok, S::Error> {
-        let text =
+        let to_text =
             |list: &AccessList<E>| format!("{}{list}", if list.only_narrows { "," } else { "" });
-        list.as_ref().map(text).serialize(out)
+        list.as_ref().map(to_text).serialize(out)
     }
 
     pub fn deserialize<'de, E: AccessEntryGrammar, D: Deserializer<'de>>(
         input: D,
     ) -> Result<Option<AccessList<E>>, D::Error> {
-        let read = |text: String| {
+        let parse_stored = |text: String| {
             let list = AccessList::parse_lenient(text.trim_start_matches(','))
                 .map_err(serde::de::Error::custom)?;
             let only_narrows = text.starts_with(',');
@@ -133,6 +160,6 @@ pub mod record_serde {
                 ..list
             })
         };
-        Option::deserialize(input)?.map(read).transpose()
+        Option::deserialize(input)?.map(parse_stored).transpose()
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the valid lists `in` that probably mean something else than they say. Most words are valid names.
+//! Finds inbound lists that parse, but probably do not mean what their author intended. This
+//! happens easily, because almost any word is a valid container name.
 
 use std::net::IpAddr;
 
@@ -6,32 +7,38 @@ use super::{InboundEntry, InboundSource};
 use crate::join_with_commas;
 use netpipe_base::{Error, Result};
 
-/// The words that exclude a client.
+/// English words by which a user might try to exclude a client. Access lists have no negation, so
+/// these words are rejected.
 const NEGATION_WORDS: &str = "not except but without excluding unless";
 
-/// The same, for words that may also be a container's name. Before another client, they get a warning.
+/// Words that suggest excluding a client, but may also be a container's name. They get a warning
+/// when another client follows.
 const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject disallow forbid";
 
-/// The words of other grammars, and YAML's values.
+/// Keywords of other rule languages, and YAML literals. An inbound list reads these words as
+/// container names, so they get a warning.
 const UNSUPPORTED_KEYWORDS: &str =
     "and or to on only allow port ports tcp udp icmp true false yes no off null";
 
-fn is_source_name_one_of(words: &str, who: &InboundSource) -> bool {
-    matches!(who, InboundSource::Name(name) if words.split(' ').any(|word| word == name.as_str()))
+fn is_source_name_one_of(words: &str, source: &InboundSource) -> bool {
+    matches!(source, InboundSource::Name(name) if words.split(' ').any(|word| word == name.as_str()))
 }
 
-/// Whether a word was meant to exclude what follows it.
+/// Returns whether `word` looks like an attempt to exclude the client or destination that follows.
 pub(super) fn is_english_negation_word(word: &str) -> bool {
     NEGATION_WORDS
         .split(' ')
         .chain(AMBIGUOUS_NEGATION_WORDS.split(' '))
-        .any(|it| it == word)
+        .any(|negation| negation == word)
 }
 
-/// Whether a valid name is meant as a range of addresses.
+/// Returns whether a syntactically valid name looks like an address range, such as `10.0.0.1-9`.
 pub(super) fn looks_like_address_range(name: &str) -> bool {
     name.split_once('-').is_some_and(|(first, last)| {
-        first.parse::<IpAddr>().is_ok() && last.bytes().all(|it| it == b'.' || it.is_ascii_digit())
+        first.parse::<IpAddr>().is_ok()
+            && last
+                .bytes()
+                .all(|byte| byte == b'.' || byte.is_ascii_digit())
     })
 }
 
@@ -41,50 +48,61 @@ fn ineffective_negation_warning(word: &InboundSource) -> String {
     )
 }
 
-/// A verb is refused only before clients outside the tenant, as in `block internet`.
+/// Rejects an entry that tries to exclude a client. An ambiguous word such as `block` is rejected
+/// only before a client outside the tenant, as in `block internet`.
 pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
-    let verb = entry.from.array_windows().find_map(|[word, next]| {
-        let is_inside = matches!(
+    let ambiguous_negation = entry.from.array_windows().find_map(|[word, next]| {
+        let is_inside_tenant = matches!(
             next,
             InboundSource::Name(_) | InboundSource::Network(_) | InboundSource::Host
         );
-        (is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside).then_some(word)
+        (is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, word) && !is_inside_tenant).then_some(word)
     });
-    let found = entry
+    let negation = entry
         .from
         .iter()
-        .find(|who| is_source_name_one_of(NEGATION_WORDS, who));
-    let hint = "list only the clients to allow; all others are denied";
-    found.or(verb).map_or(Ok(()), |word| {
-        Err(Error::usage(ineffective_negation_warning(word)).with_hint(hint))
-    })
+        .find(|source| is_source_name_one_of(NEGATION_WORDS, source));
+
+    match negation.or(ambiguous_negation) {
+        Some(word) => {
+            let hint = "list only the clients to allow; all others are denied";
+            Err(Error::usage(ineffective_negation_warning(word)).with_hint(hint))
+        }
+        None => Ok(()),
+    }
 }
 
 pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec<String> {
-    let before_others = entries.iter().flat_map(|it| it.from.iter().rev().skip(1));
-    let verbs = before_others.filter(|who| is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, who));
-    let mut all =
-        Vec::from_iter(verbs.map(|it| ineffective_negation_warning(it) + "; put such a name last"));
-    for who in entries.iter().flat_map(|entry| &entry.from) {
-        if is_source_name_one_of(UNSUPPORTED_KEYWORDS, who) {
-            all.push(format!(
-                "`{who}` is no keyword, and counts as a container's name"
+    // The last client of an entry is skipped, because a negation there would negate nothing.
+    let mut warnings: Vec<_> = entries
+        .iter()
+        .flat_map(|entry| entry.from.iter().rev().skip(1))
+        .filter(|source| is_source_name_one_of(AMBIGUOUS_NEGATION_WORDS, source))
+        .map(|source| ineffective_negation_warning(source) + "; put such a name last")
+        .collect();
+
+    for source in entries.iter().flat_map(|entry| &entry.from) {
+        if is_source_name_one_of(UNSUPPORTED_KEYWORDS, source) {
+            warnings.push(format!(
+                "`{source}` is no keyword, and counts as a container's name"
             ));
-        } else if matches!(who, InboundSource::Name(name) if looks_like_address_range(name.as_str()))
+        } else if matches!(source, InboundSource::Name(name) if looks_like_address_range(name.as_str()))
         {
-            all.push(format!(
-                "`{who}` counts as a container's name; write a subnet, or each address"
+            warnings.push(format!(
+                "`{source}` counts as a container's name; write a subnet, or each address"
             ));
         }
     }
-    for [before, entry] in entries.array_windows() {
-        if !before.ports.is_empty() && entry.ports.is_empty() {
-            all.push(format!(
+
+    for [previous, entry] in entries.array_windows() {
+        if !previous.ports.is_empty() && entry.ports.is_empty() {
+            warnings.push(format!(
                 "`{entry}` may connect to all ports, because a comma starts a new entry; remove the comma to \
                  allow only {}, or put this entry first",
-                join_with_commas(&before.ports)
+                join_with_commas(&previous.ports)
             ));
         }
     }
-    all
+
+    warnings
 }

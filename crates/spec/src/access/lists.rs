@@ -1,4 +1,5 @@
-//! Both lists of an attachment or a network, and the networks on which they can hold.
+//! The pair of inbound and outbound access lists of an attachment or network, and the check whether
+//! a network can enforce them.
 
 use std::fmt::Display;
 
@@ -11,7 +12,8 @@ use super::{
 use crate::{AttachLinkOptions, NetworkName, NetworkSpec, PortProtocol, Target};
 use netpipe_base::{Error, Result};
 
-/// An attachment's own lists, or a network's defaults.
+/// The inbound and outbound lists of an attachment, or the default lists of a network. `None` means
+/// that no list is set for that direction.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessLists {
     #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
@@ -25,113 +27,143 @@ impl AccessLists {
         self.inbound.is_none() && self.outbound.is_none()
     }
 
-    /// These lists, with those of `other` for the directions that have none. A list that only narrows does so.
+    /// Returns these lists, using the list from `defaults` for each direction that has no list. A
+    /// list that may only narrow is intersected with its default.
     #[must_use]
     #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
-    pub fn with_defaults(self, other: Self) -> Self {
+    pub fn with_defaults(self, defaults: Self) -> Self {
         Self {
-            inbound: AccessList::effective_list(self.inbound.as_ref(), other.inbound.as_ref()),
-            outbound: AccessList::effective_list(self.outbound.as_ref(), other.outbound.as_ref()),
+            inbound: AccessList::effective_list(self.inbound.as_ref(), defaults.inbound.as_ref()),
+            outbound: AccessList::effective_list(
+                self.outbound.as_ref(),
+                defaults.outbound.as_ref(),
+            ),
         }
     }
 
-    /// The lists for a link that belongs to one of these starting containers. They only narrow.
+    /// Returns provisional lists for a link that belongs to one of several starting containers,
+    /// before netpipe knows which. The resulting lists only narrow.
     ///
-    /// A client that `in` drops tries again, so it admits only those that all lists admit. `out` refuses at once, so it
-    /// allows what any list allows. netpipe answers no DNS yet, so a name stands for any address, and queries pass.
-    pub fn provisional_for_starting(all: &[Self]) -> Self {
-        let inbound = all.iter().filter_map(|it| it.inbound.clone());
-        let inbound = inbound.map(|list| AccessList {
-            only_narrows: true,
-            ..list
-        });
-        let inbound = inbound.fold(None, |both, one| {
-            AccessList::effective_list(Some(&one), both.as_ref())
-        });
-        let each: Option<Vec<_>> = all
+    /// A client dropped by `in` retries, so the inbound list allows only clients that every
+    /// candidate allows. `out` rejects connections immediately, so the outbound list allows
+    /// whatever any candidate allows. netpipe does not answer DNS for the link yet, so a domain
+    /// name is widened to any address, and DNS queries are allowed.
+    pub fn provisional_for_starting(candidates: &[Self]) -> Self {
+        let inbound = candidates
             .iter()
-            .map(|it| it.outbound.as_ref().filter(|list| !list.watch))
-            .collect();
-        let outbound = each.filter(|all| !all.is_empty()).and_then(|all| {
-            let mut entries = Vec::new();
-            for OutboundEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
-                let queries = (
-                    OutboundDestination::Any,
-                    Some(PortRange::single(PortProtocol::Udp, 53)),
-                );
-                let wider = match to {
-                    OutboundDestination::Subnet(_) => vec![(to, ports)],
-                    OutboundDestination::Domain(_) => {
-                        vec![(OutboundDestination::Any, ports), queries]
-                    }
-                    _ => vec![(to, ports), queries],
-                };
-                for entry in wider
-                    .into_iter()
-                    .map(|(to, ports)| OutboundEntry { to, ports })
-                {
-                    entries.extend((!entries.contains(&entry)).then_some(entry));
-                }
-            }
-            (entries.len() <= MAX_ENTRIES).then(|| AccessList {
+            .filter_map(|lists| lists.inbound.clone())
+            .map(|list| AccessList {
                 only_narrows: true,
-                ..AccessList::from_entries(entries)
+                ..list
             })
-        });
+            .fold(None, |intersection, list| {
+                AccessList::effective_list(Some(&list), intersection.as_ref())
+            });
+
+        let outbound_lists: Option<Vec<_>> = candidates
+            .iter()
+            .map(|lists| lists.outbound.as_ref().filter(|list| !list.watch))
+            .collect();
+        let outbound = outbound_lists
+            .filter(|candidates| !candidates.is_empty())
+            .and_then(|candidates| {
+                let mut entries = Vec::new();
+                for OutboundEntry { to, ports } in
+                    candidates.iter().flat_map(|list| list.entries.clone())
+                {
+                    let dns_queries = (
+                        OutboundDestination::Any,
+                        Some(PortRange::single(PortProtocol::Udp, 53)),
+                    );
+                    let widened = match to {
+                        OutboundDestination::Subnet(_) => vec![(to, ports)],
+                        OutboundDestination::Domain(_) => {
+                            vec![(OutboundDestination::Any, ports), dns_queries]
+                        }
+                        _ => vec![(to, ports), dns_queries],
+                    };
+                    for entry in widened
+                        .into_iter()
+                        .map(|(to, ports)| OutboundEntry { to, ports })
+                    {
+                        if !entries.contains(&entry) {
+                            entries.push(entry);
+                        }
+                    }
+                }
+
+                (entries.len() <= MAX_ENTRIES).then(|| AccessList {
+                    only_narrows: true,
+                    ..AccessList::from_entries(entries)
+                })
+            });
+
         Self { inbound, outbound }
     }
 
-    /// The key of each of these lists that allows less beside a network's default, with the text of the list in force.
-    pub fn narrowed_by_defaults(&self, default: Self) -> Vec<(&'static str, String)> {
-        let in_force = self.clone().with_defaults(default).text_by_direction();
-        let both = self.text_by_direction().into_iter().zip(in_force);
-        let changed = both.filter(|(own, now)| own.1.is_some() && own != now);
-        Vec::from_iter(changed.filter_map(|(_, (key, now))| Some((key, now?))))
+    /// Returns the direction (`in` or `out`) and the effective text of each list that the network's
+    /// `defaults` have narrowed.
+    pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
+        let effective = self.clone().with_defaults(defaults).text_by_direction();
+        self.text_by_direction()
+            .into_iter()
+            .zip(effective)
+            .filter(|(declared, effective)| declared.1.is_some() && declared != effective)
+            .filter_map(|(_, (key, text))| Some((key, text?)))
+            .collect()
     }
 
-    /// These lists without those that may come from an image.
+    /// Returns these lists, dropping any list that may have come from the container's image.
     #[must_use]
     pub fn without_image_lists(&self) -> Self {
         Self {
-            inbound: self.inbound.clone().filter(|it| !it.only_narrows),
-            outbound: self.outbound.clone().filter(|it| !it.only_narrows),
+            inbound: self.inbound.clone().filter(|list| !list.only_narrows),
+            outbound: self.outbound.clone().filter(|list| !list.only_narrows),
         }
     }
 
-    /// These lists for a link in a network. An image's list does not keep a container from a network on which no list
-    /// holds.
+    /// Returns the lists that apply to a link in `network`. If the network cannot enforce lists, an
+    /// image's lists are dropped, so that they do not prevent the container from joining.
     #[must_use]
     pub fn applicable_to_network(self, network: Option<&NetworkSpec>) -> Self {
-        if network.is_some_and(|it| it.router_bypass_reason().is_none()) {
+        if network.is_some_and(|spec| spec.router_bypass_reason().is_none()) {
             self
         } else {
             self.without_image_lists()
         }
     }
 
-    /// Refuses the lists of a new container if they do not mean what they say.
+    /// Rejects the lists of a new container if an entry is misleading. Lists that may come from an
+    /// image are not checked.
     pub fn reject_misleading(self) -> Result<Self> {
         let Self { inbound, outbound } = self.without_image_lists();
-        inbound
-            .iter()
-            .try_for_each(InboundList::reject_misleading)?;
-        outbound
-            .iter()
-            .try_for_each(OutboundList::reject_misleading)?;
+        if let Some(list) = &inbound {
+            list.reject_misleading()?;
+        }
+        if let Some(list) = &outbound {
+            list.reject_misleading()?;
+        }
         Ok(self)
     }
 
-    /// A warning for each way in which the lists may not do what their author thinks.
+    /// Returns a warning for each way in which the lists may not do what their author intended.
     pub fn lint_warnings(&self) -> Vec<String> {
-        let all = self.inbound.iter().flat_map(InboundList::lint_warnings);
-        let all = all.map(|doubt| format!("in the list `in`, {doubt}"));
-        let outbound = self.outbound.iter().flat_map(OutboundList::lint_warnings);
-        all.chain(outbound.map(|doubt| format!("in the list `out`, {doubt}")))
-            .collect()
+        let inbound = self
+            .inbound
+            .iter()
+            .flat_map(InboundList::lint_warnings)
+            .map(|warning| format!("in the list `in`, {warning}"));
+        let outbound = self
+            .outbound
+            .iter()
+            .flat_map(OutboundList::lint_warnings)
+            .map(|warning| format!("in the list `out`, {warning}"));
+
+        inbound.chain(outbound).collect()
     }
 
-    /// These lists as those of a target. The host has `in: none` unless it is given another, whatever its network's
-    /// default is.
+    /// Sets the inbound list to `none` if the target is this host and has no inbound list. The
+    /// network's default list never opens the host.
     #[must_use]
     pub fn with_host_default_deny(mut self, target: &Target) -> Self {
         if *target == Target::Host {
@@ -140,7 +172,7 @@ impl AccessLists {
         self
     }
 
-    /// The key of each direction, with the text of its list.
+    /// Returns the keys `in` and `out`, each with the text of its list if that list is set.
     pub fn text_by_direction(&self) -> [(&'static str, Option<String>); 2] {
         [
             ("in", self.inbound.as_ref().map(ToString::to_string)),
@@ -148,33 +180,39 @@ impl AccessLists {
         ]
     }
 
-    /// The lists as options for a shell. No list contains a quote.
+    /// Formats the lists as `--in` and `--out` options for a shell. Single quotes are safe, because
+    /// no list contains a quote.
     pub fn to_shell_options(&self) -> Vec<String> {
-        let option = |(key, text): (_, Option<String>)| Some(format!("--{key} '{}'", text?));
+        let format_option = |(key, text): (_, Option<String>)| Some(format!("--{key} '{}'", text?));
         self.text_by_direction()
             .into_iter()
-            .filter_map(option)
+            .filter_map(format_option)
             .collect()
     }
 
-    /// How these lists differ from the wanted ones, in words.
-    pub fn describe_differences(&self, wanted: &Self) -> Vec<String> {
-        let both = self
+    /// Describes how these lists differ from the `desired` lists, with one phrase per differing
+    /// direction.
+    pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
+        let pairs = self
             .text_by_direction()
             .into_iter()
-            .zip(wanted.text_by_direction());
-        both.filter_map(|((key, is), (_, wanted))| match (is, wanted) {
-            (Some(is), Some(wanted)) if is != wanted => {
-                Some(format!("its list `{key}` is `{is}`, not `{wanted}`"))
-            }
-            (Some(is), None) => Some(format!("it has the list `{key}`: {is}")),
-            (None, Some(wanted)) => Some(format!("it does not have the list `{key}`: {wanted}")),
-            _ => None,
-        })
-        .collect()
+            .zip(desired.text_by_direction());
+        pairs
+            .filter_map(|((key, actual), (_, desired))| match (actual, desired) {
+                (Some(actual), Some(desired)) if actual != desired => {
+                    Some(format!("its list `{key}` is `{actual}`, not `{desired}`"))
+                }
+                (Some(actual), None) => Some(format!("it has the list `{key}`: {actual}")),
+                (None, Some(desired)) => {
+                    Some(format!("it does not have the list `{key}`: {desired}"))
+                }
+                _ => None,
+            })
+            .collect()
     }
 
-    /// Refuses lists unless each packet of the network passes its tenant's router.
+    /// Fails if lists are set, unless every packet of the link's network passes through its
+    /// tenant's router, where lists are enforced.
     pub fn check_enforceable_on_link(
         &self,
         network: Option<(&NetworkName, &NetworkSpec)>,
@@ -195,11 +233,12 @@ impl AccessLists {
             (None, Some(_)) => "the list `out`",
             (Some(_), Some(_)) => "the lists `in` and `out`",
         };
-        let Some(why) = spec.router_bypass_reason() else {
+
+        let Some(reason) = spec.router_bypass_reason() else {
             return Ok(());
         };
         Err(
-            Error::usage(format!("{lists} cannot be enforced: {subject} {why}")).with_hint(
+            Error::usage(format!("{lists} cannot be enforced: {subject} {reason}")).with_hint(
                 "access lists need a tenant's network without --bridge and --layer2: \
                  netpipe network add NAME --tenant TENANT",
             ),
@@ -217,7 +256,8 @@ impl AttachLinkOptions {
 }
 
 impl NetworkSpec {
-    /// Says why packets of its containers may not pass a tenant's router; none if they all do.
+    /// Returns the reason why the network's packets may bypass a tenant's router, or `None` if all
+    /// packets pass through the router.
     pub fn router_bypass_reason(&self) -> Option<&'static str> {
         match (&self.tenant, &self.bridge) {
             (None, _) => Some("belongs to no tenant"),
@@ -229,7 +269,7 @@ impl NetworkSpec {
         }
     }
 
-    /// The defaults for its containers.
+    /// Returns the network's default access lists for its containers.
     pub fn default_access_lists(&self) -> AccessLists {
         AccessLists {
             inbound: self.inbound.clone(),
@@ -241,7 +281,7 @@ impl NetworkSpec {
         self.inbound.is_some() || self.outbound.is_some()
     }
 
-    /// The same network with exactly these defaults.
+    /// Returns a copy of the network with its default access lists replaced.
     #[must_use]
     pub fn with_access_lists(&self, AccessLists { inbound, outbound }: AccessLists) -> Self {
         Self {
@@ -251,7 +291,8 @@ impl NetworkSpec {
         }
     }
 
-    /// Whether two networks differ at most in their defaults and their exit, which change while containers run.
+    /// Returns whether two networks are equal apart from their default access lists and exit, which
+    /// may change while containers run.
     pub fn eq_ignoring_access_and_exit(&self, other: &Self) -> bool {
         let exit = other.exit.clone();
         Self {
@@ -286,28 +327,33 @@ mod tests {
                     .check_enforceable(&"it", &spec)
                     .is_ok()
             );
-            for given in [json!({ "in": "any" }), json!({ "out": "none" })] {
-                let found = access_lists_from_json(given)
+
+            for lists in [json!({ "in": "any" }), json!({ "out": "none" })] {
+                let error_text = access_lists_from_json(lists)
                     .check_enforceable(&"it", &spec)
                     .err();
-                let found = found.map(|error| error.to_string()).unwrap_or_default();
-                assert!(found.contains(cause) && found.is_empty() == cause.is_empty());
+                let error_text = error_text
+                    .map(|error| error.to_string())
+                    .unwrap_or_default();
+                assert!(error_text.contains(cause) && error_text.is_empty() == cause.is_empty());
             }
         }
     }
 
     #[test]
     fn each_direction_is_kept_and_compared_by_itself() {
-        let has = access_lists_from_json(json!({ "in": "web", "out": "none" }));
-        let wanted = access_lists_from_json(json!({ "in": "80 from api" }));
+        let actual = access_lists_from_json(json!({ "in": "web", "out": "none" }));
+        let desired = access_lists_from_json(json!({ "in": "80 from api" }));
+
         assert_eq!(
-            has.describe_differences(&wanted),
+            actual.describe_differences(&desired),
             [
                 "its list `in` is `web`, not `80 from api`",
                 "it has the list `out`: none"
             ]
         );
-        let options = wanted.with_defaults(has).to_shell_options();
+
+        let options = desired.with_defaults(actual).to_shell_options();
         assert_eq!(options, ["--in '80 from api'", "--out 'none'"]);
     }
 }

@@ -1,6 +1,7 @@
-//! Which entry of a list allows a connection, and which entry would.
+//! Finds the access list entry that allows a connection, or suggests an entry that would.
 //!
-//! The kernel judges the packets. These functions come to the same result, to explain it.
+//! The kernel does the actual filtering. These functions reproduce its verdict in order to explain
+//! it to the user.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -13,20 +14,23 @@ use super::{
 };
 use crate::{DnsAlias, PortProtocol};
 
-/// The part of a connection that the ports of an entry are compared with.
+/// The protocol and destination port of a connection, as matched against the ports of an access
+/// list entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TrafficProtocolPort {
     Port(PortProtocol, u16),
     Ping,
-    /// A protocol without ports, by its number.
+    /// An IP protocol without ports, identified by its protocol number.
     Other(u8),
-    /// The DNS query for a destination's name, which tells no port.
+    /// A DNS query for a destination's name. The query does not reveal which port the container
+    /// will connect to.
     Lookup,
 }
 
 impl TrafficProtocolPort {
-    /// From the number of an IP protocol. No entry can name port 0.
+    /// Classifies traffic by IP protocol number and port. TCP or UDP port 0 becomes `Other`,
+    /// because no entry can name port 0.
     pub fn from_protocol_and_port(protocol: u8, port: u16) -> Self {
         match (protocol, port) {
             (1 | 58, _) => Self::Ping,
@@ -59,30 +63,34 @@ impl fmt::Display for TrafficProtocolPort {
     }
 }
 
-/// A client, as a list `in` sees it.
+/// A client, with the properties that an inbound list matches on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboundClient {
     pub address: IpAddr,
-    /// The words that stand for it, from the one that an entry should use to the widest.
+    /// The sources that match this client, ordered from the best name for a new entry to the
+    /// widest.
     pub known_as: Vec<InboundSource>,
 }
 
 impl InboundClient {
-    fn matches_source(&self, who: &InboundSource) -> bool {
-        match who {
+    fn matches_source(&self, source: &InboundSource) -> bool {
+        match source {
             InboundSource::Any => true,
             InboundSource::Subnet(subnet) => subnet.contains(self.address),
-            _ => self.known_as.contains(who),
+            _ => self.known_as.contains(source),
         }
     }
 
-    /// The word that an entry should use for it.
+    /// Returns the source that a new entry should use for this client: its best name, or else its
+    /// address.
     pub fn preferred_source(&self) -> InboundSource {
-        let first = self.known_as.first().cloned();
-        first.unwrap_or_else(|| InboundSource::Subnet(self.address.into()))
+        self.known_as
+            .first()
+            .cloned()
+            .unwrap_or_else(|| InboundSource::Subnet(self.address.into()))
     }
 
-    /// The entry that would allow this traffic from it.
+    /// Returns the entry that would allow `traffic` from this client.
     pub fn suggest_allow_entry(&self, traffic: TrafficProtocolPort) -> InboundEntry {
         InboundEntry {
             ports: traffic.ports().into_iter().collect(),
@@ -91,19 +99,19 @@ impl InboundClient {
     }
 }
 
-/// A destination outside the tenant, as a list `out` sees it.
+/// A destination outside the tenant, with the properties that an outbound list matches on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutboundPeer {
-    /// None for a name that was not resolved.
+    /// The destination's IP address. `None` for a name that was not resolved.
     pub address: Option<IpAddr>,
-    /// The names, in lower case, for which the container was given that address.
+    /// The DNS names, in lower case, that resolved to `address` for the container.
     pub names: Vec<DnsAlias>,
     pub is_lan: bool,
 }
 
 impl OutboundPeer {
-    fn matches_destination(&self, to: &OutboundDestination) -> bool {
-        match to {
+    fn matches_destination(&self, destination: &OutboundDestination) -> bool {
+        match destination {
             OutboundDestination::Any => true,
             OutboundDestination::Lan => self.is_lan,
             OutboundDestination::Internet => !self.is_lan,
@@ -118,16 +126,19 @@ impl OutboundPeer {
         }
     }
 
-    /// The words that entries should use for it: its names, or else its address.
+    /// Returns the destinations that new entries should use for this peer: its DNS names, or else
+    /// its address.
     pub fn preferred_destinations(&self) -> Vec<OutboundDestination> {
-        let exact = |name: &DnsAlias| {
-            let name = name.clone();
-            let is_wildcard = false;
-            OutboundDestination::Domain(DomainPattern { name, is_wildcard })
+        let exact_domain = |name: &DnsAlias| {
+            OutboundDestination::Domain(DomainPattern {
+                name: name.clone(),
+                is_wildcard: false,
+            })
         };
-        match self.address.filter(|_| self.names.is_empty()) {
-            Some(ip) => vec![OutboundDestination::Subnet(ip.into())],
-            None => self.names.iter().map(exact).collect(),
+
+        match self.address {
+            Some(ip) if self.names.is_empty() => vec![OutboundDestination::Subnet(ip.into())],
+            _ => self.names.iter().map(exact_domain).collect(),
         }
     }
 
@@ -139,37 +150,45 @@ impl OutboundPeer {
         }
     }
 
-    /// The entries that would allow this traffic to it.
+    /// Returns the entries that would allow `traffic` to this peer.
     pub fn suggest_allow_entries(&self, traffic: TrafficProtocolPort) -> Vec<OutboundEntry> {
         let ports = traffic.ports();
-        let words = self.preferred_destinations().into_iter();
-        words.map(|to| OutboundEntry { to, ports }).collect()
+        self.preferred_destinations()
+            .into_iter()
+            .map(|to| OutboundEntry { to, ports })
+            .collect()
     }
 }
 
 impl InboundSource {
-    /// The word for a container's name, unless a list would read it as something else, such as `lan` or a port.
+    /// Returns the source for a container's name, or `None` if a list would read the name as
+    /// something else, such as the keyword `lan` or a port.
     pub fn from_container_name(name: &str) -> Option<Self> {
         let list = name
             .parse::<InboundList>()
             .ok()
-            .filter(|it| it.lint_warnings().is_empty())?;
-        let who = list.entries.first()?.from.first()?.clone();
-        matches!(&who, Self::Name(read) if read.as_str().eq_ignore_ascii_case(name)).then_some(who)
+            .filter(|list| list.lint_warnings().is_empty())?;
+        let source = list.entries.first()?.from.first()?.clone();
+        matches!(&source, Self::Name(parsed_name) if parsed_name.as_str().eq_ignore_ascii_case(name)).then_some(source)
     }
 }
 
 impl InboundList {
-    /// The entries that name a client, for whichever ports.
+    /// Returns the entries that match `client`, regardless of their ports.
     pub fn entries_for_client<'l>(
         &'l self,
         client: &'l InboundClient,
     ) -> impl Iterator<Item = &'l InboundEntry> {
-        let all = self.entries.iter();
-        all.filter(|entry| entry.from.iter().any(|who| client.matches_source(who)))
+        self.entries.iter().filter(|entry| {
+            entry
+                .from
+                .iter()
+                .any(|source| client.matches_source(source))
+        })
     }
 
-    /// The first entry that allows this traffic. A client may ping if it has any entry.
+    /// Returns the first entry that allows `traffic` from `client`. Any entry that matches a client
+    /// allows that client to ping.
     pub fn find_allowing_entry<'l>(
         &'l self,
         client: &'l InboundClient,
@@ -187,30 +206,31 @@ impl InboundList {
 }
 
 impl OutboundList {
-    /// The entries that name a destination, for whichever ports.
+    /// Returns the entries that match `peer`, regardless of their ports.
     pub fn entries_for_destination<'l>(
         &'l self,
-        to: &'l OutboundPeer,
+        peer: &'l OutboundPeer,
     ) -> impl Iterator<Item = &'l OutboundEntry> {
         self.entries
             .iter()
-            .filter(|entry| to.matches_destination(&entry.to))
+            .filter(|entry| peer.matches_destination(&entry.to))
     }
 
-    /// The first entry that allows this traffic. An address allows no lookup of a name.
+    /// Returns the first entry that allows `traffic` to `peer`. An entry for an address or subnet
+    /// never allows a DNS lookup.
     pub fn find_allowing_entry<'l>(
         &'l self,
-        to: &'l OutboundPeer,
+        peer: &'l OutboundPeer,
         traffic: TrafficProtocolPort,
     ) -> Option<&'l OutboundEntry> {
         match traffic {
             TrafficProtocolPort::Lookup => self.entries.iter().find(|entry| match &entry.to {
                 OutboundDestination::Internet => true,
                 OutboundDestination::Subnet(_) => false,
-                other => to.matches_destination(other),
+                other => peer.matches_destination(other),
             }),
             _ => self
-                .entries_for_destination(to)
+                .entries_for_destination(peer)
                 .find(|entry| entry.ports.is_none_or(|ports| traffic.matches_ports(ports))),
         }
     }
@@ -221,12 +241,16 @@ pub(super) mod tests {
     use super::*;
     use crate::join_with_commas;
 
-    /// A client from its address, and the entry of a list with its words.
-    pub fn sample_client(address: &str, words: &str) -> InboundClient {
-        let list = words.parse::<InboundList>().unwrap();
+    /// Builds a client from its address and its matching sources, written as an inbound list.
+    pub fn sample_client(address: &str, sources: &str) -> InboundClient {
+        let list = sources.parse::<InboundList>().unwrap();
         InboundClient {
             address: address.parse().unwrap(),
-            known_as: list.entries.into_iter().flat_map(|it| it.from).collect(),
+            known_as: list
+                .entries
+                .into_iter()
+                .flat_map(|entry| entry.from)
+                .collect(),
         }
     }
 
@@ -250,7 +274,8 @@ pub(super) mod tests {
         let api = sample_client("10.1.0.5", "api shop-api-1 net:shop");
         let job = sample_client("10.2.0.5", "job net:back");
         let neighbour = sample_client("192.168.1.9", "lan");
-        for (from, traffic, expected) in [
+
+        for (client, traffic, expected) in [
             (&api, tcp_traffic(80), Some("80 53/udp from api")),
             (
                 &api,
@@ -287,11 +312,12 @@ pub(super) mod tests {
                 Some("10.9.0.0/16"),
             ),
         ] {
-            let found = list
-                .find_allowing_entry(from, traffic)
+            let entry = list
+                .find_allowing_entry(client, traffic)
                 .map(ToString::to_string);
-            assert_eq!(found.as_deref(), expected, "{from:?} {traffic}");
+            assert_eq!(entry.as_deref(), expected, "{client:?} {traffic}");
         }
+
         assert_eq!(
             InboundList::NONE.find_allowing_entry(&api, TrafficProtocolPort::Ping),
             None
@@ -302,6 +328,7 @@ pub(super) mod tests {
     fn the_entry_that_allows_a_destination_is_found() {
         let list = "api.example.com:443, *.example.org, 198.51.100.0/24:25, lan:631";
         let list: OutboundList = list.parse().unwrap();
+
         for (address, names, traffic, expected) in [
             ("203.0.113.1", "api.example.com", tcp_traffic(443), Some(0)),
             (
@@ -329,42 +356,47 @@ pub(super) mod tests {
             ),
             ("192.168.1.9", "", tcp_traffic(631), Some(3)),
         ] {
-            let to = sample_destination(address, names);
-            let expected = expected.map(|nth: usize| &list.entries[nth]);
+            let peer = sample_destination(address, names);
+            let expected = expected.map(|index: usize| &list.entries[index]);
             assert_eq!(
-                list.find_allowing_entry(&to, traffic),
+                list.find_allowing_entry(&peer, traffic),
                 expected,
-                "{to:?} {traffic}"
+                "{peer:?} {traffic}"
             );
         }
     }
 
     #[test]
     fn the_missing_entry_can_be_read_and_allows_the_traffic() {
-        let all = [
+        let traffic_samples = [
             tcp_traffic(80),
             TrafficProtocolPort::from_protocol_and_port(17, 53),
             TrafficProtocolPort::Ping,
             tcp_traffic(0),
         ];
-        for traffic in all {
-            for from in [
+
+        for traffic in traffic_samples {
+            for client in [
                 sample_client("10.1.0.5", "api"),
                 sample_client("2001:db8::7", "none"),
             ] {
-                let list: InboundList = from
+                let list: InboundList = client
                     .suggest_allow_entry(traffic)
                     .to_string()
                     .parse()
                     .unwrap();
-                assert!(list.find_allowing_entry(&from, traffic).is_some(), "{list}");
+                assert!(
+                    list.find_allowing_entry(&client, traffic).is_some(),
+                    "{list}"
+                );
             }
+
             for names in ["", "a.example.com b.example.com"] {
-                let to = sample_destination("2001:db8::7", names);
-                let list: OutboundList = join_with_commas(to.suggest_allow_entries(traffic))
+                let peer = sample_destination("2001:db8::7", names);
+                let list: OutboundList = join_with_commas(peer.suggest_allow_entries(traffic))
                     .parse()
                     .unwrap();
-                assert!(list.find_allowing_entry(&to, traffic).is_some(), "{list}");
+                assert!(list.find_allowing_entry(&peer, traffic).is_some(), "{list}");
             }
         }
     }
@@ -377,6 +409,7 @@ pub(super) mod tests {
                 .to_string(),
             "web"
         );
+
         for name in ["lan", "host", "none", "watch", "all", "80", "10.0.0.1", ""] {
             assert_eq!(InboundSource::from_container_name(name), None, "{name}");
         }

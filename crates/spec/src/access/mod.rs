@@ -1,6 +1,7 @@
 //! Access lists: who may connect to a container (`in`), and where it may connect outside its tenant (`out`).
 //!
-//! A list only allows, and its entries have no order. docs/access.md describes the grammar.
+//! A list has only allow entries, and their order does not matter. docs/access.md describes the
+//! grammar.
 
 mod extend;
 mod inbound;
@@ -29,32 +30,35 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{escape_and_truncate, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-/// The most entries of a list. A packet may pass one rule for each.
+/// The maximum number of entries in an access list. Each entry may add one firewall rule that
+/// packets have to traverse.
 pub const MAX_ENTRIES: usize = 64;
 
-/// Why a container's list allows less than its label says.
+/// The hint that explains why a container's effective list allows less than the container's label.
 pub const IMAGE_LABEL_NARROWS_HINT: &str =
     "its image has the same label, which can only narrow the network's default";
 
-/// The most bytes of a list.
+/// The maximum length of an access list's text, in bytes.
 const MAX_LIST_BYTES: usize = 4096;
 
-/// The most bytes of a corrected list that a hint repeats.
+/// The maximum length in bytes of a corrected list that a hint may quote.
 pub(crate) const MAX_SUGGESTION_BYTES: usize = 1024;
 
-/// The entries of a list in either direction.
+/// An inbound or outbound access list, with entries of type `E`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccessList<E> {
-    /// Empty for `none`.
+    /// The allowed traffic. Empty for the list `none`.
     pub entries: Vec<E>,
-    /// Whether all other traffic passes too, and is only noted.
+    /// Whether the list is in `watch` mode, in which traffic that matches no entry is reported but
+    /// not blocked.
     pub watch: bool,
-    /// Whether it may come from the container's image. It then cannot allow more than the list that it replaces.
+    /// Whether the list may have come from the container's image. Such a list can only narrow the
+    /// list that it replaces, never allow more.
     pub only_narrows: bool,
 }
 
 impl<E> AccessList<E> {
-    /// The list `none`.
+    /// The list `none`, which allows no traffic.
     pub const NONE: Self = Self::from_entries(Vec::new());
 
     pub const fn from_entries(entries: Vec<E>) -> Self {
@@ -78,38 +82,41 @@ impl<E: Display> Display for AccessList<E> {
     }
 }
 
-/// The grammar of one direction.
+/// The parsing, linting and intersection of entries, implemented for inbound and for outbound
+/// lists.
 pub trait AccessEntryGrammar: Display + PartialEq + Clone {
-    /// The texts of a list's entries.
+    /// Splits a list's text into the texts of its entries.
     fn split_entries(list: &str) -> Vec<&str>;
 
-    /// Reads an entry in lower case; `written` is the same entry as the user wrote it.
+    /// Parses one entry from the lower-case `text`. `written` is the entry as the user wrote it,
+    /// for error messages.
     fn parse_entry(text: &str, written: &str) -> Result<Self>;
 
-    /// How many entries it counts as.
+    /// Returns how much the entry counts towards `MAX_ENTRIES`.
     fn rule_count(&self) -> usize;
 
-    /// The list that the user probably meant. It need not be valid.
+    /// Guesses the list that the user meant by an invalid `list`. The guess may be invalid too, so
+    /// the caller must parse it.
     fn suggest_correction(list: &str) -> Option<String>;
 
-    /// Refuses a valid entry that does not mean what it says.
+    /// Rejects an entry that parses, but does not mean what it appears to mean.
     fn reject_misleading(&self) -> Result<()> {
         Ok(())
     }
 
-    /// The ways in which valid entries may not do what their author thinks.
+    /// Returns warnings about valid entries that may not do what their author intended.
     fn lint_warnings(_entries: &[Self]) -> Vec<String> {
         Vec::new()
     }
 
-    /// The entries for the traffic that both entries are known to allow.
+    /// Returns entries for the traffic that both `self` and `other` are known to allow.
     fn intersection(&self, other: &Self) -> Vec<Self>;
 }
 
 impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
     type Err = Error;
 
-    /// Reads a list that somebody has just written.
+    /// Parses new user input. Unlike `parse_lenient`, this also rejects misleading entries.
     fn from_str(text: &str) -> Result<Self> {
         let list = Self::parse_lenient(text)?;
         list.reject_misleading().map(|()| list)
@@ -117,17 +124,20 @@ impl<E: AccessEntryGrammar> FromStr for AccessList<E> {
 }
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Reads a list that may have been in force since an earlier release. The error has the corrected list, if the
-    /// mistake is a common one.
+    /// Parses a list, accepting misleading entries because an earlier release may have stored them.
+    /// For a common mistake, the error's hint has the corrected list.
     pub fn parse_lenient(text: &str) -> Result<Self> {
         if text.len() > MAX_LIST_BYTES {
             return Err(list_exceeds_byte_limit_error());
         }
+
         parse_list(text).map_err(|error| {
-            let corrected = E::suggest_correction(text).and_then(|it| parse_list::<E>(&it).ok());
-            let corrected = corrected.filter(|it| it.lint_warnings().is_empty());
-            let corrected = corrected.map(|list| list.to_string());
-            match corrected.filter(|list| list.len() <= MAX_SUGGESTION_BYTES) {
+            let suggestion = E::suggest_correction(text)
+                .and_then(|corrected| parse_list::<E>(&corrected).ok())
+                .filter(|list| list.lint_warnings().is_empty())
+                .map(|list| list.to_string())
+                .filter(|list| list.len() <= MAX_SUGGESTION_BYTES);
+            match suggestion {
                 Some(list) => error.with_hint(format!("did you mean `{list}`?")),
                 None => error,
             }
@@ -135,16 +145,19 @@ impl<E: AccessEntryGrammar> AccessList<E> {
     }
 
     fn reject_misleading(&self) -> Result<()> {
-        self.entries.iter().try_for_each(E::reject_misleading)
+        for entry in &self.entries {
+            entry.reject_misleading()?;
+        }
+        Ok(())
     }
 
-    /// A warning for each way in which the list may not do what its author thinks.
+    /// Returns a warning for each way in which the list may not do what its author intended.
     pub fn lint_warnings(&self) -> Vec<String> {
-        let misread = self
+        let misleading_warning = self
             .reject_misleading()
             .err()
             .map(|error| error.to_string());
-        misread
+        misleading_warning
             .into_iter()
             .chain(E::lint_warnings(&self.entries))
             .collect()
@@ -178,13 +191,15 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
             }
         }
     }
+
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
         return Err(Error::usage("`none` cannot be combined with other entries")
             .with_hint("write `none` alone to allow nothing; any other list denies all that it does not allow"));
     }
     if !has_none && !list.watch && count == 0 {
-        // An unset variable in a Compose file must not open a container.
+        // Reject an empty list, so that an unset variable in a Compose file cannot leave a
+        // container unprotected.
         return Err(Error::usage("the access list is empty")
             .with_hint("write `none` to allow nothing, or `any` to allow everything"));
     }
@@ -194,7 +209,9 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         ))
         .with_hint("each port counts once for each client; use a range of ports, a subnet or a shared alias"));
     }
-    // A record holds the list as it is printed, and has to be read again.
+
+    // Records store the list in its printed form, so that form must also be short enough to parse
+    // again.
     if list.to_string().len() > MAX_LIST_BYTES {
         Err(list_exceeds_byte_limit_error())
     } else {
@@ -209,18 +226,19 @@ fn list_exceeds_byte_limit_error() -> Error {
     .with_hint("use a range of ports, a subnet, a shared alias or a wildcard")
 }
 
-/// Whether a word is meant as an address or a subnet, and not as a name.
+/// Returns whether `word` seems intended as an IP address or subnet rather than as a name.
 fn looks_like_address(word: &str) -> bool {
     let address = word.split('/').next().unwrap_or(word);
     let is_ipv4 = address.contains('.') && address.chars().all(|c| c == '.' || c.is_ascii_digit());
     is_ipv4 || address.matches(':').count() > 1
 }
 
-/// Reads an address, or a subnet without host bits.
+/// Parses an address, or a subnet without host bits.
 fn parse_subnet(word: &str) -> Result<IpNetwork> {
     let hint = "write one such as 192.0.2.7, 192.168.1.0/24 or 2001:db8::/48";
     let subnet = parse_subnet_lenient(word)
         .ok_or_else(|| invalid_value_error(word, "an address or a subnet", hint))?;
+
     if subnet.ip() != subnet.network() {
         return Err(Error::usage(format!(
             "subnet `{}` has host bits set",
@@ -244,7 +262,7 @@ fn parse_subnet_lenient(word: &str) -> Option<IpNetwork> {
     }
 }
 
-/// A subnet as it is written in a list: one address has no prefix length.
+/// Formats a subnet for an access list, omitting the prefix length of a single address.
 fn format_subnet(subnet: IpNetwork) -> String {
     if subnet == IpNetwork::from(subnet.ip()) {
         subnet.ip().to_string()

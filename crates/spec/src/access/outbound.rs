@@ -1,4 +1,4 @@
-//! The list `out`: entries of the form `WHERE[:PORT]`.
+//! The outbound access list (`out`), whose entries have the form `DESTINATION[:PORT]`.
 
 use std::fmt;
 
@@ -17,51 +17,51 @@ const DESTINATION_SYNTAX_HINT: &str = "write a DNS name, *.DOMAIN, an address, a
 const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant; to reach a container or the \
                       host, add this client to the destination's list `in`";
 
-/// Where a container may connect outside its tenant.
+/// The list of destinations outside its tenant that a container may connect to.
 pub type OutboundList = AccessList<OutboundEntry>;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OutboundEntry {
     pub to: OutboundDestination,
-    /// None for all ports and protocols.
+    /// The allowed destination ports. `None` allows all ports and protocols.
     pub ports: Option<PortRange>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OutboundDestination {
     Any,
-    /// The private ranges, and the host's subnets.
+    /// The private address ranges and the host's subnets.
     Lan,
-    /// All other addresses.
+    /// Every address that `Lan` does not cover.
     Internet,
     Subnet(IpNetwork),
-    /// The addresses that DNS has given the container for these names.
+    /// The addresses that DNS has returned to the container for names that match the pattern.
     Domain(DomainPattern),
 }
 
-/// A DNS name, or all names below one.
+/// An exact DNS name, or a wildcard for all subdomains of a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DomainPattern {
-    /// In lower case, without a final dot.
+    /// The domain name, in lower case and without a trailing dot.
     pub name: DnsAlias,
-    /// Whether it is written `*.NAME`.
+    /// Whether the pattern is a wildcard, written `*.NAME`.
     pub is_wildcard: bool,
 }
 
 impl DomainPattern {
-    /// Whether it covers a name in lower case and without a final dot. A wildcard covers names of any depth below
-    /// its domain, but not the domain itself.
+    /// Returns whether the pattern matches `name`, which must be in lower case and without a
+    /// trailing dot. A wildcard matches subdomains of any depth, but not the domain itself.
     pub fn matches_name(&self, name: &str) -> bool {
         match name.strip_suffix(self.name.as_str()) {
-            Some(start) if self.is_wildcard => start.len() > 1 && start.ends_with('.'),
-            start => start == Some(""),
+            Some(prefix) if self.is_wildcard => prefix.len() > 1 && prefix.ends_with('.'),
+            prefix => prefix == Some(""),
         }
     }
 }
 
 impl OutboundDestination {
     fn parse(word: &str) -> Result<Self> {
-        let refuse = |hint| Err(invalid_value_error(word, "a destination", hint));
+        let invalid = |hint| Err(invalid_value_error(word, "a destination", hint));
         match word {
             "any" => return Ok(Self::Any),
             "lan" => return Ok(Self::Lan),
@@ -70,38 +70,40 @@ impl OutboundDestination {
             _ if PortRange::looks_like_ports(word)
                 || suggest::keyword_for_synonym_or_typo(word).is_some() =>
             {
-                return refuse(DESTINATION_SYNTAX_HINT);
+                return invalid(DESTINATION_SYNTAX_HINT);
             }
             _ if lint::is_english_negation_word(word) => {
-                return refuse(
+                return invalid(
                     "list only the destinations to allow, or write `none`; all others are denied",
                 );
             }
             _ => {}
         }
+
         let name = word.strip_suffix('.').unwrap_or(word);
-        let below = name.strip_prefix("*.");
-        match below.unwrap_or(name).parse::<DnsAlias>() {
-            Ok(name) if below.is_none() && !name.as_str().contains('.') => {
-                refuse(INSIDE_TENANT_HINT)
+        let wildcard_domain = name.strip_prefix("*.");
+        match wildcard_domain.unwrap_or(name).parse::<DnsAlias>() {
+            Ok(name) if wildcard_domain.is_none() && !name.as_str().contains('.') => {
+                invalid(INSIDE_TENANT_HINT)
             }
-            Ok(name) if is_internal_dns_name(name.as_str()) => refuse(INSIDE_TENANT_HINT),
+            Ok(name) if is_internal_dns_name(name.as_str()) => invalid(INSIDE_TENANT_HINT),
             Ok(name) => Ok(Self::Domain(DomainPattern {
                 name,
-                is_wildcard: below.is_some(),
+                is_wildcard: wildcard_domain.is_some(),
             })),
-            Err(_) => refuse(DESTINATION_SYNTAX_HINT),
+            Err(_) => invalid(DESTINATION_SYNTAX_HINT),
         }
     }
 }
 
-/// Whether the agent answers a name with an address of the tenant.
+/// Returns whether netpipe's DNS agent resolves `name` to an address inside the tenant.
 fn is_internal_dns_name(name: &str) -> bool {
     matches!(name, "host.docker.internal" | "netpipe.internal")
         || name.ends_with(".netpipe.internal")
 }
 
-/// The destination of an entry, and its ports. An IPv6 address with ports stands in brackets.
+/// Splits an entry into its destination and its ports. An IPv6 address with ports must be in
+/// brackets.
 pub(super) fn split_host_and_ports(text: &str) -> (&str, Option<&str>) {
     let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once(']'));
     match (bracketed, text.split_once(':')) {
@@ -109,15 +111,16 @@ pub(super) fn split_host_and_ports(text: &str) -> (&str, Option<&str>) {
         (Some((address, rest)), _) if address.contains(':') && rest.starts_with(':') => {
             (address, Some(&rest[1..]))
         }
-        (_, Some((to, ports))) if !ports.contains(':') => (to, Some(ports)),
+        (_, Some((host, ports))) if !ports.contains(':') => (host, Some(ports)),
         _ => (text, None),
     }
 }
 
 impl AccessEntryGrammar for OutboundEntry {
     fn split_entries(list: &str) -> Vec<&str> {
-        let all = list.split(|c: char| c == ',' || c.is_ascii_whitespace());
-        all.filter(|entry| !entry.is_empty()).collect()
+        list.split(|c: char| c == ',' || c.is_ascii_whitespace())
+            .filter(|entry| !entry.is_empty())
+            .collect()
     }
 
     fn parse_entry(text: &str, written: &str) -> Result<Self> {
@@ -128,9 +131,10 @@ impl AccessEntryGrammar for OutboundEntry {
                 DESTINATION_SYNTAX_HINT,
             ));
         }
-        let (to, ports) = split_host_and_ports(text);
+
+        let (destination, ports) = split_host_and_ports(text);
         Ok(Self {
-            to: OutboundDestination::parse(to)?,
+            to: OutboundDestination::parse(destination)?,
             ports: ports.map(str::parse).transpose()?,
         })
     }
@@ -194,7 +198,7 @@ impl fmt::Display for DomainPattern {
 }
 
 impl OutboundList {
-    /// Its DNS names and wildcards.
+    /// Returns the DNS names and wildcards of the list's entries.
     pub fn domains(&self) -> impl Iterator<Item = &DomainPattern> {
         self.entries.iter().filter_map(|entry| match &entry.to {
             OutboundDestination::Domain(domain) => Some(domain),
@@ -202,15 +206,20 @@ impl OutboundList {
         })
     }
 
-    /// Whether some names must not resolve. A query alone carries data to the name's owner.
+    /// Returns whether DNS lookups of unlisted names must be refused. Even a query alone can leak
+    /// data to the owner of the name.
     pub fn restricts_dns_lookups(&self) -> bool {
-        let mut places = self.entries.iter().map(|entry| &entry.to);
-        !self.watch
-            && !places
-                .any(|to| matches!(to, OutboundDestination::Any | OutboundDestination::Internet))
+        let allows_any_name = self.entries.iter().any(|entry| {
+            matches!(
+                entry.to,
+                OutboundDestination::Any | OutboundDestination::Internet
+            )
+        });
+        !self.watch && !allows_any_name
     }
 
-    /// Whether the agent has to be the container's only DNS server.
+    /// Returns whether enforcing the list requires netpipe's agent to be the container's only DNS
+    /// server.
     pub fn needs_netpipe_dns(&self) -> bool {
         self.restricts_dns_lookups() || self.domains().next().is_some()
     }

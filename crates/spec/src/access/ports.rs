@@ -1,4 +1,4 @@
-//! The ports of an entry.
+//! The port ranges in access list entries.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 use crate::{PortProtocol, invalid_value_error, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
-/// `80`, `53/udp` or `8000-8099`. Without a protocol, they are TCP's.
+/// An inclusive range of ports, such as `80`, `53/udp` or `8000-8099`. The default protocol is TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PortRange {
     pub first: u16,
@@ -27,7 +27,8 @@ impl PortRange {
         self.protocol == protocol && (self.first..=self.last).contains(&port)
     }
 
-    /// Whether a word is meant as ports, and not as a name or an address.
+    /// Returns whether `word` seems intended as a port or port range rather than as a name or an
+    /// address.
     pub(super) fn looks_like_ports(word: &str) -> bool {
         let numbers = word.split('/').next().unwrap_or(word);
         numbers.starts_with(|c: char| c.is_ascii_digit())
@@ -39,7 +40,7 @@ impl FromStr for PortRange {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let read = || {
+        let try_parse = || {
             let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
             let ports = Self {
@@ -49,8 +50,9 @@ impl FromStr for PortRange {
             };
             (1..=ports.last).contains(&ports.first).then_some(ports)
         };
+
         let hint = "write a number from 1 to 65535, such as 443, 53/udp or 8000-8099";
-        read().ok_or_else(|| invalid_value_error(text, "a port", hint))
+        try_parse().ok_or_else(|| invalid_value_error(text, "a port", hint))
     }
 }
 

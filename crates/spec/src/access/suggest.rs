@@ -1,10 +1,12 @@
-//! Guesses the list that a mistyped one stands for. A guess is only shown as a hint, and never takes effect.
-//! People paste hints, so there is no guess that could allow more than the words were meant to.
+//! Guesses which access list the user meant by an invalid list. A guess is only shown as a hint,
+//! and never takes effect. Users paste hints, so no guess is made that could allow more than the
+//! user intended.
 
 use super::outbound::split_host_and_ports;
 use super::{PortRange, format_subnet, parse_subnet_lenient};
 
-/// The keyword that a word is a mistake for. Such a word is not taken as a container's name.
+/// Returns the keyword of which `word` is a synonym or misspelling. Such a word is never accepted
+/// as a container's name.
 pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
     match word {
         "*" | "all" | "anywhere" | "anyone" | "everyone" | "everything" => Some("any"),
@@ -15,17 +17,20 @@ pub(super) fn keyword_for_synonym_or_typo(word: &str) -> Option<&'static str> {
     }
 }
 
-/// Corrects a keyword, a subnet's host bits, and `tcp/80`. Other words stay.
+/// Corrects one word: replaces a keyword's synonym, clears a subnet's host bits, and turns `tcp/80`
+/// into `80/tcp`. Other words only lose their quotes and, except for `net:NAME`, become lower case.
 fn correct_keyword_subnet_or_port(written: &str) -> String {
     let written = written.trim_matches(['"', '\'']);
     let lower = written.to_ascii_lowercase();
+
     if let Some(keyword) = keyword_for_synonym_or_typo(&lower) {
         return keyword.to_owned();
     }
     if let Some(subnet) = parse_subnet_lenient(&lower) {
-        let first = ipnetwork::IpNetwork::new(subnet.network(), subnet.prefix());
-        return format_subnet(first.unwrap_or(subnet));
+        let without_host_bits = ipnetwork::IpNetwork::new(subnet.network(), subnet.prefix());
+        return format_subnet(without_host_bits.unwrap_or(subnet));
     }
+
     match lower.split_once(['/', ':']) {
         Some((protocol @ ("tcp" | "udp"), port)) => format!("{port}/{protocol}"),
         Some(("net", _)) => written.to_owned(),
@@ -33,129 +38,157 @@ fn correct_keyword_subnet_or_port(written: &str) -> String {
     }
 }
 
-/// Adds the entries for the words between two commas. `carried` are the ports of the texts before, which had no
-/// client. None unless each word has a certain place.
+/// Appends to `entries` the corrected entries for the `text` between two commas. `carried_ports`
+/// holds the ports of earlier parts that named no client. Returns `None` if the role of any word is
+/// uncertain.
 fn push_corrected_inbound_entries(
     text: &str,
-    carried: &mut Vec<String>,
-    all: &mut Vec<String>,
+    carried_ports: &mut Vec<String>,
+    entries: &mut Vec<String>,
 ) -> Option<()> {
-    let mut ports = std::mem::take(carried);
+    let mut ports = std::mem::take(carried_ports);
     let mut clients = Vec::new();
     let mut has_from = false;
     let words = Vec::from_iter(
         text.split_ascii_whitespace()
             .map(correct_keyword_subnet_or_port),
     );
-    let mut end = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
-        let [ports, clients] = [ports, clients].map(|it| std::mem::take(it).join(" "));
-        all.push(format!("{ports} from {clients}"));
+
+    let mut finish_entry = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
+        let [ports, clients] = [ports, clients].map(|list| std::mem::take(list).join(" "));
+        entries.push(format!("{ports} from {clients}"));
     };
+
     for word in &words {
-        let is_near = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
+        let resembles_from = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
         let pair = word.split_once(':');
         match pair.filter(|(first, port)| *first != "net" && PortRange::looks_like_ports(port)) {
-            _ if word == "from" || is_near && !ports.is_empty() && clients.is_empty() => {
-                // A word before `from` that is no port, such as `icmp`, was meant to narrow the entry.
-                has_from = (clients.is_empty() && !has_from).then_some(true)?;
+            _ if word == "from" || resembles_from && !ports.is_empty() && clients.is_empty() => {
+                // Give up on a second `from`, or if a word before `from` is not a port: a word such
+                // as `icmp` was meant to narrow the entry.
+                if !clients.is_empty() || has_from {
+                    return None;
+                }
+                has_from = true;
             }
             _ if word == "watch" => {}
-            // `8080:80` has the published port first.
+            // In `8080:80`, the first port is the published host port, and the list needs the
+            // container's port.
             Some((first, port)) if PortRange::looks_like_ports(first) && clients.is_empty() => {
                 ports.push(port.to_owned());
             }
-            Some((client, port)) if words.iter().all(|it| it.contains(':')) && ports.is_empty() => {
-                end(&mut vec![port.to_owned()], &mut vec![client.to_owned()]);
+            Some((client, port))
+                if words.iter().all(|word| word.contains(':')) && ports.is_empty() =>
+            {
+                finish_entry(&mut vec![port.to_owned()], &mut vec![client.to_owned()]);
             }
             Some(_) => return None,
             None if !PortRange::looks_like_ports(word) => clients.push(word.clone()),
             None if clients.is_empty() && !has_from => ports.push(word.clone()),
             // A comma is missing, as in `22 from lan 443 from any`.
             None if has_from && !ports.is_empty() && !clients.is_empty() => {
-                end(&mut ports, &mut clients);
+                finish_entry(&mut ports, &mut clients);
                 (ports, has_from) = (vec![word.clone()], false);
             }
             None if words.len() == 2 && ports.is_empty() && !has_from => ports.push(word.clone()),
             None => return None,
         }
     }
+
     match (&ports[..], &clients[..]) {
         (_, []) if has_from => return None,
         // In `80, 443 from any`, the first port belongs to the next entry.
-        (_, []) => *carried = ports,
-        ([], [only]) if only == "none" => all.push(only.clone()),
-        // `ping anywhere` and `http all` name a kind of traffic.
+        (_, []) => *carried_ports = ports,
+        ([], [only]) if only == "none" => entries.push(only.clone()),
+        // In `ping anywhere` or `http all`, the first word is a kind of traffic and not a client,
+        // so make no guess.
         ([], [_, _, ..]) if !has_from => return None,
-        _ => end(&mut ports, &mut clients),
+        _ => finish_entry(&mut ports, &mut clients),
     }
-    all.extend(words.into_iter().find(|word| word == "watch"));
+
+    entries.extend(words.into_iter().find(|word| word == "watch"));
     Some(())
 }
 
 pub(super) fn corrected_inbound_list(entries: &[&str]) -> Option<String> {
-    let mut all = Vec::new();
-    let mut carried = Vec::new();
+    let mut corrected = Vec::new();
+    let mut carried_ports = Vec::new();
     for text in entries.iter().flat_map(|entry| entry.split(';')) {
-        push_corrected_inbound_entries(text, &mut carried, &mut all)?;
+        push_corrected_inbound_entries(text, &mut carried_ports, &mut corrected)?;
     }
-    carried.is_empty().then(|| all.join(", "))
+    carried_ports.is_empty().then(|| corrected.join(", "))
 }
 
 pub(super) fn corrected_outbound_list(entries: &[&str]) -> Option<String> {
-    // Each destination with its ports.
-    let mut all: Vec<(String, Option<String>)> = Vec::new();
+    // The corrected entries, each as a destination with its ports.
+    let mut corrected: Vec<(String, Option<String>)> = Vec::new();
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
+
     // In `443 to api.example.com`, the port belongs to the destination after it.
-    for at in 2..words.len() {
-        if words[at - 1] == "to" && PortRange::looks_like_ports(words[at - 2]) {
-            words.swap(at - 2, at);
+    for index in 2..words.len() {
+        if words[index - 1] == "to" && PortRange::looks_like_ports(words[index - 2]) {
+            words.swap(index - 2, index);
         }
     }
+
     let mut has_loose_port = false;
     for entry in words {
         let entry = entry.trim_matches(['"', '\'']).to_ascii_lowercase();
-        let (rest, usual) = match entry.split_once("://") {
-            Some(("https" | "wss", rest)) => (rest.split('/').next(), Some("443")),
-            Some(("http" | "ws", rest)) => (rest.split('/').next(), Some("80")),
+        let (authority, scheme_port) = match entry.split_once("://") {
+            Some(("https" | "wss", authority)) => (authority.split('/').next(), Some("443")),
+            Some(("http" | "ws", authority)) => (authority.split('/').next(), Some("80")),
             _ => (None, None),
         };
-        let (to, ports) = split_host_and_ports(rest.unwrap_or(&entry));
-        let ports = ports.or(usual).map(correct_keyword_subnet_or_port);
-        // `api.example.com :443` is the same as without the colon.
-        let to = ports
+        let (destination, ports) = split_host_and_ports(authority.unwrap_or(&entry));
+        let ports = ports.or(scheme_port).map(correct_keyword_subnet_or_port);
+
+        // In `api.example.com :443`, treat the word `:443` like the bare port `443`.
+        let destination = ports
             .as_deref()
-            .filter(|_| to.is_empty())
-            .unwrap_or(to)
+            .filter(|_| destination.is_empty())
+            .unwrap_or(destination)
             .to_owned();
-        let to = to.as_str();
-        has_loose_port |= PortRange::looks_like_ports(to);
-        match all.last_mut() {
-            _ if matches!(to, "" | "to") => {}
-            Some((_, own @ None)) if PortRange::looks_like_ports(to) => *own = Some(to.to_owned()),
-            Some((before, _)) if PortRange::looks_like_ports(to) => {
-                let again = (before.clone(), Some(to.to_owned()));
-                all.push(again);
+        let destination = destination.as_str();
+
+        has_loose_port |= PortRange::looks_like_ports(destination);
+        match corrected.last_mut() {
+            _ if matches!(destination, "" | "to") => {}
+            Some((_, last_ports @ None)) if PortRange::looks_like_ports(destination) => {
+                *last_ports = Some(destination.to_owned());
             }
-            // A guess must not open a port to everywhere.
-            None if PortRange::looks_like_ports(to) => return None,
-            _ if to.len() > 1 && to.starts_with(['.', '*']) => {
-                all.push((format!("*.{}", to.trim_start_matches(['.', '*'])), ports));
+            Some((previous_destination, _)) if PortRange::looks_like_ports(destination) => {
+                let extra_entry = (previous_destination.clone(), Some(destination.to_owned()));
+                corrected.push(extra_entry);
             }
-            _ => all.push((correct_keyword_subnet_or_port(to), ports)),
+            // Make no guess for a port without a destination, which would open that port to every
+            // destination.
+            None if PortRange::looks_like_ports(destination) => return None,
+            _ if destination.len() > 1 && destination.starts_with(['.', '*']) => {
+                corrected.push((
+                    format!("*.{}", destination.trim_start_matches(['.', '*'])),
+                    ports,
+                ));
+            }
+            _ => corrected.push((correct_keyword_subnet_or_port(destination), ports)),
         }
     }
-    // In `443 to a.example b.example`, the port may be meant for both.
+
+    // In `443 to a.example b.example`, the port may be meant for both destinations, so make no
+    // guess.
     if has_loose_port
-        && all
+        && corrected
             .iter()
-            .any(|(to, ports)| ports.is_none() && to != "watch")
+            .any(|(destination, ports)| ports.is_none() && destination != "watch")
     {
         return None;
     }
-    let text = |(to, ports): (String, Option<String>)| match ports {
-        Some(ports) if to.contains(':') => format!("[{to}]:{ports}"),
-        Some(ports) => format!("{to}:{ports}"),
-        None => to,
+
+    let format_entry = |(destination, ports): (String, Option<String>)| match ports {
+        Some(ports) if destination.contains(':') => format!("[{destination}]:{ports}"),
+        Some(ports) => format!("{destination}:{ports}"),
+        None => destination,
     };
-    Some(crate::join_with_commas(all.into_iter().map(text)))
+    Some(crate::join_with_commas(
+        corrected.into_iter().map(format_entry),
+    ))
 }

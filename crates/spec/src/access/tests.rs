@@ -1,3 +1,5 @@
+//! Tests of parsing, correcting, linting and intersecting access lists.
+
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
 
@@ -6,7 +8,7 @@ use crate::PortProtocol;
 use netpipe_base::ErrorKind;
 use netpipe_fuzz::{ValueGenerator, assert_error_printable};
 
-/// A list as it is written | as it is printed.
+/// Rows of `input | canonical form` for inbound lists.
 const INBOUND_SAMPLES: &str = "\
 443 from any, 8080 from lan host | 443 from any, 8080 from lan host
 80/TCP  53/udp 8000-8099 FROM Api net:Shop | 80 53/udp 8000-8099 from api net:Shop
@@ -23,7 +25,7 @@ internet lan:53/udp any:123/udp | internet, lan:53/udp, any:123/udp
 watch | watch
 none | none";
 
-/// A mistyped list | the corrected one.
+/// Rows of `invalid list | suggested correction` for inbound lists.
 const INBOUND_MISTAKES: &str = "\
 80, 443 from any | 80 443 from any
 5432 form api | 5432 from api
@@ -70,24 +72,26 @@ fn lists_are_printed_in_one_spelling() {
             printed
         );
     }
+
     let lines: InboundList = "80 from a\r\n81 from b\n".parse().unwrap();
     assert_eq!(lines.to_string(), "80 from a, 81 from b");
 }
 
 #[test]
 fn a_mistake_is_answered_with_the_corrected_list() {
-    for (written, meant) in split_table_rows(INBOUND_MISTAKES) {
+    for (written, intended) in split_table_rows(INBOUND_MISTAKES) {
         let hints = parse_error_hints::<InboundList>(written);
-        assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
+        assert!(hints.contains(&format!("mean `{intended}`?")), "{hints}");
     }
-    for (written, meant) in split_table_rows(OUTBOUND_MISTAKES) {
+    for (written, intended) in split_table_rows(OUTBOUND_MISTAKES) {
         let hints = parse_error_hints::<OutboundList>(written);
-        assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
+        assert!(hints.contains(&format!("mean `{intended}`?")), "{hints}");
     }
-    for inside in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
+
+    for tenant_destination in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
         assert!(
-            parse_error_hints::<OutboundList>(inside).contains("`in`"),
-            "{inside}"
+            parse_error_hints::<OutboundList>(tenant_destination).contains("`in`"),
+            "{tenant_destination}"
         );
     }
     for negated in ["no internet", "internet except lan", "none internet"] {
@@ -96,6 +100,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
             "{negated}"
         );
     }
+
     for range in ["192.0.2.4-192.0.2.9", "192.0.2.4-9:443"] {
         assert!(
             parse_error_hints::<OutboundList>(range).contains("subnet"),
@@ -104,6 +109,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         assert!(OutboundList::parse_lenient(range).is_ok());
     }
     assert!("192.0.2.4-web.example".parse::<OutboundList>().is_ok());
+
     for bad in [
         "",
         " , ",
@@ -129,15 +135,27 @@ fn a_mistake_is_answered_with_the_corrected_list() {
 
 #[test]
 fn a_list_past_the_limits_is_refused() {
-    let many = |count, entry: fn(usize) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
-    let pair = |nth| format!("{nth} from a b");
-    assert!(many(32, pair).parse::<InboundList>().is_ok());
-    assert!(many(33, pair).parse::<InboundList>().is_err());
-    let name = |nth| format!("n{nth}.example");
-    assert!(many(64, name).parse::<OutboundList>().is_ok());
-    assert!(many(65, name).parse::<OutboundList>().is_err());
-    // This text fits, but its print has a space after each comma.
-    let long = many(64, |nth| format!("n{nth:058}.com"));
+    let numbered_list =
+        |count, entry: fn(usize) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
+    let two_clients = |index| format!("{index} from a b");
+    assert!(
+        numbered_list(32, two_clients)
+            .parse::<InboundList>()
+            .is_ok()
+    );
+    assert!(
+        numbered_list(33, two_clients)
+            .parse::<InboundList>()
+            .is_err()
+    );
+
+    let name = |index| format!("n{index}.example");
+    assert!(numbered_list(64, name).parse::<OutboundList>().is_ok());
+    assert!(numbered_list(65, name).parse::<OutboundList>().is_err());
+
+    // This input is within the limit, but its printed form is not, because printing adds a space
+    // after each comma.
+    let long = numbered_list(64, |index| format!("n{index:058}.com"));
     assert!(long.len() <= MAX_LIST_BYTES && long.parse::<OutboundList>().is_err());
 }
 
@@ -145,9 +163,10 @@ fn a_list_past_the_limits_is_refused() {
 fn a_wildcard_covers_only_names_below_its_domain() {
     let list: OutboundList = "example.com *.example.com".parse().unwrap();
     let covers = |name| {
-        let covers = |it: &OutboundEntry| matches!(&it.to, OutboundDestination::Domain(own) if own.matches_name(name));
-        Vec::from_iter(list.entries.iter().map(covers))
+        let entry_covers = |entry: &OutboundEntry| matches!(&entry.to, OutboundDestination::Domain(pattern) if pattern.matches_name(name));
+        Vec::from_iter(list.entries.iter().map(entry_covers))
     };
+
     assert_eq!(covers("example.com"), [true, false]);
     assert_eq!(covers("a.b.example.com"), [false, true]);
     for other in ["badexample.com", "example.com.evil", ".example.com", "com"] {
@@ -155,7 +174,8 @@ fn a_wildcard_covers_only_names_below_its_domain() {
     }
 }
 
-/// A text is a list whose print means the same, or gets a short error whose correction is a list.
+/// Asserts that `text` either parses to a list that round-trips, or fails with a short error whose
+/// suggested correction is a valid list.
 fn assert_round_trip_or_error<E: AccessEntryGrammar + Debug>(text: &str)
 where
     AccessList<E>: FromStr<Err = Error> + Display,
@@ -171,8 +191,8 @@ where
             assert_error_printable(&error);
             assert!(error.to_string().len() + error.hints().concat().len() < 2048);
             let last = error.hints().last().unwrap();
-            if let Some(meant) = last.strip_prefix("did you mean `") {
-                meant
+            if let Some(intended) = last.strip_prefix("did you mean `") {
+                intended
                     .strip_suffix("`?")
                     .unwrap()
                     .parse::<AccessList<E>>()
@@ -203,13 +223,13 @@ fn any_text_is_a_list_or_a_plain_error() {
 }
 
 fn arbitrary_port_range(generator: &mut ValueGenerator<'_>) -> PortRange {
-    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(generator.gen_byte_array()).max(1));
+    let [a, b] = [(); 2].map(|()| u16::from_le_bytes(generator.gen_byte_array()).max(1));
     PortRange {
-        first: one.min(other),
+        first: a.min(b),
         last: if generator.gen_bool() {
-            one.max(other)
+            a.max(b)
         } else {
-            one.min(other)
+            a.min(b)
         },
         protocol: generator.pick_one(&PortProtocol::ALL),
     }
@@ -223,47 +243,54 @@ fn arbitrary_subnet(generator: &mut ValueGenerator<'_>) -> IpNetwork {
 
 #[test]
 fn each_entry_is_read_back_from_its_print() {
-    netpipe_fuzz::fuzz_generated(1000, &|draw| {
-        let name = |generator: &mut ValueGenerator<'_>| {
+    netpipe_fuzz::fuzz_generated(1000, &|generator| {
+        let arbitrary_name = |generator: &mut ValueGenerator<'_>| {
             format!("x{}", generator.gen_string(20, "abc019_-"))
         };
-        let who = |generator: &mut ValueGenerator<'_>| match generator.gen_below(7) {
+        let arbitrary_source = |generator: &mut ValueGenerator<'_>| match generator.gen_below(7) {
             0 => InboundSource::Subnet(arbitrary_subnet(generator)),
-            1 => InboundSource::Network(name(generator).parse().unwrap()),
-            2 => InboundSource::Name(name(generator).parse().unwrap()),
-            nth => [
+            1 => InboundSource::Network(arbitrary_name(generator).parse().unwrap()),
+            2 => InboundSource::Name(arbitrary_name(generator).parse().unwrap()),
+            index => [
                 InboundSource::Any,
                 InboundSource::Lan,
                 InboundSource::Internet,
                 InboundSource::Host,
-            ][nth - 3]
+            ][index - 3]
                 .clone(),
         };
+
         let entries = vec![InboundEntry {
-            ports: draw.gen_vec(4, arbitrary_port_range),
-            from: [vec![who(draw)], draw.gen_vec(4, who)].concat(),
+            ports: generator.gen_vec(4, arbitrary_port_range),
+            from: [
+                vec![arbitrary_source(generator)],
+                generator.gen_vec(4, arbitrary_source),
+            ]
+            .concat(),
         }];
-        let watch = draw.gen_bool();
+        let watch = generator.gen_bool();
         let list = InboundList {
             watch,
             ..InboundList::from_entries(entries)
         };
         assert_eq!(list.to_string().parse::<InboundList>().unwrap(), list);
 
-        let to = match draw.gen_below(5) {
-            0 => OutboundDestination::Subnet(arbitrary_subnet(draw)),
+        let to = match generator.gen_below(5) {
+            0 => OutboundDestination::Subnet(arbitrary_subnet(generator)),
             1 => OutboundDestination::Domain(DomainPattern {
-                name: format!("{}.com", name(draw)).parse().unwrap(),
-                is_wildcard: draw.gen_bool(),
+                name: format!("{}.com", arbitrary_name(generator))
+                    .parse()
+                    .unwrap(),
+                is_wildcard: generator.gen_bool(),
             }),
-            nth => [
+            index => [
                 OutboundDestination::Any,
                 OutboundDestination::Lan,
                 OutboundDestination::Internet,
-            ][nth - 2]
+            ][index - 2]
                 .clone(),
         };
-        let ports = draw.gen_option(arbitrary_port_range);
+        let ports = generator.gen_option(arbitrary_port_range);
         let entries = vec![OutboundEntry { to, ports }];
         let list = OutboundList {
             watch,
@@ -290,7 +317,8 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
             "{text}"
         );
     }
-    for (text, doubt) in [
+
+    for (text, expected_warning) in [
         ("5432 from api, worker", "`worker` may connect to all ports"),
         ("80 from api and web", "`and` is no keyword"),
         ("false", "`false` is no keyword"),
@@ -300,32 +328,38 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         ("80 from drop net:shop", "`drop` excludes nobody"),
         ("block api", "put such a name last"),
     ] {
-        let found = text
+        let warnings = text
             .parse::<InboundList>()
             .unwrap()
             .lint_warnings()
             .concat();
         assert!(
-            found.contains(doubt) && found.is_empty() == doubt.is_empty(),
-            "{text}: {found}"
+            warnings.contains(expected_warning)
+                && warnings.is_empty() == expected_warning.is_empty(),
+            "{text}: {warnings}"
         );
     }
 }
 
 fn suggested_correction<E: AccessEntryGrammar + Debug>(text: &str) -> Option<AccessList<E>> {
     let error = text.parse::<AccessList<E>>().err()?;
-    let meant = error.hints().last()?.strip_prefix("did you mean `")?;
-    meant.strip_suffix("`?")?.parse().ok()
+    let intended = error.hints().last()?.strip_prefix("did you mean `")?;
+    intended.strip_suffix("`?")?.parse().ok()
 }
 
-/// Whether each entry of `list` allows only traffic that one of `meant` allows.
-fn is_subset_of<E: AccessEntryGrammar>(list: &[E], meant: &[E]) -> bool {
-    let is_covered = |one: &E| meant.iter().any(|it| one.intersection(it).contains(one));
+/// Returns whether each entry of `list` allows only traffic that some entry of `intended` allows.
+fn is_subset_of<E: AccessEntryGrammar>(list: &[E], intended: &[E]) -> bool {
+    let is_covered = |entry: &E| {
+        intended
+            .iter()
+            .any(|intended_entry| entry.intersection(intended_entry).contains(entry))
+    };
     list.iter().all(is_covered)
 }
 
-/// Each entry is meant for the clients and ports that its text has. One that names other traffic, or excludes
-/// somebody, is meant for no port of a list.
+/// Builds lists from templates, where `P` is a port and `C` a client. A template marked `true`
+/// intends to allow that client on that port. A template marked `false` names other traffic or
+/// excludes a client, and so intends to allow nothing.
 #[test]
 fn no_suggestion_for_in_allows_more_than_was_meant() {
     const ENTRY_TEMPLATES: [(&str, bool); 19] = [
@@ -349,45 +383,51 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
         ("P from nobody", false),
         ("P from !C", false),
     ];
-    let count = std::sync::atomic::AtomicUsize::new(0);
-    netpipe_fuzz::fuzz_generated(20_000, &|draw| {
+
+    let suggestion_count = std::sync::atomic::AtomicUsize::new(0);
+    netpipe_fuzz::fuzz_generated(20_000, &|generator| {
         let mut text = String::new();
-        let mut meant = Vec::new();
-        for _ in 0..=draw.gen_below(3) {
-            let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
-            let port = draw.pick_one(&["22", "443", "5432"]);
-            let (typed, client) = draw.pick_one(&[
+        let mut intended = Vec::new();
+        for _ in 0..=generator.gen_below(3) {
+            let (template, allows) = generator.pick_one(&ENTRY_TEMPLATES);
+            let port = generator.pick_one(&["22", "443", "5432"]);
+            let (typed, client) = generator.pick_one(&[
                 ("api", "api"),
                 ("lan", "lan"),
                 ("any", "any"),
                 ("all", "any"),
             ]);
-            // Without a separator, only whole entries can be told apart.
-            let is_whole = form == ENTRY_TEMPLATES[0].0
+            // Without a separator, only two complete `PORT from CLIENT` entries can be told apart.
+            let may_omit_separator = template == ENTRY_TEMPLATES[0].0
                 && text
                     .split([',', ';', '\n'])
                     .next_back()
-                    .is_some_and(|it| it.contains("2 from a"));
-            let sign = draw.pick_one(&[", ", "; ", "\n", if is_whole { " " } else { "," }]);
-            text += &format!("{sign}{}", form.replace('P', port).replace('C', typed));
+                    .is_some_and(|entry| entry.contains("2 from a"));
+            let separator =
+                generator.pick_one(&[", ", "; ", "\n", if may_omit_separator { " " } else { "," }]);
+            text += &format!(
+                "{separator}{}",
+                template.replace('P', port).replace('C', typed)
+            );
             let entry: InboundList = format!("{port} from {client}").parse().unwrap();
-            meant.extend(entry.entries.into_iter().filter(|_| allows));
+            intended.extend(entry.entries.into_iter().filter(|_| allows));
         }
+
         if let Some(list) = suggested_correction::<InboundEntry>(&text) {
-            count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let each = list.entries.iter().flat_map(|it| {
-                it.from.iter().map(|who| InboundEntry {
-                    ports: it.ports.clone(),
-                    from: vec![who.clone()],
+            suggestion_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let single_client_entries = list.entries.iter().flat_map(|entry| {
+                entry.from.iter().map(|source| InboundEntry {
+                    ports: entry.ports.clone(),
+                    from: vec![source.clone()],
                 })
             });
             assert!(
-                !list.watch && is_subset_of(&Vec::from_iter(each), &meant),
+                !list.watch && is_subset_of(&Vec::from_iter(single_client_entries), &intended),
                 "`{text}` gets `{list}`"
             );
         }
     });
-    assert!(count.into_inner() > 100);
+    assert!(suggestion_count.into_inner() > 100);
 }
 
 #[test]
@@ -407,30 +447,32 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
         ("not D:P", false),
         ("!D", false),
     ];
-    netpipe_fuzz::fuzz_generated(20_000, &|draw| {
+    netpipe_fuzz::fuzz_generated(20_000, &|generator| {
         let mut text = Vec::new();
-        let mut meant = Vec::new();
-        for _ in 0..=draw.gen_below(3) {
-            let (form, allows) = draw.pick_one(&ENTRY_TEMPLATES);
-            let port = draw.pick_one(&["22", "443"]);
-            let (typed, to) = draw.pick_one(&[
+        let mut intended = Vec::new();
+        for _ in 0..=generator.gen_below(3) {
+            let (template, allows) = generator.pick_one(&ENTRY_TEMPLATES);
+            let port = generator.pick_one(&["22", "443"]);
+            let (typed, to) = generator.pick_one(&[
                 ("a.example", "a.example"),
                 ("lan", "lan"),
                 ("all", "any"),
                 (".b.example", "*.b.example"),
             ]);
             text.push(
-                form.replace('P', port)
+                template
+                    .replace('P', port)
                     .replace('D', typed)
                     .replace('E', "e.example"),
             );
             let entries: OutboundList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
-            meant.extend(entries.entries.into_iter().filter(|_| allows));
+            intended.extend(entries.entries.into_iter().filter(|_| allows));
         }
+
         let text = text.join(", ");
         if let Some(list) = suggested_correction::<OutboundEntry>(&text) {
             assert!(
-                is_subset_of(&list.entries, &meant),
+                is_subset_of(&list.entries, &intended),
                 "`{text}` gets `{list}`"
             );
         }
@@ -439,16 +481,17 @@ fn no_suggestion_for_out_allows_more_than_was_meant() {
 
 #[test]
 fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
-    fn narrowed_list_text<E: AccessEntryGrammar>(own: &str, replaced: &str) -> String {
-        let own = AccessList::<E> {
+    fn narrowed_list_text<E: AccessEntryGrammar>(image_list: &str, replaced: &str) -> String {
+        let image_list = AccessList::<E> {
             only_narrows: true,
-            ..own.parse().unwrap()
+            ..image_list.parse().unwrap()
         };
-        AccessList::effective_list(Some(&own), replaced.parse().ok().as_ref())
+        AccessList::effective_list(Some(&image_list), replaced.parse().ok().as_ref())
             .unwrap()
             .to_string()
     }
-    for (own, replaced, both) in [
+
+    for (image_list, replaced, expected) in [
         ("none", "", "none"),
         ("any", "80 from proxy", "80 from proxy"),
         ("watch", "none", "none"),
@@ -461,9 +504,13 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         ),
         ("81 from any", "80 from any", "none"),
     ] {
-        assert_eq!(narrowed_list_text::<InboundEntry>(own, replaced), both);
+        assert_eq!(
+            narrowed_list_text::<InboundEntry>(image_list, replaced),
+            expected
+        );
     }
-    for (own, replaced, both) in [
+
+    for (image_list, replaced, expected) in [
         ("any", "internet", "internet"),
         (
             "*.a.example, nas.example",
@@ -472,7 +519,10 @@ fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
         ),
         ("x.a.example:80, a.example", "*.a.example", "x.a.example:80"),
     ] {
-        assert_eq!(narrowed_list_text::<OutboundEntry>(own, replaced), both);
+        assert_eq!(
+            narrowed_list_text::<OutboundEntry>(image_list, replaced),
+            expected
+        );
     }
 }
 
@@ -482,19 +532,26 @@ fn containers_that_start_together_get_no_client_and_lose_no_destination() {
         inbound: inbound.parse().ok(),
         outbound: outbound.parse().ok(),
     };
-    let text = |all: &[AccessLists]| {
-        let AccessLists { inbound, outbound } = AccessLists::provisional_for_starting(all);
+    let provisional_text = |candidates: &[AccessLists]| {
+        let AccessLists { inbound, outbound } = AccessLists::provisional_for_starting(candidates);
         [
-            inbound.map(|it| it.to_string()),
-            outbound.map(|it| it.to_string()),
+            inbound.map(|list| list.to_string()),
+            outbound.map(|list| list.to_string()),
         ]
         .map(Option::unwrap_or_default)
         .join(" | ")
     };
+
     let db = lists("5432 from api", "none");
     let api = lists("80 from proxy", "a.example:443");
-    assert_eq!(text(std::slice::from_ref(&db)), "5432 from api | none");
-    assert_eq!(text(&[db.clone(), api]), "none | any:443, any:53/udp");
-    assert_eq!(text(&[db, lists("", "")]), "5432 from api | ");
-    assert_eq!(text(&[]), " | ");
+    assert_eq!(
+        provisional_text(std::slice::from_ref(&db)),
+        "5432 from api | none"
+    );
+    assert_eq!(
+        provisional_text(&[db.clone(), api]),
+        "none | any:443, any:53/udp"
+    );
+    assert_eq!(provisional_text(&[db, lists("", "")]), "5432 from api | ");
+    assert_eq!(provisional_text(&[]), " | ");
 }

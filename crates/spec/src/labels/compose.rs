@@ -1,4 +1,4 @@
-//! A container's part in its Compose project.
+//! Reads a container's Compose project and service from its labels.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,36 @@ use crate::{ComposeName, DnsAlias, ParsedServiceLabel};
 pub struct ComposeIdentity {
     pub project: ComposeName,
     pub service: ComposeName,
-    /// For a one-off job, the names by which access lists know its Compose service. DNS does not answer them.
+    /// For a one-off container, the names by which access lists match it: its Compose service and
+    /// the services in its label. DNS does not resolve these names to the container. Empty for
+    /// other containers.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub job_of: Vec<DnsAlias>,
-    /// Whether it can write to a volume, so that a copy on another host has other data.
+    /// Whether the container can write to a volume, in which case a copy on another host would have
+    /// different data.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_volume: bool,
 }
 
 impl ComposeIdentity {
-    pub fn parse(all: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
-        let (project, service) = compose_project_and_service(all)?;
+    pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
+        let (project, service) = compose_project_and_service(labels)?;
         let label: Option<ParsedServiceLabel> =
-            all.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
-        let backed = label
-            .iter()
-            .flat_map(|it| &it.services)
-            .map(|it| it.as_str());
-        let names = [service.as_str()]
-            .into_iter()
-            .chain(backed)
-            .filter(|_| is_one_off(all));
-        let job_of = names.filter_map(|name| name.parse().ok()).collect();
+            labels.get(SERVICE_LABEL).and_then(|text| text.parse().ok());
+
+        let job_of = if is_one_off(labels) {
+            let label_services = label
+                .iter()
+                .flat_map(|label| &label.services)
+                .map(|name| name.as_str());
+            std::iter::once(service.as_str())
+                .chain(label_services)
+                .filter_map(|name| name.parse().ok())
+                .collect()
+        } else {
+            Vec::new()
+        };
+
         Some(Self {
             project,
             service,
@@ -45,21 +53,26 @@ impl ComposeIdentity {
     }
 }
 
-/// The Compose project and service in these labels, which may be an image's.
+/// Returns the Compose project and service that the labels name. The labels may have been inherited
+/// from the image.
 pub fn compose_project_and_service(
-    all: &BTreeMap<String, String>,
+    labels: &BTreeMap<String, String>,
 ) -> Option<(ComposeName, ComposeName)> {
-    let label = |name| all.get(name)?.parse().ok();
-    label(COMPOSE_PROJECT_LABEL).zip(label(COMPOSE_SERVICE_LABEL))
+    let parse_label = |name| labels.get(name)?.parse().ok();
+    parse_label(COMPOSE_PROJECT_LABEL).zip(parse_label(COMPOSE_SERVICE_LABEL))
 }
 
-pub fn is_one_off(all: &BTreeMap<String, String>) -> bool {
-    all.get(COMPOSE_ONE_OFF_LABEL)
-        .is_some_and(|it| it == "True")
+pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
+    labels
+        .get(COMPOSE_ONE_OFF_LABEL)
+        .is_some_and(|value| value == "True")
 }
 
-/// The Compose service whose DNS name a container has. A one-off job has none.
-pub fn compose_dns_alias(all: &BTreeMap<String, String>) -> Option<DnsAlias> {
-    all.get(COMPOSE_HASH_LABEL).filter(|_| !is_one_off(all))?;
-    all.get(COMPOSE_SERVICE_LABEL)?.parse().ok()
+/// Returns the Compose service name that DNS resolves to this container. Returns `None` for a
+/// one-off container, and for a container that Compose did not create.
+pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
+    if !labels.contains_key(COMPOSE_HASH_LABEL) || is_one_off(labels) {
+        return None;
+    }
+    labels.get(COMPOSE_SERVICE_LABEL)?.parse().ok()
 }

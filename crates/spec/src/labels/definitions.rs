@@ -1,4 +1,5 @@
-//! All labels that netpipe reads, and where each of them counts. docs/reference.md shows the same table.
+//! The table of all labels that netpipe reads, and the entry points at which each takes effect.
+//! docs/reference.md shows the same table.
 
 use self::AttachEntryPointKind::{Attach, Cni, Device, DockerNetwork, Podman};
 use crate::ParsedServiceLabel;
@@ -14,15 +15,17 @@ pub const DNS_LABEL: &str = "netpipe.dns";
 pub const DISCOVERY_LABEL: &str = "netpipe.discovery";
 pub const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
 pub const COMPOSE_SERVICE_LABEL: &str = "com.docker.compose.service";
-/// `True` for a container of `docker compose run`.
+/// The label that Compose sets to `True` on a container of `docker compose run`.
 pub const COMPOSE_ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
-/// Proves that Compose has created the container. An image that Compose has built names a project and a service too.
+/// The label that proves that Compose created a container. The project and service labels are no
+/// proof, because an image built by Compose has them too.
 pub const COMPOSE_HASH_LABEL: &str = "com.docker.compose.config-hash";
 
-/// The kind of hook that a container runs, such as `pre_start`. Compose 5.3 does not set it.
+/// The label that names the hook that a container runs, such as `pre_start`. Compose 5.3 does not
+/// set this label.
 pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 
-/// A way in which a container gets a link.
+/// An entry point through which netpipe attaches a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEntryPointKind {
     DockerNetwork,
@@ -45,7 +48,7 @@ pub enum LabelValueKind {
     Addresses,
     /// `true` or `false`.
     Switch,
-    /// Whatever Compose writes.
+    /// A value that Compose sets, which netpipe does not validate.
     Compose,
 }
 
@@ -53,7 +56,7 @@ pub enum LabelValueKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImageLabelPolicy {
     Ignored,
-    /// The list can only narrow the network's default.
+    /// The label's access list can only narrow the network's default list.
     Narrows,
     Counts,
 }
@@ -88,34 +91,40 @@ const LABEL_DEFINITIONS: [(&str, LabelValueKind, ImageLabelPolicy, &[AttachEntry
 
 impl LabelDefinition {
     pub fn all() -> impl Iterator<Item = Self> + Clone {
-        let rule = |(name, grammar, from_image, entry_points)| Self {
+        let to_definition = |(name, value_kind, image_policy, entry_points)| Self {
             name,
-            grammar,
-            from_image,
+            grammar: value_kind,
+            from_image: image_policy,
             entry_points,
         };
-        LABEL_DEFINITIONS.into_iter().map(rule)
+        LABEL_DEFINITIONS.into_iter().map(to_definition)
     }
 
     pub fn find(name: &str) -> Option<Self> {
-        Self::all().find(|rule| rule.name == name)
+        Self::all().find(|definition| definition.name == name)
     }
 
-    /// The warning for this label, unless it counts at one of a container's entry points.
+    /// Returns a warning if the label takes effect at none of the container's `used` entry points.
     pub fn no_effect_warning(&self, used: &[AttachEntryPointKind]) -> Option<String> {
-        let is_ignored = !used.iter().any(|it| self.entry_points.contains(it));
-        let places = self.entry_points.iter().map(|it| match it {
-            DockerNetwork => "netpipe's Docker networks",
-            Device => "a device netpipe/net (in Podman, as an annotation)",
-            Podman => "netpipe's Podman networks",
-            Cni => "CNI",
-            Attach => "`netpipe attach`",
-        });
+        let is_ignored = !used
+            .iter()
+            .any(|entry_point| self.entry_points.contains(entry_point));
+        let supported = self
+            .entry_points
+            .iter()
+            .map(|entry_point| match entry_point {
+                DockerNetwork => "netpipe's Docker networks",
+                Device => "a device netpipe/net (in Podman, as an annotation)",
+                Podman => "netpipe's Podman networks",
+                Cni => "CNI",
+                Attach => "`netpipe attach`",
+            });
+
         let name = self.name;
         is_ignored.then(|| {
             format!(
                 "its label {name} has no effect; it works only with {}",
-                crate::join_with_commas(places)
+                crate::join_with_commas(supported)
             )
         })
     }
@@ -130,30 +139,32 @@ mod tests {
         let page = include_str!("../../../../docs/reference.md");
         let section = page
             .split("\n## ")
-            .find(|it| it.starts_with("Labels"))
+            .find(|entry_point| entry_point.starts_with("Labels"))
             .unwrap();
         let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| `")));
         assert_eq!(rows.len(), LabelDefinition::all().count());
-        for rule in LabelDefinition::all() {
+
+        for definition in LabelDefinition::all() {
             let row = rows
                 .iter()
-                .find(|row| row.starts_with(&format!("| `{}` |", rule.name)));
-            let cell = |it| {
-                if rule.entry_points.contains(it) {
+                .find(|row| row.starts_with(&format!("| `{}` |", definition.name)));
+            let table_cell = |entry_point| {
+                if definition.entry_points.contains(entry_point) {
                     "| yes "
                 } else {
                     "| no "
                 }
             };
-            let end = format!(
+
+            let expected_suffix = format!(
                 "{}| {:?} |",
-                String::from_iter(ALL_ENTRY_POINTS.iter().map(cell)),
-                rule.from_image
+                String::from_iter(ALL_ENTRY_POINTS.iter().map(table_cell)),
+                definition.from_image
             );
             assert!(
-                row.unwrap().ends_with(&end.to_lowercase()),
-                "{}: {end}",
-                rule.name
+                row.unwrap().ends_with(&expected_suffix.to_lowercase()),
+                "{}: {expected_suffix}",
+                definition.name
             );
         }
     }

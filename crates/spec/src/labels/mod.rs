@@ -17,25 +17,28 @@ use netpipe_base::{Error, Result};
 pub use compose::{ComposeIdentity, compose_dns_alias, compose_project_and_service, is_one_off};
 pub use definitions::*;
 
-/// The start of the names under which [`strip_image_labels`] keeps an image's lists.
+/// The prefix that [`strip_image_labels`] adds to the name of an access list label that may have
+/// come from the image.
 const IMAGE_LABEL_PREFIX: &str = "image:";
 
-/// A container's parsed labels. The two parts fail separately, because a mistake in the access lists must never leave
-/// the container open, while some mistakes in its services and ports are only warnings.
+/// A container's parsed labels. The access lists and the services are parsed separately: an error
+/// in the access lists must never leave the container open, while some errors in the services and
+/// ports are only warnings.
 #[derive(Debug)]
 pub struct ContainerLabels {
     pub lists: Result<AccessLists>,
     pub offer: Result<ServicesAndPorts>,
-    /// Whether the labels are meant to make the container a backend, even if `offer` is an error.
+    /// Whether the labels are meant to make the container a service backend, even if
+    /// `services_and_ports` is an error.
     pub is_backend: bool,
 }
 
 impl ContainerLabels {
-    pub fn parse(all: &BTreeMap<String, String>) -> Self {
+    pub fn parse(labels: &BTreeMap<String, String>) -> Self {
         Self {
-            lists: parse_access_lists(all),
-            offer: parse_services_and_ports(all),
-            is_backend: declares_service_backend(all),
+            lists: parse_access_lists(labels),
+            offer: parse_services_and_ports(labels),
+            is_backend: declares_service_backend(labels),
         }
     }
 }
@@ -53,8 +56,8 @@ impl ServicesAndPorts {
     }
 }
 
-/// The words that people write in place of `in` and `out`. Those of three letters or more also count with
-/// one letter wrong.
+/// The words that users mistakenly write for the `in` and `out` labels. Words of three or more
+/// letters also match with one letter wrong.
 const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
     (
         IN_LABEL,
@@ -63,136 +66,158 @@ const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
     (OUT_LABEL, "out o to egress outbound outgoing output"),
 ];
 
-/// The label that a name is, or is a mistake for. Other labels may belong to the user's own tools, so they do
-/// not fail a start.
+/// Returns `netpipe.in` or `netpipe.out` if `name` is that label or a likely misspelling of it.
+/// Other unknown labels may belong to the user's own tools, so they do not fail a container's
+/// start.
 pub fn guess_access_label_from_typo(name: &str) -> Option<&'static str> {
     const LABEL_NAMESPACE: &str = "netpipe";
     let lower: String = name.chars().take(64).collect::<String>().to_lowercase();
     let lower = lower.replace(LABEL_NAMESPACE, ".netpipe.");
-    let words = lower.split(|c: char| !c.is_alphabetic());
-    let mut words = words.filter(|word| !word.is_empty());
-    // As in `io.netpipe.in` and `netpipe.access.in`, one other word may stand before each part.
-    let mut start = words.by_ref().take(2);
-    start.find(|word| osa_distance(word, LABEL_NAMESPACE) < 2)?;
+    let mut words = lower
+        .split(|c: char| !c.is_alphabetic())
+        .filter(|word| !word.is_empty());
+
+    // Allow one extra word before `netpipe` and one before the direction, as in `io.netpipe.in` and
+    // `netpipe.access.in`.
+    let mut leading_words = words.by_ref().take(2);
+    leading_words.find(|word| osa_distance(word, LABEL_NAMESPACE) < 2)?;
+
     words.take(2).find_map(|word| {
-        let is_near = |known: &str| osa_distance(word, known) <= usize::from(known.len() > 2);
+        let resembles =
+            |spelling: &str| osa_distance(word, spelling) <= usize::from(spelling.len() > 2);
         let is_doubled = matches!(word, "inn" | "iin" | "ins");
-        let mut all = ACCESS_LABEL_MISSPELLINGS.into_iter();
-        let found = all.find(|(_, known)| known.split(' ').any(is_near));
-        found
+        ACCESS_LABEL_MISSPELLINGS
+            .into_iter()
+            .find(|(_, spellings)| spellings.split(' ').any(resembles))
             .map(|(label, _)| label)
             .or(is_doubled.then_some(IN_LABEL))
     })
 }
 
-/// The error for a label that starts like netpipe's own, and is none of them.
+/// Returns an error if `name` starts with `netpipe.` but is not one of netpipe's labels.
 fn unknown_label_error(name: &str) -> Option<Error> {
-    let start = name.get(.."netpipe.".len())?;
-    let known = LabelDefinition::all()
-        .map(|it| it.name)
+    let prefix = name.get(.."netpipe.".len())?;
+    if !prefix.eq_ignore_ascii_case("netpipe.") || LabelDefinition::find(name).is_some() {
+        return None;
+    }
+
+    let known_names = LabelDefinition::all()
+        .map(|definition| definition.name)
         .filter(|name| is_netpipe_label(name));
-    (start.eq_ignore_ascii_case("netpipe.") && LabelDefinition::find(name).is_none()).then(|| {
-        let error = Error::usage(format!(
-            "unknown netpipe label `{}`",
-            escape_and_truncate(name)
-        ));
-        error.with_hint(match find_similar_name(name, known.clone()) {
-            Some(near) => format!("did you mean `{near}`?"),
-            None => format!("the labels are {}", join_with_commas(known)),
-        })
-    })
+    let hint = match find_similar_name(name, known_names.clone()) {
+        Some(near) => format!("did you mean `{near}`?"),
+        None => format!("the labels are {}", join_with_commas(known_names)),
+    };
+
+    let error = Error::usage(format!(
+        "unknown netpipe label `{}`",
+        escape_and_truncate(name)
+    ));
+    Some(error.with_hint(hint))
 }
 
-/// Whether a label is for netpipe, even if it is mistyped.
+/// Returns whether a label is meant for netpipe, even if its name is mistyped.
 pub fn is_netpipe_label(name: &str) -> bool {
     name.starts_with("netpipe.") || is_access_list_label(name)
 }
 
-/// Whether the effect of a label depends on whether the container's image has it too.
+/// Returns whether a label is ignored or restricted when the container's image has the same label.
 pub fn is_distrusted_from_image(name: &str) -> bool {
     LabelDefinition::find(name).map_or_else(
         || is_netpipe_label(name),
-        |it| it.from_image != ImageLabelPolicy::Counts,
+        |definition| definition.from_image != ImageLabelPolicy::Counts,
     )
 }
 
-/// Refuses an unknown label, and a switch that is neither true nor false. Other values fail when they are parsed.
+/// Rejects an unknown `netpipe.` label, and a boolean label whose value is neither `true` nor
+/// `false`. Other labels' values are checked when they are parsed.
 pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
-    let is_switch =
-        LabelDefinition::find(name).is_some_and(|it| it.grammar == LabelValueKind::Switch);
-    if is_switch && !value.trim().is_empty() && parse_bool_label(value).is_none() {
-        let why = format!(
+    let is_boolean = LabelDefinition::find(name)
+        .is_some_and(|definition| definition.grammar == LabelValueKind::Switch);
+    if is_boolean && !value.trim().is_empty() && parse_bool_label(value).is_none() {
+        let message = format!(
             "label {name}: `{}` is not true or false",
             escape_and_truncate(value.trim())
         );
-        return Err(Error::usage(why));
+        return Err(Error::usage(message));
     }
+
     unknown_label_error(name).map_or(Ok(()), Err)
 }
 
-/// Keeps the labels that count at a plugin's entry point, and warns of netpipe's others. Only a mistake in an access
-/// list or in a backend's labels stays, and so fails the start.
+/// Removes the labels that have no effect at a plugin's entry point, and warns about unsupported or
+/// invalid netpipe labels. Errors in an access list or in a service backend's labels are left in
+/// place, so that they fail the container's start.
 pub fn remove_unsupported_and_warn(
-    all: &mut BTreeMap<String, String>,
-    entry: AttachEntryPointKind,
+    labels: &mut BTreeMap<String, String>,
+    entry_point: AttachEntryPointKind,
     warn: &dyn Fn(&str),
 ) {
-    let is_backend = declares_service_backend(all);
-    let is_job = is_one_off(all);
-    all.retain(|name, value| {
-        let rule = LabelDefinition::find(name);
-        let mistake = match rule.map(|it| it.grammar) {
+    let is_backend = declares_service_backend(labels);
+    let is_one_off_job = is_one_off(labels);
+
+    labels.retain(|name, value| {
+        let definition = LabelDefinition::find(name);
+        let error = match definition.map(|definition| definition.grammar) {
             _ if is_access_list_label(name) => return true,
             Some(LabelValueKind::Services) => return is_backend,
-            Some(LabelValueKind::Ports) if is_job => return false,
+            Some(LabelValueKind::Ports) if is_one_off_job => return false,
             Some(LabelValueKind::Ports) if !is_backend => parse_publish_label(value).err(),
             _ => check_known_name_and_bool_value(name, value).err(),
         };
-        let why = mistake
-            .map(|it| it.to_string())
-            .or_else(|| rule?.no_effect_warning(&[entry]));
-        why.inspect(|why| warn(why)).is_none() && rule.is_some()
+
+        let warning = error
+            .map(|error| error.to_string())
+            .or_else(|| definition?.no_effect_warning(&[entry_point]));
+        if let Some(warning) = &warning {
+            warn(warning);
+        }
+        warning.is_none() && definition.is_some()
     });
 }
 
-/// The value of a label that is true or false; none for other text.
+/// Parses a label's value as `true` or `false`, ignoring case. Returns `None` for any other text.
 pub fn parse_bool_label(text: &str) -> Option<bool> {
     text.trim().to_ascii_lowercase().parse().ok()
 }
 
-/// Whether a container's own labels ask for discovery.
-pub fn requests_discovery_api_access(all: &BTreeMap<String, String>) -> bool {
-    all.get(DISCOVERY_LABEL)
+/// Returns whether the labels include `netpipe.discovery=true`.
+pub fn requests_discovery_api_access(labels: &BTreeMap<String, String>) -> bool {
+    labels
+        .get(DISCOVERY_LABEL)
         .and_then(|text| parse_bool_label(text))
         == Some(true)
 }
 
-/// Whether discovery shows a label. The others tell of networks, ports and clients that an asker may not know.
+/// Returns whether the discovery API may show a label. Labels that name links, addresses, ports or
+/// clients are hidden, because the querying container may not be entitled to know them.
 pub fn is_label_shown_in_discovery(name: &str) -> bool {
-    let grammar = LabelDefinition::find(name).map(|it| it.grammar);
+    let value_kind = LabelDefinition::find(name).map(|definition| definition.grammar);
     !matches!(
-        grammar,
+        value_kind,
         Some(LabelValueKind::Links | LabelValueKind::Addresses | LabelValueKind::Ports)
     ) && !is_access_list_label(name)
 }
 
-/// Removes the labels that the container's image has too, because the builder of an image decides nothing on this
-/// host. The user may have set the same list, so a valid one stays as a list that only narrows.
+/// Removes the distrusted labels that the container's image has too, because an image's author must
+/// not control networking on this host. A valid access list is kept, under a prefixed name, as a
+/// list that may only narrow: the user may have set the same list.
 pub fn strip_image_labels(
-    all: &mut BTreeMap<String, String>,
-    is_images: impl Fn(&str, &str) -> bool,
+    labels: &mut BTreeMap<String, String>,
+    is_from_image: impl Fn(&str, &str) -> bool,
 ) {
-    let of_image = all.extract_if(.., |name, value| {
-        is_images(name, value) && is_distrusted_from_image(name)
+    let image_labels = labels.extract_if(.., |name, value| {
+        is_from_image(name, value) && is_distrusted_from_image(name)
     });
-    for (name, value) in Vec::from_iter(of_image) {
+
+    for (name, value) in Vec::from_iter(image_labels) {
         let narrows = LabelDefinition::find(&name)
-            .is_some_and(|it| it.from_image == ImageLabelPolicy::Narrows);
+            .is_some_and(|definition| definition.from_image == ImageLabelPolicy::Narrows);
         if narrows
             && parse_access_lists(&[(name.clone(), value.clone())].into())
-                .is_ok_and(|it| !it.is_empty())
+                .is_ok_and(|definition| !definition.is_empty())
         {
-            all.insert(format!("{IMAGE_LABEL_PREFIX}{name}"), value);
+            labels.insert(format!("{IMAGE_LABEL_PREFIX}{name}"), value);
         }
     }
 }
@@ -201,39 +226,43 @@ pub fn is_marked_as_image_label(name: &str) -> bool {
     name.starts_with(IMAGE_LABEL_PREFIX)
 }
 
-/// Whether a label gives an access list, or was meant to.
+/// Returns whether `name` is an access list label or a misspelling of such a label.
 pub fn is_access_list_label(name: &str) -> bool {
     guess_access_label_from_typo(name).is_some()
 }
 
-/// Whether these labels are meant to make their container a backend. The form `NAME:PORT` is not.
-pub fn declares_service_backend(all: &BTreeMap<String, String>) -> bool {
+/// Returns whether the labels are meant to make the container a service backend. A `NAME:PORT`
+/// entry only announces a port, and does not count.
+pub fn declares_service_backend(labels: &BTreeMap<String, String>) -> bool {
     let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
-    all.get(SERVICE_LABEL)
+    labels
+        .get(SERVICE_LABEL)
         .is_some_and(|value| value.split([',', '\n']).any(is_name))
 }
 
-/// Adds a label's ports to those that the engine publishes, which take precedence. A port on every host is
-/// never left out, so a clash with it is refused later.
-pub fn merge_published_ports(all: &mut Vec<PortMapping>, labelled: &[PortMapping]) {
-    for port in labelled {
-        let is_free = all
+/// Adds a label's ports to the ports that the engine publishes, skipping any that conflict with the
+/// engine's. A `fabric:` port is added despite a conflict, so that later validation reports the
+/// conflict.
+pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[PortMapping]) {
+    for port in label_ports {
+        let is_free = published
             .iter()
             .all(|other| other.conflicting_host_port(port).is_none());
-        if is_free || port.fabric && !all.contains(port) {
-            all.push(*port);
+        if is_free || port.fabric && !published.contains(port) {
+            published.push(*port);
         }
     }
 }
 
-/// Puts the name of a label before an error about its value.
+/// Prefixes an error about a label's value with the label's name.
 pub fn prefix_error_with_label(label: &str, error: Error) -> Error {
     error.with_prefix(&format!("label {label}"))
 }
 
-/// A mistyped label is an error, because it would leave the container open.
-fn parse_access_lists(all: &BTreeMap<String, String>) -> Result<AccessLists> {
-    for (name, value) in all
+/// Parses the `netpipe.in` and `netpipe.out` labels. A mistyped label name is an error, because
+/// ignoring the label would leave the container open.
+fn parse_access_lists(labels: &BTreeMap<String, String>) -> Result<AccessLists> {
+    for (name, value) in labels
         .iter()
         .filter(|(name, _)| !is_marked_as_image_label(name))
     {
@@ -241,19 +270,22 @@ fn parse_access_lists(all: &BTreeMap<String, String>) -> Result<AccessLists> {
             return Err(mistyped_access_label_error(name, value, label));
         }
     }
+
     Ok(AccessLists {
-        inbound: parse_access_list(all, IN_LABEL)?,
-        outbound: parse_access_list(all, OUT_LABEL)?,
+        inbound: parse_access_list(labels, IN_LABEL)?,
+        outbound: parse_access_list(labels, OUT_LABEL)?,
     })
 }
 
 fn parse_access_list<E: AccessEntryGrammar>(
-    all: &BTreeMap<String, String>,
+    labels: &BTreeMap<String, String>,
     label: &str,
 ) -> Result<Option<AccessList<E>>> {
-    let own = all.get(label).map(|text| (text, false));
-    let found = own.or_else(|| Some((all.get(&format!("{IMAGE_LABEL_PREFIX}{label}"))?, true)));
-    let read = |(text, only_narrows): (&String, _)| {
+    let container_label = labels.get(label).map(|text| (text, false));
+    let effective_label = container_label
+        .or_else(|| Some((labels.get(&format!("{IMAGE_LABEL_PREFIX}{label}"))?, true)));
+
+    let parse_label = |(text, only_narrows): (&String, _)| {
         let list = AccessList::parse_lenient(text)
             .map_err(|error| prefix_error_with_label(label, error))?;
         Ok(AccessList {
@@ -261,26 +293,33 @@ fn parse_access_list<E: AccessEntryGrammar>(
             ..list
         })
     };
-    found.map(read).transpose()
+    effective_label.map(parse_label).transpose()
 }
 
-/// A container of `docker compose run` is no backend, and does not get the ports of its service.
-fn parse_services_and_ports(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
-    let label = all.get(SERVICE_LABEL).map(|text| text.parse()).transpose();
+/// Parses the service and publish labels. If a one-off container (`docker compose run`) names
+/// services, it neither becomes a backend nor gets its service's published ports.
+fn parse_services_and_ports(labels: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
+    let label = labels
+        .get(SERVICE_LABEL)
+        .map(|text| text.parse())
+        .transpose();
     let label = label.map_err(|error| prefix_error_with_label(SERVICE_LABEL, error))?;
     let ParsedServiceLabel { services, .. } = label.unwrap_or_default();
-    if !services.is_empty() && is_one_off(all) {
+    if !services.is_empty() && is_one_off(labels) {
         return Ok(ServicesAndPorts::default());
     }
-    let ports = parse_publish_label(all.get(PUBLISH_LABEL).map_or("", String::as_str))?;
+
+    let ports = parse_publish_label(labels.get(PUBLISH_LABEL).map_or("", String::as_str))?;
     Ok(ServicesAndPorts { services, ports })
 }
 
 fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
-    let words = text.split(',').flat_map(str::split_whitespace);
-    let ports: Result<Vec<PortMapping>> = words.map(str::parse).collect();
-    let ports = ports.and_then(|all| PortMapping::validate_list(&all).map(|()| all));
-    ports.map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
+    text.split(',')
+        .flat_map(str::split_whitespace)
+        .map(str::parse)
+        .collect::<Result<Vec<PortMapping>>>()
+        .and_then(|ports| PortMapping::validate_list(&ports).map(|()| ports))
+        .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
 }
 
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
@@ -290,6 +329,7 @@ fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
         .unwrap_or_default();
     let list = inbound.map(|list| list.to_string());
     let list = list.or(outbound.map(|list| list.to_string()));
+
     let error = Error::usage(format!(
         "unknown netpipe label `{}`",
         escape_and_truncate(name)
@@ -312,6 +352,7 @@ mod tests {
         let outbound = "netpipe.out|netpipe.otu|netpipe.ou|netpipe.egress|netpipe/out| netpipe.out";
         let others = "netpipe|netpipe.attach|netpipe.address|netpipe.publish|netpipe.optional|netpipe.dns|\
                       netpipe.service|netpipe.id|netpipe.test|netpipe-test|in|traefik.ingress|in.netpipe";
+
         for (names, label) in [
             (inbound, Some(IN_LABEL)),
             (outbound, Some(OUT_LABEL)),
@@ -337,8 +378,10 @@ mod tests {
     }
 
     fn labels_from_text(text: &str) -> BTreeMap<String, String> {
-        let all = text.split('|').filter_map(|label| label.split_once('='));
-        all.map(|(key, value)| (key.into(), value.into())).collect()
+        let pairs = text.split('|').filter_map(|label| label.split_once('='));
+        pairs
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect()
     }
 
     #[test]
@@ -349,9 +392,9 @@ mod tests {
             ("a:80", false),
             ("", false),
         ] {
-            let all = labels_from_text(&format!("netpipe.service={value}"));
+            let labels = labels_from_text(&format!("netpipe.service={value}"));
             assert_eq!(
-                ContainerLabels::parse(&all).is_backend,
+                ContainerLabels::parse(&labels).is_backend,
                 is_backend,
                 "{value}"
             );
@@ -361,10 +404,11 @@ mod tests {
     #[test]
     fn a_one_off_container_offers_nothing() {
         let text = "netpipe.service=api|netpipe.publish=fabric:443:8000, 53:53/udp|com.docker.compose.oneoff=";
-        let offer = ContainerLabels::parse(&labels_from_text(&format!("{text}False")))
+        let regular = ContainerLabels::parse(&labels_from_text(&format!("{text}False")))
             .offer
             .unwrap();
-        assert_eq!((offer.services.len(), offer.ports.len()), (1, 2));
+        assert_eq!((regular.services.len(), regular.ports.len()), (1, 2));
+
         let one_off = ContainerLabels::parse(&labels_from_text(&format!("{text}True"))).offer;
         assert!(one_off.unwrap().is_empty());
     }
@@ -372,18 +416,20 @@ mod tests {
     #[test]
     fn a_job_has_the_names_of_its_service_unless_an_image_claims_that() {
         let text = "@project=shop|@service=app|@oneoff=True|netpipe.service=api";
-        let mut all = labels_from_text(&text.replace('@', "com.docker.compose."));
-        strip_image_labels(&mut all, |name, _| {
+        let mut labels = labels_from_text(&text.replace('@', "com.docker.compose."));
+
+        strip_image_labels(&mut labels, |name, _| {
             [COMPOSE_PROJECT_LABEL, COMPOSE_SERVICE_LABEL].contains(&name)
         });
         assert_eq!(
-            join_with_commas(ComposeIdentity::parse(&all, false).unwrap().job_of),
+            join_with_commas(ComposeIdentity::parse(&labels, false).unwrap().job_of),
             "app, api"
         );
-        assert_eq!(compose_dns_alias(&all), None);
-        strip_image_labels(&mut all, |_, _| true);
+        assert_eq!(compose_dns_alias(&labels), None);
+
+        strip_image_labels(&mut labels, |_, _| true);
         assert!(
-            ComposeIdentity::parse(&all, false)
+            ComposeIdentity::parse(&labels, false)
                 .unwrap()
                 .job_of
                 .is_empty()
@@ -410,13 +456,17 @@ mod tests {
                 0,
             ),
         ] {
-            let mut all = labels_from_text(text);
-            let count = std::cell::Cell::new(0);
-            remove_unsupported_and_warn(&mut all, AttachEntryPointKind::Cni, &|_| {
-                count.set(count.get() + 1);
+            let mut labels = labels_from_text(text);
+            let warning_count = std::cell::Cell::new(0);
+            remove_unsupported_and_warn(&mut labels, AttachEntryPointKind::Cni, &|_| {
+                warning_count.set(warning_count.get() + 1);
             });
+
             assert_eq!(
-                (join_with_commas(all.keys()).as_str(), count.get()),
+                (
+                    join_with_commas(labels.keys()).as_str(),
+                    warning_count.get()
+                ),
                 (kept, warnings)
             );
         }
@@ -425,11 +475,14 @@ mod tests {
     #[test]
     fn the_engines_ports_take_precedence_over_plain_ones() {
         let ports = |text: &str| -> Vec<PortMapping> {
-            text.split(' ').map(|one| one.parse().unwrap()).collect()
+            text.split(' ')
+                .map(|mapping| mapping.parse().unwrap())
+                .collect()
         };
-        let mut all = ports("80:80 443:443");
-        merge_published_ports(&mut all, &ports("80:81 82:82 fabric:443:8000"));
-        assert_eq!(all, ports("80:80 443:443 82:82 fabric:443:8000"));
+
+        let mut published = ports("80:80 443:443");
+        merge_published_ports(&mut published, &ports("80:81 82:82 fabric:443:8000"));
+        assert_eq!(published, ports("80:80 443:443 82:82 fabric:443:8000"));
     }
 
     #[test]
@@ -438,6 +491,7 @@ mod tests {
             ContainerLabels::parse(&labels_from_text("netpipe.in=none|netpipe.service=a b"));
         assert!(parsed.lists.unwrap().inbound.is_some());
         assert!(parsed.offer.is_err() && parsed.is_backend);
+
         let parsed =
             ContainerLabels::parse(&labels_from_text("netpipe.inn=none|netpipe.publish=80:80"));
         assert!(parsed.lists.is_err());

@@ -12,14 +12,14 @@ use super::PipeworkIpFamily;
 use super::dhcp::DhcpClientArgs;
 use netpipe_base::{Error, Result};
 
-/// The address of a container.
+/// The parsed ADDRESS argument of pipework.
 #[derive(Debug, Clone)]
 pub enum PipeworkAddress {
-    /// An address, or none for `0/0`; and the default gateway behind `@`.
+    /// A static address, with an optional default gateway after `@`.
     Static {
-        /// The address with the length of its prefix.
+        /// The address and its prefix length. `None` for `0/0`.
         ip: Option<IpNetwork>,
-        /// The default gateway, in whatever subnet.
+        /// The default gateway, which may be outside the address's subnet.
         gateway: Option<IpAddr>,
     },
     /// An address from a DHCP server.
@@ -27,45 +27,55 @@ pub enum PipeworkAddress {
 }
 
 impl PipeworkAddress {
-    /// Reads the word, with warnings of what has no equivalent.
+    /// Parses the ADDRESS argument. Also returns warnings about parts that netpipe has no
+    /// equivalent for.
     ///
     /// # Errors
-    /// A usage error that says what is wrong with it.
+    /// A usage error that says why the argument is invalid.
     pub(super) fn parse(
-        word: &str,
+        arg: &str,
         family: Option<PipeworkIpFamily>,
     ) -> Result<(Self, Vec<String>)> {
-        if let Some((dhcp, mut warnings)) = DhcpClientArgs::parse(word)? {
+        if let Some((dhcp, mut warnings)) = DhcpClientArgs::parse(arg)? {
             if family.is_some() {
                 warnings.push("-a is for an address, and is ignored for a DHCP client".into());
             }
             return Ok((Self::Dhcp(dhcp), warnings));
         }
-        let mut parts = word.split('@');
+
+        let mut parts = arg.split('@');
         let ip = parse_ip_with_prefix(parts.next().unwrap_or_default())?;
-        // The script takes what stands between the first two `@`.
-        let given = parts.next().filter(|text| !text.is_empty());
-        let gateway = given.map(|text| parse_gateway(text, ip)).transpose()?;
+        // As in the script, the gateway is the text between the first two `@`, and the rest is
+        // ignored.
+        let gateway_text = parts.next().filter(|text| !text.is_empty());
+        let gateway = gateway_text
+            .map(|text| parse_gateway(text, ip))
+            .transpose()?;
+
         let is_v4 = ip.map(|ip| ip.is_ipv4()).or(gateway.map(|ip| ip.is_ipv4()));
         if let (Some(family), Some(is_v4)) = (family, is_v4)
             && (family == PipeworkIpFamily::V4) != is_v4
         {
-            let (is, asked) = if is_v4 { ("IPv4", "6") } else { ("IPv6", "4") };
+            let (actual_family, requested_family) =
+                if is_v4 { ("IPv4", "6") } else { ("IPv6", "4") };
             return Err(Error::usage(format!(
-                "`{}` is {is}, and -a {asked} is given",
-                escape_and_truncate(word)
+                "`{}` is {actual_family}, and -a {requested_family} is given",
+                escape_and_truncate(arg)
             ))
             .with_hint("leave -a out: the address says which family it is of"));
         }
+
         Ok((Self::Static { ip, gateway }, Vec::new()))
     }
 }
 
-/// The address in front of `@`. `ip address` takes 0/0 too, and the kernel then adds none.
+/// Parses the address before `@`. Returns `None` for `0/0`, which `ip address` accepts without the
+/// kernel adding an address.
 fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
     if matches!(text, "0/0" | "0.0.0.0/0" | "::/0") {
         return Ok(None);
     }
+
     if !text.contains('/') {
         let text = escape_and_truncate(text);
         return Err(
@@ -79,10 +89,11 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
 
 fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
-    let what = "an IP address, so not a gateway";
+    let expected = "an IP address, so not a gateway";
     let gateway: IpAddr = text
         .parse()
-        .map_err(|_| invalid_value_error(text, what, hint))?;
+        .map_err(|_| invalid_value_error(text, expected, hint))?;
+
     check_assignable_address(IpNetwork::from(gateway))
         .map_err(|error| error.with_prefix("bad gateway"))?;
     match address {
@@ -98,13 +109,13 @@ fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     }
 }
 
-/// The route that makes a gateway reachable which is in no subnet of its link: the script
-/// adds it if `ip route get` finds no way there.
+/// Returns an on-link route to a gateway that is outside the link's subnet. The script adds this
+/// route if `ip route get` finds no route to the gateway.
 pub(super) fn onlink_route_for_gateway(
     ip: Option<IpNetwork>,
     gateway: IpAddr,
 ) -> Option<RouteSpec> {
-    let near = ip.is_some_and(|ip| ip.contains(gateway));
-    (!near && !is_ipv6_link_local(gateway))
+    let is_in_subnet = ip.is_some_and(|ip| ip.contains(gateway));
+    (!is_in_subnet && !is_ipv6_link_local(gateway))
         .then_some(RouteSpec::new(IpNetwork::from(gateway), None))
 }

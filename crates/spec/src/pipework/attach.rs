@@ -1,4 +1,5 @@
-//! A plug as pipework's words describe it, and the attachment that it is on this host.
+//! Translates the arguments of a pipework attach command into an `AttachRequest`, depending on the
+//! links that exist on this host.
 
 use std::fmt;
 
@@ -10,27 +11,27 @@ use super::address::{PipeworkAddress, onlink_route_for_gateway};
 use super::{DEFAULT_IFNAME, InterfaceOptions};
 use netpipe_base::{Error, Result};
 
-/// The interface in a container on an InfiniBand NIC, if no other is asked for: the kernel's
-/// driver is fussy about names.
+/// The default name of a container's interface on an InfiniBand NIC. It differs from the usual
+/// default, because the kernel's driver is picky about names.
 const DEFAULT_IPOIB_IFNAME: &str = "ib0";
 
-/// The first word: what of the host a container is plugged into.
+/// pipework's first argument: the host link that the container is attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostLinkArg {
-    /// By its name.
+    /// A link selected by its name.
     Name(IfName),
-    /// By its address: `mac:26:2e:71:98:60:8f`.
+    /// A NIC selected by its MAC address, as in `mac:26:2e:71:98:60:8f`.
     Nic(Mac),
 }
 
-/// The host's link of a name.
+/// The kind of link that the host has under a given name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingLinkKind {
-    /// Nothing.
+    /// No link has the name.
     Missing,
     /// A Linux bridge.
     Bridge,
-    /// A bridge of Open vSwitch.
+    /// An Open vSwitch bridge.
     Ovs,
     /// An IP-over-InfiniBand NIC.
     Infiniband,
@@ -38,7 +39,8 @@ pub enum ExistingLinkKind {
     Nic,
 }
 
-/// The parts of the request, each well-formed by itself.
+/// The parsed arguments of a pipework attach command, not yet checked against each other or the
+/// host's links.
 #[derive(Debug, Clone)]
 pub struct PipeworkAttachArgs {
     pub link: HostLinkArg,
@@ -50,13 +52,13 @@ pub struct PipeworkAttachArgs {
     vlan: Option<String>,
 }
 
-/// Resolves pipework's link argument on this host.
+/// The attach request that a pipework command line means on this host.
 #[derive(Debug, Clone)]
 pub struct TranslatedAttachRequest {
     pub request: AttachRequest,
-    /// Whether its DHCP client is to stay and renew the lease.
+    /// Whether the DHCP client keeps running to renew the lease.
     pub stays: bool,
-    /// Warnings about words without an equivalent here.
+    /// Warnings about arguments that have no effect on this kind of link.
     pub warnings: Vec<String>,
 }
 
@@ -70,12 +72,13 @@ impl fmt::Display for HostLinkArg {
 }
 
 impl PipeworkAttachArgs {
-    /// Reads the words that are not read yet: the first, and the one with MAC and VLAN.
+    /// Parses the link argument and the `MAC@VLAN` argument, and combines them with the arguments
+    /// already parsed.
     ///
     /// # Errors
-    /// A usage error that names the word.
+    /// A usage error that names the invalid argument.
     pub(super) fn parse(
-        direct: bool,
+        direct_phys: bool,
         link: &str,
         options: InterfaceOptions,
         guest: Target,
@@ -86,13 +89,16 @@ impl PipeworkAttachArgs {
             Some(mac) => HostLinkArg::Nic(mac.parse()?),
             None => HostLinkArg::Name(link.parse()?),
         };
-        // As the script has it: the VLAN stands between the first two `@`.
+
+        // As in the script, the VLAN is the text between the first two `@`, and the rest is
+        // ignored.
         let mut parts = mac.split('@');
         let mac = parts.next().filter(|text| !text.is_empty());
         let vlan = parts.next().filter(|text| !text.is_empty());
+
         Ok(Self {
             link,
-            direct,
+            direct: direct_phys,
             options,
             guest,
             address,
@@ -101,32 +107,39 @@ impl PipeworkAttachArgs {
         })
     }
 
-    /// The name of the NIC to move: with a VLAN, that link of the NIC.
+    /// Returns `<NIC>.<VLAN>`, the name of the VLAN link that `--direct-phys` with a VLAN moves.
+    /// Returns `None` without both arguments.
     fn direct_phys_vlan_ifname(&self, nic: &IfName) -> Option<IfName> {
-        let vlan = self.vlan.as_ref().filter(|_| self.direct)?;
+        if !self.direct {
+            return None;
+        }
+        let vlan = self.vlan.as_ref()?;
         format!("{nic}.{vlan}").parse().ok()
     }
 
-    /// The attachment: `name` is the link's, and `found` tells what the host has of a name.
+    /// Builds the attach request. `name` is the host link's name, and `lookup_link` reports which
+    /// kind of link the host has under a name.
     ///
     /// # Errors
-    /// A usage error if the words do not fit that kind of link; not found if there is none and
-    /// its name does not say what to make.
+    /// A usage error if the arguments do not fit the kind of link. A not-found error if the link
+    /// does not exist and its name does not imply a kind to create.
     pub fn into_attach_request(
         self,
         name: &IfName,
-        mut found: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
+        mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<TranslatedAttachRequest> {
-        let there = found(name)?;
-        let kind = self.infer_link_kind(name, there)?;
+        let existing_kind = lookup_link(name)?;
+        let kind = self.infer_link_kind(name, existing_kind)?;
         let warnings = self.ignored_arg_warnings(name, kind);
-        let own_vlan = match self
-            .direct_phys_vlan_ifname(name)
-            .filter(|_| kind == LinkKind::Phys)
-        {
-            Some(link) if found(&link)? == ExistingLinkKind::Nic => Some(link),
+        let existing_vlan_link = match self.direct_phys_vlan_ifname(name) {
+            Some(link)
+                if kind == LinkKind::Phys && lookup_link(&link)? == ExistingLinkKind::Nic =>
+            {
+                Some(link)
+            }
             _ => None,
         };
+
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
@@ -135,32 +148,39 @@ impl PipeworkAttachArgs {
             request.pid_names = self.options.local.is_none();
             request.host_ifname.clone_from(&self.options.local);
         }
+
         request.mac.clone_from(&self.mac);
-        self.set_request_vlan(&mut request, kind, own_vlan)?;
-        // Here is nowhere to allow it but by asking for a VLAN.
-        request.vlan_filtering = there == ExistingLinkKind::Bridge && request.vlan.is_some();
-        let stays = self.set_request_address(&mut request);
+        self.set_request_vlan(&mut request, kind, existing_vlan_link)?;
+        // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing bridge implies
+        // that option.
+        request.vlan_filtering =
+            existing_kind == ExistingLinkKind::Bridge && request.vlan.is_some();
+        let keeps_renewing = self.set_request_address(&mut request);
+
         Ok(TranslatedAttachRequest {
             request: request.validated()?,
-            stays,
+            stays: keeps_renewing,
             warnings,
         })
     }
 
-    /// Warnings about the words that have no effect on a link of this kind.
+    /// Returns warnings about the arguments that have no effect on a link of this kind.
     fn ignored_arg_warnings(&self, name: &IfName, kind: LinkKind) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut ignored = |what: &str, why: &str| {
-            warnings.push(format!("{what} is ignored: {why}, and `{name}` is not"));
+        let mut warn_ignored = |argument: &str, reason: &str| {
+            warnings.push(format!(
+                "{argument} is ignored: {reason}, and `{name}` is not"
+            ));
         };
+
         if self.direct && kind != LinkKind::Phys {
-            ignored("--direct-phys", "it is for a network interface");
+            warn_ignored("--direct-phys", "it is for a network interface");
         }
         if self.options.local.is_some() && !kind.has_host_end() {
-            ignored("-l", "it is for a bridge");
+            warn_ignored("-l", "it is for a bridge");
         }
         if self.vlan.is_some() && kind == LinkKind::Dummy {
-            ignored("the VLAN", "it is for a bridge or a network interface");
+            warn_ignored("the VLAN", "it is for a bridge or a network interface");
         }
         warnings
     }
@@ -173,18 +193,19 @@ impl PipeworkAttachArgs {
         }
     }
 
-    /// The kind of link it will be: by what is there, or else by the name.
-    fn infer_link_kind(&self, name: &IfName, there: ExistingLinkKind) -> Result<LinkKind> {
-        let starts = |word: &str| name.as_str().starts_with(word);
-        let kind = match there {
+    /// Chooses the link kind from the existing host link or, if there is no such link, from the
+    /// name's prefix.
+    fn infer_link_kind(&self, name: &IfName, existing_kind: ExistingLinkKind) -> Result<LinkKind> {
+        let has_prefix = |prefix: &str| name.as_str().starts_with(prefix);
+        let kind = match existing_kind {
             ExistingLinkKind::Bridge => LinkKind::Bridge,
             ExistingLinkKind::Ovs => LinkKind::Ovs,
             ExistingLinkKind::Infiniband => LinkKind::Ipoib,
             ExistingLinkKind::Nic if self.direct => LinkKind::Phys,
             ExistingLinkKind::Nic => LinkKind::Macvlan,
-            ExistingLinkKind::Missing if starts("br") => LinkKind::Bridge,
-            ExistingLinkKind::Missing if starts("ovs") => LinkKind::Ovs,
-            ExistingLinkKind::Missing if starts("dummy") => LinkKind::Dummy,
+            ExistingLinkKind::Missing if has_prefix("br") => LinkKind::Bridge,
+            ExistingLinkKind::Missing if has_prefix("ovs") => LinkKind::Ovs,
+            ExistingLinkKind::Missing if has_prefix("dummy") => LinkKind::Dummy,
             ExistingLinkKind::Missing => {
                 return Err(Error::not_found(format!(
                     "there is no link `{name}` on this host, and the name does not say which kind \
@@ -196,6 +217,7 @@ impl PipeworkAttachArgs {
                 ));
             }
         };
+
         if kind == LinkKind::Ipoib && self.mac.is_some() {
             return Err(Error::usage(format!(
                 "`{name}` is an InfiniBand interface, whose MAC cannot be set"
@@ -205,17 +227,19 @@ impl PipeworkAttachArgs {
         Ok(kind)
     }
 
-    /// Sets the VLAN, which on InfiniBand is a partition. `own_vlan` is the existing VLAN link of a NIC that moves.
+    /// Sets the request's VLAN, or on InfiniBand its partition key. `existing_vlan_link` is the
+    /// NIC's VLAN link that `--direct-phys` moves, if that link exists.
     fn set_request_vlan(
         &self,
         request: &mut AttachRequest,
         kind: LinkKind,
-        own_vlan: Option<IfName>,
+        existing_vlan_link: Option<IfName>,
     ) -> Result<()> {
         let Some(text) = &self.vlan else {
             return Ok(());
         };
-        match (kind, own_vlan) {
+
+        match (kind, existing_vlan_link) {
             (LinkKind::Dummy, _) => {}
             (LinkKind::Ipoib, _) => {
                 let key = format!("0x{text}").parse();
@@ -229,8 +253,9 @@ impl PipeworkAttachArgs {
             }
             (LinkKind::Phys, Some(vlan)) => request.link = self::build_link_spec(kind, &vlan),
             (LinkKind::Phys, _) => {
-                // The script makes that link and moves it. A passthru macvlan on it is as
-                // exclusive, has its MAC, and the link goes with it.
+                // The script would create the VLAN link and move it. A passthru macvlan on the VLAN
+                // link is equivalent: it has exclusive use of the link and shares its MAC, and the
+                // VLAN link is deleted with the macvlan.
                 request.link = self::build_link_spec(LinkKind::Macvlan, &request.link.name);
                 request.mode = Some(LinkMode::Nic(NicSubinterfaceMode::Passthru));
                 request.vlan = Some(text.parse()?);
@@ -240,7 +265,8 @@ impl PipeworkAttachArgs {
         Ok(())
     }
 
-    /// Sets addresses, gateway and DHCP client; whether the client is to stay.
+    /// Sets the request's address, gateway and DHCP options. Returns whether the DHCP client is to
+    /// keep renewing its lease.
     fn set_request_address(&self, request: &mut AttachRequest) -> bool {
         match &self.address {
             PipeworkAddress::Static { ip, gateway } => {
@@ -250,27 +276,28 @@ impl PipeworkAttachArgs {
                 }];
                 request.gateways.extend(gateway);
                 request.routes = gateway
-                    .and_then(|to| onlink_route_for_gateway(*ip, to))
+                    .and_then(|gateway| onlink_route_for_gateway(*ip, gateway))
                     .into_iter()
                     .collect();
                 false
             }
-            PipeworkAddress::Dhcp(words) => {
-                request.addresses = vec![if words.v6 {
+            PipeworkAddress::Dhcp(dhcp) => {
+                request.addresses = vec![if dhcp.v6 {
                     AddressSpec::Dhcp6
                 } else {
                     AddressSpec::Dhcp
                 }];
-                request.dhcp_client_id.clone_from(&words.options.client_id);
-                request.dhcp_hostname.clone_from(&words.options.hostname);
-                request.dhcp_timeout = words.options.timeout;
-                words.stays
+                request.dhcp_client_id.clone_from(&dhcp.options.client_id);
+                request.dhcp_hostname.clone_from(&dhcp.options.hostname);
+                request.dhcp_timeout = dhcp.options.timeout;
+                dhcp.stays
             }
         }
     }
 }
 
-/// The link as a command line would name it: its kind is said where the name does not tell.
+/// Builds the link as `netpipe attach` would name it, with an explicit kind only for `phys` and
+/// `dummy`, which the name does not imply.
 fn build_link_spec(kind: LinkKind, name: &IfName) -> LinkSpec {
     LinkSpec {
         kind: Some(kind).filter(|kind| matches!(kind, LinkKind::Phys | LinkKind::Dummy)),

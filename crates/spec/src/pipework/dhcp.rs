@@ -1,57 +1,57 @@
-//! pipework's DHCP clients: their names, and those of their options that netpipe's own client
-//! has an equivalent for.
+//! Translates pipework's DHCP client names and their options into options for netpipe's built-in
+//! client.
 
 use super::super::{
     DhcpClientId, DhcpOptions, DhcpTimeout, escape_and_truncate, parse_digits_only_number,
 };
 use netpipe_base::{Error, Result};
 
-/// A DHCP client as the command line describes it.
+/// The DHCP settings from a pipework ADDRESS argument such as `udhcpc:-f`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DhcpClientArgs {
     pub options: DhcpOptions,
-    /// Whether it stays and renews the lease: `-f`.
+    /// Whether the client keeps running to renew the lease (`-f`).
     pub stays: bool,
-    /// Whether it asks for an IPv6 address: `-6`.
+    /// Whether the client requests an IPv6 address (`-6`).
     pub v6: bool,
 }
 
-/// The clients that the script knows.
+/// The DHCP client programs that the pipework script supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DhcpClientProgram {
-    /// busybox's, on the host or, as `dhcp`, in a container.
+    /// busybox's udhcpc. pipework runs it on the host for `udhcpc`, and in a container for `dhcp`.
     Udhcpc,
-    /// That of ISC.
+    /// ISC's dhclient.
     Dhclient,
-    /// dhcpcd.
     Dhcpcd,
 }
 
-/// The meaning of an option for netpipe's client.
+/// The effect that an option of an external DHCP client has on netpipe's built-in client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DhcpOptionEffect {
-    /// Nothing: netpipe does it anyway, or it matters only for a separate process.
+    /// No effect: netpipe behaves this way anyway, or the option matters only for a separate
+    /// process.
     Nothing,
-    /// Nothing, with a value.
+    /// No effect, but the option takes a value, which must be skipped.
     NothingOf,
-    /// It stays.
+    /// Keeps the client running to renew the lease.
     Stay,
-    /// It asks for an IPv6 address.
+    /// Requests an IPv6 address.
     V6,
-    /// The host name that it sends.
+    /// Sets the host name to send to the server.
     Hostname,
     ClientId,
-    /// How many seconds it waits.
+    /// Sets how many seconds to wait for a lease.
     Timeout,
-    /// How often it asks.
+    /// Sets how many times the client sends a request.
     Tries,
-    /// How many seconds lie between.
+    /// Sets the seconds between two requests.
     Pause,
-    /// Any option of DHCP, as `hostname:web`.
+    /// Sets an arbitrary DHCP option, as in udhcpc's `-x hostname:web`.
     Any,
-    /// No equivalent.
+    /// A flag that netpipe has no equivalent for, and ignores with a warning.
     Unknown,
-    /// No equivalent, with a value.
+    /// An option with a value that netpipe has no equivalent for, and ignores with a warning.
     UnknownOf,
 }
 
@@ -62,9 +62,11 @@ impl DhcpOptionEffect {
 }
 
 impl DhcpClientProgram {
-    /// The client of that name, and whether it stays. Without `-f` none does: that of `dhcp`
-    /// goes to the background once it has a lease, which ends the container that it is the
-    /// first process of (pipework's README.md, *DHCP Options*).
+    /// Returns the client program for `name`, and whether the client keeps renewing its lease.
+    ///
+    /// Only the `-f` variants keep renewing. Even the client of `dhcp` does not: it goes to the
+    /// background once it has a lease, which stops the container in which it is the first process
+    /// (pipework's README.md, *DHCP Options*).
     fn from_name(name: &str) -> Option<(Self, bool)> {
         Some(match name {
             "dhcp" | "udhcpc" => (Self::Udhcpc, false),
@@ -77,8 +79,8 @@ impl DhcpClientProgram {
         })
     }
 
-    /// The meaning of an option of this client: busybox's networking/udhcp/dhcpc.c, dhclient(8),
-    /// dhcpcd(8).
+    /// Returns the effect of one of this client's options. Sources: busybox's
+    /// networking/udhcp/dhcpc.c, dhclient(8) and dhcpcd(8).
     fn option_effect(self, option: &str) -> DhcpOptionEffect {
         match (self, option) {
             (Self::Udhcpc, "-f" | "--foreground") => DhcpOptionEffect::Stay,
@@ -139,38 +141,40 @@ impl DhcpClientProgram {
         }
     }
 
-    /// Whether its short options may stand together, as `-fq`, and their values right behind
-    /// them, as `-t5` (getopt(3)). dhclient compares whole words.
+    /// Returns whether the client follows getopt(3), which allows combined flags such as `-fq` and
+    /// attached values such as `-t5`. dhclient only compares whole arguments.
     fn allows_combined_short_flags(self) -> bool {
         self != Self::Dhclient
     }
 }
 
-/// How often udhcpc asks, and how many seconds lie between.
+/// udhcpc's default for both the number of tries and the seconds between tries.
 const UDHCPC_DEFAULT_TRIES_AND_PAUSE: u32 = 3;
 
 impl DhcpClientArgs {
-    /// Reads the word, if it names a client; with warnings of what has no equivalent.
+    /// Parses an ADDRESS argument as `CLIENT[:OPTIONS]`. Returns the settings and warnings about
+    /// unsupported options, or `None` if the argument names no DHCP client.
     ///
     /// # Errors
-    /// A usage error for a value that netpipe's client cannot take.
-    pub(super) fn parse(word: &str) -> Result<Option<(Self, Vec<String>)>> {
-        let (name, options) = word.split_once(':').unwrap_or((word, ""));
-        let Some((client, stays)) = DhcpClientProgram::from_name(name) else {
+    /// A usage error for an option value that netpipe's client cannot accept.
+    pub(super) fn parse(arg: &str) -> Result<Option<(Self, Vec<String>)>> {
+        let (name, options) = arg.split_once(':').unwrap_or((arg, ""));
+        let Some((client, keeps_renewing)) = DhcpClientProgram::from_name(name) else {
             return Ok(None);
         };
-        let mut reader = DhcpArgParser {
+
+        let mut parser = DhcpArgParser {
             client,
             name,
             words: Self {
-                stays,
+                stays: keeps_renewing,
                 ..Self::default()
             },
             tries: (None, None),
             warnings: Vec::new(),
         };
-        reader.parse_options(options)?;
-        Ok(Some((reader.words, reader.warnings)))
+        parser.parse_options(options)?;
+        Ok(Some((parser.words, parser.warnings)))
     }
 }
 
@@ -178,75 +182,79 @@ struct DhcpArgParser<'a> {
     client: DhcpClientProgram,
     name: &'a str,
     words: DhcpClientArgs,
+    /// udhcpc's number of tries (`-t`) and seconds between tries (`-T`), where given.
     tries: (Option<u32>, Option<u32>),
     warnings: Vec<String>,
 }
 
 impl DhcpArgParser<'_> {
     fn parse_options(&mut self, options: &str) -> Result<()> {
-        let mut left = options.split_ascii_whitespace();
-        while let Some(word) = left.next() {
-            match word.strip_prefix('-') {
+        let mut remaining = options.split_ascii_whitespace();
+        while let Some(arg) = remaining.next() {
+            match arg.strip_prefix('-') {
                 Some(letters)
                     if self.client.allows_combined_short_flags() && !letters.starts_with('-') =>
                 {
-                    self.parse_combined_short_flags(letters, &mut left)?;
+                    self.parse_combined_short_flags(letters, &mut remaining)?;
                 }
                 Some(_) => {
-                    let (option, value) = match word.split_once('=') {
+                    let (option, value) = match arg.split_once('=') {
                         Some((option, value)) => (option, Some(value)),
-                        None => (word, None),
+                        None => (arg, None),
                     };
-                    let means = self.client.option_effect(option);
+                    let effect = self.client.option_effect(option);
                     let value = match value {
-                        None if means.takes_value() => left.next(),
+                        None if effect.takes_value() => remaining.next(),
                         value => value,
                     };
-                    self.apply_option(option, means, value)?;
+                    self.apply_option(option, effect, value)?;
                 }
-                None => self.add_unsupported_warning(word),
+                None => self.add_unsupported_warning(arg),
             }
         }
+
         self.set_timeout_from_retries();
         Ok(())
     }
 
-    /// Short options that stand together: the first that takes a value has the rest as it, or
-    /// else the next word.
+    /// Parses combined short flags such as `-fqH`. The first flag that takes a value uses the rest
+    /// of `letters` as its value, or else the next argument.
     fn parse_combined_short_flags<'t>(
         &mut self,
         letters: &'t str,
-        left: &mut impl Iterator<Item = &'t str>,
+        remaining: &mut impl Iterator<Item = &'t str>,
     ) -> Result<()> {
-        for (at, letter) in letters.char_indices() {
+        for (offset, letter) in letters.char_indices() {
             let option = format!("-{letter}");
-            let means = self.client.option_effect(&option);
-            if means.takes_value() {
-                let behind = letters.get(at + letter.len_utf8()..).unwrap_or_default();
-                let value = Some(behind).filter(|text| !text.is_empty());
-                return self.apply_option(&option, means, value.or_else(|| left.next()));
+            let effect = self.client.option_effect(&option);
+            if effect.takes_value() {
+                let rest = letters
+                    .get(offset + letter.len_utf8()..)
+                    .unwrap_or_default();
+                let value = Some(rest).filter(|text| !text.is_empty());
+                return self.apply_option(&option, effect, value.or_else(|| remaining.next()));
             }
-            self.apply_option(&option, means, None)?;
+            self.apply_option(&option, effect, None)?;
         }
         Ok(())
     }
 
-    fn add_unsupported_warning(&mut self, what: &str) {
+    fn add_unsupported_warning(&mut self, option: &str) {
         self.warnings.push(format!(
             "{} has `{}`, which netpipe's DHCP client has no equivalent for: it is ignored",
             self.name,
-            escape_and_truncate(what)
+            escape_and_truncate(option)
         ));
     }
 
     fn apply_option(
         &mut self,
         option: &str,
-        means: DhcpOptionEffect,
+        effect: DhcpOptionEffect,
         value: Option<&str>,
     ) -> Result<()> {
         let name = self.name;
-        let needed = || {
+        let require_value = || {
             value.ok_or_else(|| {
                 Error::usage(format!(
                     "{} of {name} needs a value",
@@ -258,33 +266,40 @@ impl DhcpArgParser<'_> {
                 ))
             })
         };
-        match means {
+
+        match effect {
             DhcpOptionEffect::Nothing => {}
             DhcpOptionEffect::NothingOf => {
-                needed()?;
+                require_value()?;
             }
             DhcpOptionEffect::Stay => self.words.stays = true,
             DhcpOptionEffect::V6 => self.words.v6 = true,
-            DhcpOptionEffect::Hostname => self.words.options.hostname = Some(needed()?.parse()?),
-            DhcpOptionEffect::ClientId => self.words.options.client_id = Some(needed()?.parse()?),
-            DhcpOptionEffect::Timeout => self.words.options.timeout = Some(needed()?.parse()?),
+            DhcpOptionEffect::Hostname => {
+                self.words.options.hostname = Some(require_value()?.parse()?)
+            }
+            DhcpOptionEffect::ClientId => {
+                self.words.options.client_id = Some(require_value()?.parse()?)
+            }
+            DhcpOptionEffect::Timeout => {
+                self.words.options.timeout = Some(require_value()?.parse()?)
+            }
             DhcpOptionEffect::Tries => {
-                self.tries.0 = Some(parse_flag_value_as_number(option, needed()?)?);
+                self.tries.0 = Some(parse_flag_value_as_number(option, require_value()?)?);
             }
             DhcpOptionEffect::Pause => {
-                self.tries.1 = Some(parse_flag_value_as_number(option, needed()?)?);
+                self.tries.1 = Some(parse_flag_value_as_number(option, require_value()?)?);
             }
-            DhcpOptionEffect::Any => self.apply_udhcpc_x_option(needed()?)?,
+            DhcpOptionEffect::Any => self.apply_udhcpc_x_option(require_value()?)?,
             DhcpOptionEffect::Unknown => self.add_unsupported_warning(option),
             DhcpOptionEffect::UnknownOf => {
-                self.add_unsupported_warning(&format!("{option} {}", needed()?));
+                self.add_unsupported_warning(&format!("{option} {}", require_value()?));
             }
         }
         Ok(())
     }
 
-    /// `-x OPTION:VALUE` of udhcpc: by name or number, decimal or hex; that of a client id is
-    /// hex digits.
+    /// Applies udhcpc's `-x OPTION:VALUE`. The option is a name, or a decimal or hex number. The
+    /// value of a client ID is in hex digits.
     fn apply_udhcpc_x_option(&mut self, text: &str) -> Result<()> {
         let (option, value) = text.split_once(':').unwrap_or((text, ""));
         match option {
@@ -297,13 +312,15 @@ impl DhcpArgParser<'_> {
         Ok(())
     }
 
-    /// So many tries with such a pause are one time to wait.
+    /// Converts udhcpc's number of tries and pause between tries into a single timeout.
     fn set_timeout_from_retries(&mut self) {
         if self.tries == (None, None) {
             return;
         }
-        let of = |given: Option<u32>| given.unwrap_or(UDHCPC_DEFAULT_TRIES_AND_PAUSE).max(1);
-        let seconds = of(self.tries.0).saturating_mul(of(self.tries.1));
+
+        let or_default =
+            |value: Option<u32>| value.unwrap_or(UDHCPC_DEFAULT_TRIES_AND_PAUSE).max(1);
+        let seconds = or_default(self.tries.0).saturating_mul(or_default(self.tries.1));
         self.words.options.timeout = Some(DhcpTimeout(seconds.min(3600)));
     }
 }
@@ -318,12 +335,15 @@ fn parse_flag_value_as_number(option: &str, text: &str) -> Result<u32> {
     })
 }
 
-/// A client id in hex digits, with colons or without.
+/// Parses a client ID written in hex digits, with or without colons.
 fn parse_hex_client_id(text: &str) -> Result<DhcpClientId> {
     if text.contains(':') || !text.is_ascii() {
         return text.parse();
     }
-    let bytes = text.as_bytes().chunks(2);
-    let pairs: Vec<_> = bytes.map(|pair| String::from_utf8_lossy(pair)).collect();
+    let pairs: Vec<_> = text
+        .as_bytes()
+        .chunks(2)
+        .map(|pair| String::from_utf8_lossy(pair))
+        .collect();
     pairs.join(":").parse()
 }

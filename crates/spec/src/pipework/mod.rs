@@ -1,4 +1,4 @@
-//! The command line of pipework, the shell script: its words, read once, as what they ask for.
+//! Parses the command line of the pipework shell script, for netpipe's pipework-compatible command.
 
 mod address;
 mod attach;
@@ -13,28 +13,28 @@ pub use dhcp::DhcpClientArgs;
 use crate::{IfName, Target, escape_and_truncate, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-/// The forms of a command line, as the script shows them, for help and hints.
+/// pipework's usage synopsis, as the script prints it, for help texts and hints.
 pub const USAGE: &str = "\
 pipework [--direct-phys] HOSTIF [-i NAME] [-l NAME] [-a FAMILY] GUEST ADDRESS/LENGTH[@GATEWAY] [MAC][@VLAN]
 pipework [--direct-phys] HOSTIF [-i NAME] [-l NAME] GUEST dhcp|udhcpc|dhclient|dhcpcd[-f][:OPTIONS] [MAC][@VLAN]
 pipework route|rule|tc GUEST ARGUMENTS
 pipework --wait [-i NAME]";
 
-/// The interface inside a container, if no other is asked for.
+/// The name of the interface inside the container, unless `-i` gives another name.
 const DEFAULT_IFNAME: &str = "eth1";
 
-/// The request in a command line.
+/// The action that a pipework command line requests.
 #[derive(Debug, Clone)]
 pub enum PipeworkAction {
     /// `--wait`: wait, inside a container, for an interface.
     Wait(IfName),
-    /// `route`, `rule`, `tc`: run a program of iproute2 in a container's network.
+    /// `route`, `rule` or `tc`: run an iproute2 command in a container's network namespace.
     Run(GuestIprouteCommand),
-    /// Plug a container into something.
+    /// Attach a container to a link on the host.
     Plug(Box<PipeworkAttachArgs>),
 }
 
-/// A program to be run in a container's network.
+/// An iproute2 command to run in a container's network namespace.
 #[derive(Debug, Clone)]
 pub struct GuestIprouteCommand {
     pub guest: Target,
@@ -42,23 +42,23 @@ pub struct GuestIprouteCommand {
     pub command: Vec<OsString>,
 }
 
-/// A command line that was read, and what of it was left out.
+/// A parsed pipework command line, with warnings about the ignored arguments.
 #[derive(Debug, Clone)]
 pub struct ParsedCommandLine {
     pub line: PipeworkAction,
-    /// Warnings about words without an equivalent.
+    /// Warnings about arguments that netpipe has no equivalent for.
     pub warnings: Vec<String>,
 }
 
-/// The words, first to last, with what was left out of them.
+/// Reads the command-line arguments in order, and collects warnings about ignored arguments.
 #[derive(Debug)]
 struct ArgReader {
     left: std::vec::IntoIter<OsString>,
     warnings: Vec<String>,
 }
 
-/// The options between the first word and the container. The script wants them in the order
-/// `-i`, `-l`, `-a`; here any order will do.
+/// The options between the first argument and GUEST. The script requires the order `-i`, `-l`,
+/// `-a`, but netpipe accepts any order.
 #[derive(Debug, Clone, Default)]
 struct InterfaceOptions {
     ifname: Option<IfName>,
@@ -66,7 +66,7 @@ struct InterfaceOptions {
     family: Option<PipeworkIpFamily>,
 }
 
-/// The family of `-a`.
+/// The address family given with `-a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PipeworkIpFamily {
     /// IPv4: `4` or `inet`.
@@ -75,30 +75,31 @@ pub enum PipeworkIpFamily {
     V6,
 }
 
-/// A usage error with the forms as its hint.
+/// Builds a usage error with pipework's synopsis as its hint.
 fn usage_error_with_synopsis(message: impl Into<String>) -> Error {
     Error::usage(message).with_hint(format!("the forms are:\n  {}", USAGE.replace('\n', "\n  ")))
 }
 
-/// Reads a command line: the words behind `pipework`.
+/// Parses the arguments that follow `pipework` on the command line.
 ///
 /// # Errors
-/// A usage error that names the word.
-pub fn parse_command_line(words: Vec<OsString>) -> Result<ParsedCommandLine> {
-    let mut words = ArgReader {
-        left: words.into_iter(),
+/// A usage error that names the invalid argument.
+pub fn parse_command_line(args: Vec<OsString>) -> Result<ParsedCommandLine> {
+    let mut reader = ArgReader {
+        left: args.into_iter(),
         warnings: Vec::new(),
     };
-    let line = parse_args_into_action(&mut words)?;
+    let action = parse_args_into_action(&mut reader)?;
     Ok(ParsedCommandLine {
-        line,
-        warnings: words.warnings,
+        line: action,
+        warnings: reader.warnings,
     })
 }
 
-/// The programs that a first word can name instead of a link.
-fn iproute_command_for(word: &str) -> Option<&'static [&'static str]> {
-    match word {
+/// Returns the iproute2 command for a first argument of `route`, `rule` or `tc`, or `None` if the
+/// argument names a link.
+fn iproute_command_for(arg: &str) -> Option<&'static [&'static str]> {
+    match arg {
         "route" => Some(&["ip", "route"]),
         "rule" => Some(&["ip", "rule"]),
         "tc" => Some(&["tc"]),
@@ -106,31 +107,35 @@ fn iproute_command_for(word: &str) -> Option<&'static [&'static str]> {
     }
 }
 
-fn parse_args_into_action(words: &mut ArgReader) -> Result<PipeworkAction> {
-    let Some(mut first) = words.next_arg()? else {
+fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
+    let Some(mut first) = reader.next_arg()? else {
         return Err(usage_error_with_synopsis("pipework needs arguments"));
     };
+
     if first == "--wait" {
-        let options = words.parse_options()?;
-        words.skip_rest_with_warnings("behind --wait");
+        let options = reader.parse_options()?;
+        reader.skip_rest_with_warnings("behind --wait");
         return Ok(PipeworkAction::Wait(
             options.ifname.map_or_else(|| DEFAULT_IFNAME.parse(), Ok)?,
         ));
     }
-    let direct = first == "--direct-phys";
-    if direct {
-        first = words.next_arg()?.ok_or_else(|| {
+
+    let direct_phys = first == "--direct-phys";
+    if direct_phys {
+        first = reader.next_arg()?.ok_or_else(|| {
             usage_error_with_synopsis("--direct-phys needs a network interface after it")
         })?;
     }
-    let options = words.parse_options()?;
-    let guest = match words.next_arg()? {
+
+    let options = reader.parse_options()?;
+    let guest = match reader.next_arg()? {
         Some(guest) if !guest.is_empty() => guest.parse()?,
         _ => return Err(usage_error_with_synopsis("no GUEST is given")),
     };
+
     if let Some(program) = iproute_command_for(&first) {
         let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
-        command.extend(words.left.by_ref());
+        command.extend(reader.left.by_ref());
         if command.len() == program.len() {
             return Err(usage_error_with_synopsis(format!(
                 "`{first}` needs arguments after GUEST"
@@ -138,31 +143,38 @@ fn parse_args_into_action(words: &mut ArgReader) -> Result<PipeworkAction> {
         }
         return Ok(PipeworkAction::Run(GuestIprouteCommand { guest, command }));
     }
-    let address = words.parse_address(options.family)?;
-    let mac = words.next_arg()?.unwrap_or_default();
-    words.skip_rest_with_warnings("after the MAC and VLAN");
+
+    let address = reader.parse_address(options.family)?;
+    let mac = reader.next_arg()?.unwrap_or_default();
+    reader.skip_rest_with_warnings("after the MAC and VLAN");
     Ok(PipeworkAction::Plug(Box::new(PipeworkAttachArgs::parse(
-        direct, &first, options, guest, address, &mac,
+        direct_phys,
+        &first,
+        options,
+        guest,
+        address,
+        &mac,
     )?)))
 }
 
 impl ArgReader {
-    /// The next word.
+    /// Returns the next argument, or `None` at the end. Fails if the argument is not UTF-8.
     fn next_arg(&mut self) -> Result<Option<String>> {
-        let Some(word) = self.left.next() else {
+        let Some(arg) = self.left.next() else {
             return Ok(None);
         };
-        word.into_string().map(Some).map_err(|word| {
-            let word = word.to_string_lossy();
-            invalid_value_error(&word, "UTF-8", "names and addresses are written in ASCII")
+        arg.into_string().map(Some).map_err(|arg| {
+            let arg = arg.to_string_lossy();
+            invalid_value_error(&arg, "UTF-8", "names and addresses are written in ASCII")
         })
     }
 
-    /// The options that come next. An empty value is none, as of an unset variable.
+    /// Parses any `-i`, `-l` and `-a` options that come next. An empty value, as from an unset
+    /// shell variable, counts as an absent option.
     fn parse_options(&mut self) -> Result<InterfaceOptions> {
         let mut options = InterfaceOptions::default();
-        while let Some(word) = self.left.as_slice().first() {
-            let option = match word.to_str() {
+        while let Some(arg) = self.left.as_slice().first() {
+            let option = match arg.to_str() {
                 Some(option @ ("-i" | "-l" | "-a")) => option.to_owned(),
                 Some(option) if option.starts_with('-') && option.len() > 1 => {
                     return Err(usage_error_with_synopsis(format!(
@@ -172,11 +184,12 @@ impl ArgReader {
                 }
                 _ => break,
             };
+
             self.left.next();
             let value = self
                 .next_arg()?
                 .ok_or_else(|| usage_error_with_synopsis(format!("{option} needs a value")))?;
-            let given = match option.as_str() {
+            let is_repeated = match option.as_str() {
                 _ if value.is_empty() => continue,
                 "-i" => options.ifname.replace(value.parse()?).is_some(),
                 "-l" => options.local.replace(value.parse()?).is_some(),
@@ -185,7 +198,8 @@ impl ArgReader {
                     .replace(PipeworkIpFamily::parse(&value)?)
                     .is_some(),
             };
-            if given {
+
+            if is_repeated {
                 return Err(Error::usage(format!("{option} is given twice"))
                     .with_hint("run pipework once for each interface"));
             }
@@ -194,21 +208,22 @@ impl ArgReader {
     }
 
     fn parse_address(&mut self, family: Option<PipeworkIpFamily>) -> Result<PipeworkAddress> {
-        let Some(address) = self.next_arg()?.filter(|word| !word.is_empty()) else {
+        let Some(address) = self.next_arg()?.filter(|arg| !arg.is_empty()) else {
             return Err(usage_error_with_synopsis("no ADDRESS is given"));
         };
-        let (address, left_out) = PipeworkAddress::parse(&address, family)?;
-        self.warnings.extend(left_out);
+        let (address, warnings) = PipeworkAddress::parse(&address, family)?;
+        self.warnings.extend(warnings);
         Ok(address)
     }
 
-    /// Warns of the words that are left: the script takes no notice of them either.
-    fn skip_rest_with_warnings(&mut self, place: &str) {
-        for word in self.left.by_ref().filter(|word| !word.is_empty()) {
-            let word = word.to_string_lossy();
+    /// Skips the remaining arguments, with a warning for each. The pipework script ignores them
+    /// too.
+    fn skip_rest_with_warnings(&mut self, position: &str) {
+        for arg in self.left.by_ref().filter(|arg| !arg.is_empty()) {
+            let arg = arg.to_string_lossy();
             self.warnings.push(format!(
-                "`{}` {place} is ignored",
-                escape_and_truncate(&word)
+                "`{}` {position} is ignored",
+                escape_and_truncate(&arg)
             ));
         }
     }

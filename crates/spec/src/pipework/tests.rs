@@ -1,3 +1,5 @@
+//! Tests of the translation of pipework command lines into attach requests.
+
 use super::{
     ExistingLinkKind, HostLinkArg, ParsedCommandLine, PipeworkAction, PipeworkAttachArgs,
     TranslatedAttachRequest, parse_command_line,
@@ -10,39 +12,43 @@ fn split_and_parse(line: &str) -> Result<ParsedCommandLine> {
 }
 
 fn parse_attach_args(line: &str) -> PipeworkAttachArgs {
-    let PipeworkAction::Plug(plug) = split_and_parse(line).unwrap().line else {
+    let PipeworkAction::Plug(attach_args) = split_and_parse(line).unwrap().line else {
         panic!("{line} plugs nothing in");
     };
-    *plug
+    *attach_args
 }
 
-/// The meaning of a line if the first word's link is `there`, and there is no other.
-fn line_to_attach_request(line: &str, there: ExistingLinkKind) -> Result<TranslatedAttachRequest> {
-    let plug = parse_attach_args(line);
-    let name: IfName = match &plug.link {
+/// Translates a command line, for a host on which the named link is of `existing_kind` and no other
+/// link exists.
+fn line_to_attach_request(
+    line: &str,
+    existing_kind: ExistingLinkKind,
+) -> Result<TranslatedAttachRequest> {
+    let attach_args = parse_attach_args(line);
+    let name: IfName = match &attach_args.link {
         HostLinkArg::Name(name) => name.clone(),
         HostLinkArg::Nic(_) => "eth7".parse().unwrap(),
     };
-    plug.into_attach_request(&name, |asked| {
-        Ok(if *asked == name {
-            there
+    attach_args.into_attach_request(&name, |queried_name| {
+        Ok(if *queried_name == name {
+            existing_kind
         } else {
             ExistingLinkKind::Missing
         })
     })
 }
 
-fn text_or_dash(thing: Option<impl ToString>) -> String {
-    thing.map_or_else(|| "-".into(), |thing| thing.to_string())
+fn text_or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
-fn comma_joined(things: impl IntoIterator<Item = impl ToString>) -> String {
-    let texts: Vec<_> = things.into_iter().map(|one| one.to_string()).collect();
+fn comma_joined(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     texts.join(",")
 }
 
-fn format_request(meaning: &TranslatedAttachRequest) -> String {
-    let request = &meaning.request;
+fn format_request(translation: &TranslatedAttachRequest) -> String {
+    let request = &translation.request;
     [
         request.target.to_string(),
         request.link.to_string(),
@@ -59,7 +65,8 @@ fn format_request(meaning: &TranslatedAttachRequest) -> String {
 
 use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
 
-/// The state of the first word's link, and lines with their meaning then.
+/// Test cases grouped by the kind of the existing host link. Each line is
+/// `COMMAND LINE => EXPECTED REQUEST`.
 const COMMAND_LINE_CASES: &[(ExistingLinkKind, &str)] = &[
     (
         Missing,
@@ -104,18 +111,19 @@ const COMMAND_LINE_CASES: &[(ExistingLinkKind, &str)] = &[
 
 #[test]
 fn every_form_has_its_meaning() {
-    for (there, lines) in COMMAND_LINE_CASES {
-        for form in lines.lines() {
-            let (line, wanted) = form.trim().split_once(" => ").unwrap();
-            let meaning = line_to_attach_request(line, *there).unwrap();
-            assert_eq!(format_request(&meaning), wanted, "{line}");
+    for (existing_kind, lines) in COMMAND_LINE_CASES {
+        for case in lines.lines() {
+            let (line, expected) = case.trim().split_once(" => ").unwrap();
+            let translation = line_to_attach_request(line, *existing_kind).unwrap();
+            assert_eq!(format_request(&translation), expected, "{line}");
             assert!(
-                meaning.warnings.is_empty(),
+                translation.warnings.is_empty(),
                 "{line}: {:?}",
-                meaning.warnings
+                translation.warnings
             );
         }
     }
+
     let partition = line_to_attach_request("ib0 web 0/0 @8001", Infiniband).unwrap();
     assert_eq!(partition.request.pkey.unwrap().number(), 0x8001);
     assert!(
@@ -140,6 +148,7 @@ fn waiting_and_programs_have_words_of_their_own() {
         };
         assert_eq!(name.as_str(), ifname);
     }
+
     for (line, command) in [
         (
             "route web add 10.0.5.0/24 via 10.0.0.1",
@@ -168,7 +177,7 @@ fn waiting_and_programs_have_words_of_their_own() {
 
 #[test]
 fn what_has_no_equivalent_is_a_warning() {
-    for (line, there, wanted) in [
+    for (line, existing_kind, expected) in [
         (
             "--direct-phys br1 web 0/0",
             Bridge,
@@ -177,41 +186,46 @@ fn what_has_no_equivalent_is_a_warning() {
         ("eth0 -l app1 web 0/0", Nic, "-l is ignored"),
         ("dummy web 0/0 @10", Missing, "the VLAN is ignored"),
     ] {
-        let warnings = line_to_attach_request(line, there)
+        let warnings = line_to_attach_request(line, existing_kind)
             .unwrap()
             .warnings
             .join("\n");
-        assert!(warnings.contains(wanted), "{line}: {warnings}");
+        assert!(warnings.contains(expected), "{line}: {warnings}");
     }
-    for (line, wanted) in [
+
+    for (line, expected) in [
         ("br1 web 0/0 02:00:00:00:00:01 @10", "`@10` after the MAC"),
         ("--wait -i ib0 web", "`web` behind --wait"),
         ("br1 -a 6 web dhcp", "-a is for an address"),
     ] {
         let warnings = split_and_parse(line).unwrap().warnings.join("\n");
-        assert!(warnings.contains(wanted), "{line}: {warnings}");
+        assert!(warnings.contains(expected), "{line}: {warnings}");
     }
 }
 
-/// The parts of a DHCP word: host name, client id, seconds to wait and whether it stays; and the
-/// ignored ones.
+/// Summarises a DHCP argument as its host name, client ID, timeout and whether the client keeps
+/// running, followed by the ignored options.
 fn summarize_dhcp_arg(word: &str) -> String {
     let parsed = parse_command_line(vec!["br1".into(), "web".into(), word.into()]).unwrap();
-    let PipeworkAction::Plug(plug) = parsed.line else {
+    let PipeworkAction::Plug(attach_args) = parsed.line else {
         panic!("{word}");
     };
     let br1 = "br1".parse().unwrap();
-    let meaning = plug.into_attach_request(&br1, |_| Ok(Bridge)).unwrap();
-    let told = meaning.request.dhcp_options();
-    let hostname = text_or_dash(told.hostname);
-    let id = text_or_dash(told.client_id);
-    let seconds = text_or_dash(told.timeout);
-    let stays = if meaning.stays { "stays" } else { "leaves" };
-    let mut said = format!("{hostname} {id} {seconds} {stays}");
+    let translation = attach_args
+        .into_attach_request(&br1, |_| Ok(Bridge))
+        .unwrap();
+
+    let options = translation.request.dhcp_options();
+    let hostname = text_or_dash(options.hostname);
+    let id = text_or_dash(options.client_id);
+    let seconds = text_or_dash(options.timeout);
+    let stays = if translation.stays { "stays" } else { "leaves" };
+
+    let mut summary = format!("{hostname} {id} {seconds} {stays}");
     for warning in parsed.warnings {
-        said += &format!(", {}", warning.split('`').nth(1).unwrap_or_default());
+        summary += &format!(", {}", warning.split('`').nth(1).unwrap_or_default());
     }
-    said
+    summary
 }
 
 #[test]
@@ -232,9 +246,10 @@ fn clients_keep_what_netpipe_has_an_equivalent_for() {
                  dhclient:-d -v -cf /etc/dhclient.conf => - - - stays, -cf /etc/dhclient.conf
                  dhcpcd:-h db -I web-1 -t 9 => db web-1 9 leaves
                  dhcpcd:-A -i acme => - - - leaves, -A, -i acme";
+
     for line in words.lines() {
-        let (word, wanted) = line.trim().split_once(" => ").unwrap();
-        assert_eq!(summarize_dhcp_arg(word), wanted, "{word}");
+        let (word, expected) = line.trim().split_once(" => ").unwrap();
+        assert_eq!(summarize_dhcp_arg(word), expected, "{word}");
     }
 }
 
@@ -252,7 +267,8 @@ fn what_cannot_be_meant_is_refused() {
     for bad in lines.split(" | ").chain([""]) {
         assert!(split_and_parse(bad).is_err(), "{bad} was accepted");
     }
-    for (line, there) in [
+
+    for (line, existing_kind) in [
         ("eth9 web 0/0", ExistingLinkKind::Missing),
         (
             "ib0 web 0/0 02:00:00:00:00:01",
@@ -263,7 +279,7 @@ fn what_cannot_be_meant_is_refused() {
         ("br1 web 0/0 @0x10", ExistingLinkKind::Bridge),
     ] {
         assert!(
-            line_to_attach_request(line, there).is_err(),
+            line_to_attach_request(line, existing_kind).is_err(),
             "{line} was accepted"
         );
     }

@@ -1,4 +1,5 @@
-//! The attachments of a topology file: each key is an option of `netpipe attach`.
+//! Parses the `attachments` section of a topology file, whose keys are mostly the options of
+//! `netpipe attach`.
 
 use std::sync::LazyLock;
 
@@ -20,7 +21,7 @@ use netpipe_base::{Error, Result};
 /// How long `wait: true` waits, in seconds.
 const DEFAULT_WAIT_SECS: u32 = 60;
 
-/// The longest wait, a day.
+/// The maximum value of `wait`: one day.
 const MAX_WAIT_SECS: u32 = 86_400;
 
 static ATTACH_OPTIONS: LazyLock<CliOptionsAsYamlKeys<AttachLinkOptions>> =
@@ -28,39 +29,42 @@ static ATTACH_OPTIONS: LazyLock<CliOptionsAsYamlKeys<AttachLinkOptions>> =
 static SHAPE_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TrafficShape>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
-/// The keys of an attachment.
+/// The keys allowed in an attachment.
 pub(super) static ATTACHMENT_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
-    let others = allowed_keys_from_names("wait shape peer-shape target");
+    let extra_keys = allowed_keys_from_names("wait shape peer-shape target");
     [
         allowed_keys_from_names("link address/addresses"),
         ATTACH_OPTIONS.list_keys(),
-        others,
+        extra_keys,
     ]
     .concat()
 });
 
-/// The order in which `export` writes keys. Those that are not listed follow.
+/// The order in which `export` writes an attachment's keys. Unlisted keys come last.
 const EXPORT_KEY_ORDER: &str = "link ifname address reserved dhcp-client-id dhcp-hostname dhcp-timeout vlan
     trunk svlan vlan-filtering mode source-mac host-shim pkey host-ifname mac mtu gateway
     default-route metric route sysctl publish alias service in out no-register network same-subnet no-announce
     no-firewall peer-ifname peer-address peer-mac peer-shape take-default-route shape";
 
-/// One attachment of a file.
+/// One attachment from a topology file.
 #[derive(Debug, Clone)]
 pub struct AttachmentItem {
     pub spot: FilePosition,
-    /// Its name in messages, such as `attachments.web[0]`.
+    /// The attachment's key path for messages, such as `attachments.web[0]`.
     pub path: String,
     pub link: LinkArg,
-    /// The rest of the request. Its link is the one of `link` only where that says all.
+    /// The attach request. Its `link` is a placeholder unless this item's `link` is a plain link
+    /// name, because other forms must be resolved on the host.
     pub request: AttachRequest,
-    /// Whether its target is the bare word `host`. The request has the container of that name until a host settles it.
+    /// Whether the target is the bare word `host`. The request then names a container called
+    /// `host`, until the word is resolved on the host.
     pub is_host_word: bool,
-    /// For how many seconds its container is waited for.
+    /// How many seconds to wait for the container to appear. `None` means not to wait.
     pub wait: Option<u32>,
 }
 
-/// Reads the attachments, grouped by target or each with its own.
+/// Parses the `attachments` section, which is either a mapping from targets to attachments, or a
+/// list of attachments with a `target` key each.
 pub(super) fn parse_attachments(
     node: Option<&YamlNode>,
     problems: &mut FileProblems,
@@ -69,6 +73,7 @@ pub(super) fn parse_attachments(
     let Some(node) = node else {
         return Vec::new();
     };
+
     let entries = match &node.value {
         YamlValue::Empty => return Vec::new(),
         YamlValue::List(_) => {
@@ -84,10 +89,16 @@ pub(super) fn parse_attachments(
             return Vec::new();
         }
     };
+
     let mut items = Vec::new();
-    for YamlMapEntry { spot, key, node } in entries {
+    for YamlMapEntry {
+        spot: position,
+        key,
+        node,
+    } in entries
+    {
         let path = join_key_path(SECTION_KEY, key);
-        let Some(target) = problems.ok_or_add(*spot, SECTION_KEY, key.parse()) else {
+        let Some(target) = problems.ok_or_add(*position, SECTION_KEY, key.parse()) else {
             continue;
         };
         if let YamlValue::List(_) | YamlValue::Map(_) = &node.value {
@@ -109,49 +120,58 @@ fn parse_attachment(
     target: Option<&TargetArg>,
     problems: &mut FileProblems,
 ) -> Option<AttachmentItem> {
-    let found = parse_mapping_with_known_keys(node, path, &ATTACHMENT_KEYS, problems)?;
-    let before = problems.count();
-    let target = parse_target(&found, target, problems);
-    let link: Option<LinkArg> = found.parse_one("link", problems);
-    found.require_key("link", "specify the link: link: br0", problems);
-    let mut addresses: Vec<AddressSpec> = found.parse_comma_list("address", problems);
-    if found.value_node("address").is_none() {
+    let fields = parse_mapping_with_known_keys(node, path, &ATTACHMENT_KEYS, problems)?;
+    let initial_problem_count = problems.count();
+
+    let target = parse_target(&fields, target, problems);
+    let link: Option<LinkArg> = fields.parse_one("link", problems);
+    fields.require_key("link", "specify the link: link: br0", problems);
+
+    let mut addresses: Vec<AddressSpec> = fields.parse_comma_list("address", problems);
+    if fields.value_node("address").is_none() {
         let hint = "specify one, a list, `auto`, or `none` for a bare link";
         match link {
             Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
-            _ => found.report_missing_key("address", hint, problems),
+            _ => fields.report_missing_key("address", hint, problems),
         }
     }
-    let config = parse_attach_link_options(&found, problems);
-    let shapes = ["shape", "peer-shape"].map(|key| parse_traffic_shape(&found, key, problems));
-    let wait = found
+
+    let config = parse_attach_link_options(&fields, problems);
+    let shapes = ["shape", "peer-shape"].map(|key| parse_traffic_shape(&fields, key, problems));
+    let wait = fields
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
         .flatten();
+
     let target = target?;
     let link = link?;
     let is_host_word = target == TargetArg::HostWord;
     let mut request =
         build_attach_request(target.into_target_as_container(), &link, addresses, config);
+
     request.shape = shapes[0];
-    let mut keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
+    let mut peer_keys = ["peer-ifname", "peer-address", "peer-mac", "peer-shape"].into_iter();
     if let Some(peer) = &mut request.peer {
         peer.shape = shapes[1];
-    } else if let Some(key) = keys.find(|key| found.value_node(key).is_some()) {
+    } else if let Some(key) = peer_keys.find(|key| fields.value_node(key).is_some()) {
         let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
             .with_hint("specify the other target as the link: link: veth:TARGET");
-        found.report_error_at_key("link", problems, error);
+        fields.report_error_at_key("link", problems, error);
     }
-    if problems.count() > before {
+
+    if problems.count() > initial_problem_count {
         return None;
     }
-    // A served network gives the default route that a metric needs. Only the host knows whether it is one.
-    let asked = request.default_route;
+
+    // Validate as if `net:NAME` had `default-route` set. A managed network provides the default
+    // route that `metric` needs, and only the host knows whether the network is managed.
+    let requested_default_route = request.default_route;
     request.default_route |= matches!(link, LinkArg::Network(_));
-    let mut request = problems.ok_or_add(found.spot, &found.path, request.validated())?;
-    request.default_route = asked;
+    let mut request = problems.ok_or_add(fields.spot, &fields.path, request.validated())?;
+    request.default_route = requested_default_route;
+
     Some(AttachmentItem {
-        spot: found.spot,
-        path: found.path,
+        spot: fields.spot,
+        path: fields.path,
         link,
         request,
         is_host_word,
@@ -159,39 +179,43 @@ fn parse_attachment(
     })
 }
 
-/// The target of an attachment: the key that it is under, or that it names.
+/// Returns an attachment's target: either the mapping key above the attachment, or its `target`
+/// key, but not both.
 fn parse_target(
-    found: &MappingFields<'_>,
-    above: Option<&TargetArg>,
+    fields: &MappingFields<'_>,
+    parent_target: Option<&TargetArg>,
     problems: &mut FileProblems,
 ) -> Option<TargetArg> {
-    let given: Option<TargetArg> = found.parse_one("target", problems);
-    match (above, given) {
+    let explicit_target: Option<TargetArg> = fields.parse_one("target", problems);
+    match (parent_target, explicit_target) {
         (Some(_), Some(_)) => {
             let error = Error::usage("the target is named twice")
                 .with_hint("it is the key above: leave `target` out");
-            found.report_error_at_key("target", problems, error);
+            fields.report_error_at_key("target", problems, error);
             None
         }
         (None, None) => {
-            found.report_missing_key("target", "specify one: target: web", problems);
+            fields.report_missing_key("target", "specify one: target: web", problems);
             None
         }
-        (above, own) => above.cloned().or(own),
+        (parent_target, explicit_target) => parent_target.cloned().or(explicit_target),
     }
 }
 
-/// The request, with as much of its link as is known without the host.
+/// Builds the request, filling in as much of the link as can be known without looking at the host.
 fn build_attach_request(
     target: Target,
     link: &LinkArg,
     addresses: Vec<AddressSpec>,
     config: AttachLinkOptions,
 ) -> AttachRequest {
-    let kind = None;
-    let name = IfName::eth_numbered(0);
-    let mut request = AttachRequest::new(target, LinkSpec { kind, name }, addresses);
+    let placeholder_link = LinkSpec {
+        kind: None,
+        name: IfName::eth_numbered(0),
+    };
+    let mut request = AttachRequest::new(target, placeholder_link, addresses);
     request.config = config;
+
     match link {
         LinkArg::Link(link) => request.link = link.clone(),
         LinkArg::Network(name) => {
@@ -207,68 +231,75 @@ fn build_attach_request(
 }
 
 fn parse_attach_link_options(
-    found: &MappingFields<'_>,
+    fields: &MappingFields<'_>,
     problems: &mut FileProblems,
 ) -> AttachLinkOptions {
-    // Files have their own message for a bad number, and may give sysctls as a mapping.
-    let options = ATTACH_OPTIONS.read_options(found, &["metric", "sysctl"], problems);
+    // `metric` and `sysctl` are parsed separately: files have their own message for an invalid
+    // number, and may give sysctls as a mapping.
+    let options = ATTACH_OPTIONS.read_options(fields, &["metric", "sysctl"], problems);
     let config = AttachLinkOptions {
-        metric: found.parse_one_with("metric", problems, parse_u32),
-        sysctls: parse_sysctls(found, problems),
+        metric: fields.parse_one_with("metric", problems, parse_u32),
+        sysctls: parse_sysctls(fields, problems),
         ..options.unwrap_or_default()
     };
+
     if config.vlan.is_some() && config.trunk.is_some() {
         let error = Error::usage("`vlan` and `trunk` exclude each other")
             .with_hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
-        found.report_error_at_key("trunk", problems, error);
+        fields.report_error_at_key("trunk", problems, error);
     }
     config
 }
 
-/// Adds the options that are set to an attachment's other keys, and sorts all keys.
+/// Adds the options that are set to an attachment's YAML mapping, and sorts the keys into export
+/// order.
 pub fn add_link_config_to_yaml(out: &mut MappingBuilder, config: &AttachLinkOptions) {
     out.add_options(config);
     out.sort_keys(EXPORT_KEY_ORDER);
 }
 
-/// Settings as a list of `KEY=VALUE`, or as a mapping.
-fn parse_sysctls(found: &MappingFields<'_>, problems: &mut FileProblems) -> Vec<Sysctl> {
+/// Parses the `sysctl` key, which is either a list of `KEY=VALUE` strings or a mapping.
+fn parse_sysctls(fields: &MappingFields<'_>, problems: &mut FileProblems) -> Vec<Sysctl> {
     let Some(YamlNode {
         value: YamlValue::Map(entries),
         ..
-    }) = found.value_node("sysctl")
+    }) = fields.value_node("sysctl")
     else {
-        return found.parse_list("sysctl", problems);
+        return fields.parse_list("sysctl", problems);
     };
-    let path = found.key_path("sysctl");
-    let read = entries.iter().filter_map(|entry| {
-        let path = join_key_path(&path, &entry.key);
-        parse_scalar(&entry.node, &path, problems, |text| {
-            format!("{}={text}", entry.key).parse()
+
+    let path = fields.key_path("sysctl");
+    entries
+        .iter()
+        .filter_map(|entry| {
+            let path = join_key_path(&path, &entry.key);
+            parse_scalar(&entry.node, &path, problems, |text| {
+                format!("{}={text}", entry.key).parse()
+            })
         })
-    });
-    read.collect()
+        .collect()
 }
 
 fn parse_wait_as_bool_or_seconds(text: &str) -> Result<Option<u32>> {
     let hint = "write true, or a number of seconds from 1 to 86400";
     match parse_yaml_bool(text) {
-        Some(waits) => Ok(waits.then_some(DEFAULT_WAIT_SECS)),
+        Some(should_wait) => Ok(should_wait.then_some(DEFAULT_WAIT_SECS)),
         None => parse_wait_seconds(text, MAX_WAIT_SECS, hint).map(Some),
     }
 }
 
 fn parse_traffic_shape(
-    found: &MappingFields<'_>,
+    fields: &MappingFields<'_>,
     key: &str,
     problems: &mut FileProblems,
 ) -> Option<TrafficShape> {
-    let node = found.value_node(key)?;
-    let path = found.key_path(key);
-    let before = problems.count();
-    let found = parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
-    let shape = SHAPE_OPTIONS.read_options(&found, &[], problems)?;
-    if problems.count() > before {
+    let node = fields.value_node(key)?;
+    let path = fields.key_path(key);
+    let initial_problem_count = problems.count();
+    let fields = parse_mapping_with_known_keys(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let shape = SHAPE_OPTIONS.read_options(&fields, &[], problems)?;
+
+    if problems.count() > initial_problem_count {
         return None;
     }
     problems.ok_or_add(node.spot, &path, shape.validated())
@@ -282,16 +313,20 @@ mod tests {
 
     #[test]
     fn every_option_is_written_and_read_back() {
-        for [needed, option, ..] in option_samples::sample_rows() {
-            let args = option_samples::parse_attach_args(&format!("{needed} {option}"));
+        for [required_args, option, ..] in option_samples::sample_rows() {
+            let args = option_samples::parse_attach_args(&format!("{required_args} {option}"));
             let mut out = MappingBuilder::new();
-            out.add_value("link", needed.split(' ').next().unwrap());
+            out.add_value("link", required_args.split(' ').next().unwrap());
             out.add_value("address", join_with_commas(&args.addresses));
             add_link_config_to_yaml(&mut out, &args.options);
+
             let item = serde_json::to_string(&YamlOutputNode::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
-            let read = Topology::parse(&file).unwrap();
-            assert_eq!(read.attachments[0].request.config, args.options, "{item}");
+            let topology = Topology::parse(&file).unwrap();
+            assert_eq!(
+                topology.attachments[0].request.config, args.options,
+                "{item}"
+            );
         }
     }
 }

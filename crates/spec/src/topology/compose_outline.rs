@@ -1,4 +1,5 @@
-//! The part of a Compose file that needs none of Compose's rules for variables, profiles and includes.
+//! Reads the few facts from Compose files that do not depend on Compose's rules for variables,
+//! profiles and includes.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use super::FileProblems;
 use super::yaml_tree::{self, YamlNode, YamlValue};
 use crate::{ComposeName, Mac};
 
-/// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
+/// The services that a Compose project is known to have, each with a lower bound on its number of
+/// `post_start` hooks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PostStartHookCountByService(pub BTreeMap<ComposeName, usize>);
 
@@ -20,8 +22,8 @@ fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n Yaml
         .map(|entry| &*entry.node)
 }
 
-/// The `mac_address` of a service, if its project's files state it literally. Compose does not pass it on to Docker for
-/// a service with `network_mode`.
+/// Returns a service's `mac_address`, if the project's files state it literally. Compose does not
+/// pass this setting to Docker for a service with `network_mode`.
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
         let root = yaml_tree::parse(text, &mut FileProblems::default())?;
@@ -37,7 +39,8 @@ pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> 
 }
 
 impl PostStartHookCountByService {
-    /// Merges a project's files. None if one has a tag such as `!reset`, which may take something away.
+    /// Parses and merges a project's files. Returns `None` if a file is invalid or has a tag such
+    /// as `!reset`, which may remove services or hooks.
     pub fn parse(files: &[String]) -> Option<Self> {
         let mut outline = Self::default();
         for text in files {
@@ -55,8 +58,8 @@ impl PostStartHookCountByService {
                     Some(YamlValue::List(hooks)) => hooks.len(),
                     _ => 0,
                 };
-                let known = outline.0.entry(service.key.parse().ok()?).or_default();
-                *known = hooks.max(*known);
+                let max_hooks = outline.0.entry(service.key.parse().ok()?).or_default();
+                *max_hooks = hooks.max(*max_hooks);
             }
         }
         Some(outline)

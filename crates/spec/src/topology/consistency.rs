@@ -1,4 +1,4 @@
-//! Whether the parts of a file agree with each other.
+//! Checks that the items of a topology file do not contradict each other.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use super::{AttachmentItem, Topology};
 use crate::{IfName, LinkArg, NetworkName, Target, VlanId};
 use netpipe_base::Error;
 
-/// Notes whatever two parts of the file contradict each other in.
+/// Adds a problem for each contradiction between two items of the topology.
 pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_unique_ifnames(topology, problems);
     check_veths_defined_once(topology, problems);
@@ -17,48 +17,56 @@ pub(super) fn check_topology(topology: &Topology, problems: &mut FileProblems) {
     check_host_link_conflicts(topology, problems);
 }
 
-/// Each interface of a target is named once, and so is each end on the host.
+/// Checks that no interface name is used twice within a target, and no `host-ifname` twice on the
+/// host.
 fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
-    let mut ends: HashMap<(&Target, &IfName), &str> = HashMap::new();
-    let mut host: HashMap<&IfName, &str> = HashMap::new();
+    let mut target_ifnames: HashMap<(&Target, &IfName), &str> = HashMap::new();
+    let mut host_ifnames: HashMap<&IfName, &str> = HashMap::new();
+
     for item in &topology.attachments {
         let request = &item.request;
-        let near = request.ifname.as_ref().map(|name| (&request.target, name));
-        let far = request.peer.as_ref();
-        let far = far
+        let target_end = request.ifname.as_ref().map(|name| (&request.target, name));
+        let peer_end = request
+            .peer
+            .as_ref()
             .map(|peer| &peer.target)
             .zip(request.peer_ifname.as_ref());
-        for (target, ifname) in near.into_iter().chain(far) {
-            if let Some(first) = ends.insert((target, ifname), &item.path) {
+        for (target, ifname) in target_end.into_iter().chain(peer_end) {
+            if let Some(first_path) = target_ifnames.insert((target, ifname), &item.path) {
                 let error = Error::usage(format!(
-                    "`{ifname}` of `{target}` is the interface of {first} already"
+                    "`{ifname}` of `{target}` is the interface of {first_path} already"
                 ))
                 .with_hint("give each attachment of a target its own ifname");
                 problems.add(item.spot, &item.path, error);
             }
         }
+
         if let Some(name) = &request.host_ifname
-            && let Some(first) = host.insert(name, &item.path)
+            && let Some(first_path) = host_ifnames.insert(name, &item.path)
         {
-            let error = Error::usage(format!("`{name}` is the host's end of {first} already"))
-                .with_hint("give each its own host-ifname, or none");
+            let error = Error::usage(format!(
+                "`{name}` is the host's end of {first_path} already"
+            ))
+            .with_hint("give each its own host-ifname, or none");
             problems.add(item.spot, &item.path, error);
         }
     }
 }
 
-/// A veth pair must be defined at only one of its ends.
+/// Checks that no veth pair is defined at both of its ends. Two pairs between the same targets must
+/// name all their interfaces.
 fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
     let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {
         let Some(peer) = &item.request.peer else {
             continue;
         };
-        let is_named = |item: &AttachmentItem| {
+        let names_both_ends = |item: &AttachmentItem| {
             item.request.ifname.is_some() && item.request.peer_ifname.is_some()
         };
+
         if let Some(other) = veths.get(&(&peer.target, &item.request.target))
-            && !(is_named(item) && is_named(other))
+            && !(names_both_ends(item) && names_both_ends(other))
         {
             let error = Error::usage(format!(
                 "this is the veth pair of {} again, from its other end",
@@ -73,27 +81,38 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
     }
 }
 
-/// The networks of a file by what they are on, looked up once: a file may have very many.
+/// An index of a file's networks by name and by bridge and VLAN. It is built once, because a file
+/// may have very many networks.
 struct NetworkIndex<'t> {
     names: HashSet<&'t NetworkName>,
+    /// For each bridge and VLAN, the first network on it and the number of networks on it.
     on: HashMap<(&'t IfName, Option<VlanId>), (&'t NetworkName, usize)>,
 }
 
 impl<'t> NetworkIndex<'t> {
     fn new(topology: &'t Topology) -> Self {
-        let mut on = HashMap::new();
-        for net in &topology.networks {
-            let spec = &net.request.spec;
-            if let Some(bridge) = spec.bridge.as_ref().filter(|_| !net.request.auto_vlan) {
-                let place = on.entry((bridge, spec.vlan));
-                place.or_insert((&net.name, 0)).1 += 1;
+        let mut by_bridge_and_vlan = HashMap::new();
+        for network in &topology.networks {
+            let spec = &network.request.spec;
+            if let Some(bridge) = spec.bridge.as_ref().filter(|_| !network.request.auto_vlan) {
+                let entry = by_bridge_and_vlan.entry((bridge, spec.vlan));
+                entry.or_insert((&network.name, 0)).1 += 1;
             }
         }
-        let names = topology.networks.iter().map(|net| &net.name).collect();
-        Self { names, on }
+
+        let names = topology
+            .networks
+            .iter()
+            .map(|network| &network.name)
+            .collect();
+        Self {
+            names,
+            on: by_bridge_and_vlan,
+        }
     }
 
-    /// The network whose addresses an attachment has, as far as the file tells.
+    /// Returns the network in which an attachment's addresses will be registered, or `None` if the
+    /// file does not determine a network.
     fn network_of_attachment(&self, item: &AttachmentItem) -> Option<String> {
         if item.request.no_register {
             return None;
@@ -104,28 +123,29 @@ impl<'t> NetworkIndex<'t> {
         let (LinkArg::Link(link), None) = (&item.link, item.request.svlan) else {
             return None;
         };
+
         let vlan = item.request.vlan;
-        let own = NetworkName::default_for_link(&link.name, vlan);
+        let default_network = NetworkName::default_for_link(&link.name, vlan);
         Some(match self.on.get(&(&link.name, vlan)) {
-            Some((only, 1)) if !self.names.contains(&own) => only.to_string(),
-            _ => own.to_string(),
+            Some((only, 1)) if !self.names.contains(&default_network) => only.to_string(),
+            _ => default_network.to_string(),
         })
     }
 }
 
-/// No address of a network is given to two.
+/// Checks that no static address of a network is assigned to two attachments.
 fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
-    let mut held: HashMap<(String, IpAddr), &str> = HashMap::new();
-    let registered = NetworkIndex::new(topology);
+    let mut address_owners: HashMap<(String, IpAddr), &str> = HashMap::new();
+    let networks = NetworkIndex::new(topology);
     for item in &topology.attachments {
-        let Some(network) = registered.network_of_attachment(item) else {
+        let Some(network) = networks.network_of_attachment(item) else {
             continue;
         };
         for address in item.request.static_addresses() {
             let ip = address.ip.ip();
-            if let Some(first) = held.insert((network.clone(), ip), &item.path) {
+            if let Some(first_path) = address_owners.insert((network.clone(), ip), &item.path) {
                 let error = Error::usage(format!(
-                    "{ip} of network `{network}` is the address of {first} already"
+                    "{ip} of network `{network}` is the address of {first_path} already"
                 ))
                 .with_hint("give each its own, or `auto`");
                 problems.add(item.spot, &item.path, error);
@@ -134,166 +154,204 @@ fn check_unique_addresses(topology: &Topology, problems: &mut FileProblems) {
     }
 }
 
-/// No two networks are on the same VLAN of a bridge by the same subnet.
+/// Checks that no network names a tunnel as its bridge, and that no two networks have the same
+/// subnet on the same VLAN of a bridge.
 fn check_network_bridges_and_subnets(topology: &Topology, problems: &mut FileProblems) {
-    let tunnels = topology.tunnels.iter().map(|one| &one.spec.name);
-    let tunnels: HashSet<&IfName> = tunnels.collect();
-    let mut held = HashMap::new();
-    for net in &topology.networks {
-        let path = || format!("networks.{}", net.name);
-        let spec = &net.request.spec;
+    let tunnels: HashSet<&IfName> = topology
+        .tunnels
+        .iter()
+        .map(|tunnel| &tunnel.spec.name)
+        .collect();
+
+    let mut subnet_owners = HashMap::new();
+    for network in &topology.networks {
+        let path = || format!("networks.{}", network.name);
+        let spec = &network.request.spec;
         let Some(bridge) = &spec.bridge else {
             continue;
         };
         if tunnels.contains(bridge) {
             let error = Error::usage(format!("`{bridge}` is a tunnel, not a bridge"))
                 .with_hint("specify the bridge that the tunnel is a port of");
-            problems.add(net.spot, &path(), error);
+            problems.add(network.spot, &path(), error);
         }
-        // A VLAN that netpipe chooses has no other network.
-        let subnets = spec.subnets.iter().filter(|_| !net.request.auto_vlan);
-        let others = subnets.filter_map(|one| {
-            let first = held.entry((bridge, spec.vlan, *one));
-            let first = *first.or_insert(&net.name);
-            (*first != net.name).then_some(first)
-        });
-        if let Some(other) = others.collect::<Vec<_>>().first() {
+
+        // With `vlan: auto`, netpipe chooses a VLAN that no other network is on.
+        if network.request.auto_vlan {
+            continue;
+        }
+
+        let mut conflicting_network = None;
+        for subnet in &spec.subnets {
+            let owner = *subnet_owners
+                .entry((bridge, spec.vlan, *subnet))
+                .or_insert(&network.name);
+            if *owner != network.name {
+                conflicting_network.get_or_insert(owner);
+            }
+        }
+        if let Some(other) = conflicting_network {
             let error = Error::usage(format!(
                 "network `{other}` has the same subnet on the same bridge"
             ))
             .with_hint("let both use one network, or give them VLANs");
-            problems.add(net.spot, &path(), error);
+            problems.add(network.spot, &path(), error);
         }
     }
 }
 
-/// The links of the host that a file tells of: the name of each, its place and its section.
+/// Returns the name, file position and section of each bridge and tunnel that the file declares.
 fn declared_host_links(
     topology: &Topology,
 ) -> impl Iterator<Item = (&IfName, FilePosition, &'static str)> {
-    let bridges = topology.bridges.iter();
-    let bridges = bridges.map(|one| (&one.name, one.spot, "bridges"));
-    let tunnels = topology.tunnels.iter();
-    bridges.chain(tunnels.map(|one| (&one.spec.name, one.spot, "tunnels")))
+    let bridges = topology
+        .bridges
+        .iter()
+        .map(|bridge| (&bridge.name, bridge.spot, "bridges"));
+    let tunnels = topology
+        .tunnels
+        .iter()
+        .map(|tunnel| (&tunnel.spec.name, tunnel.spot, "tunnels"));
+    bridges.chain(tunnels)
 }
 
-/// Bridges and tunnels have names of their own, and none is below itself.
+/// Checks that bridges and tunnels have distinct names, that no link is a port of two bridges, and
+/// that no link is stacked on itself.
 fn check_host_link_conflicts(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
-    for (name, spot, section) in declared_host_links(topology) {
+    for (name, position, section) in declared_host_links(topology) {
         let Some(first) = sections.get(name) else {
             sections.insert(name, section);
             continue;
         };
         let error = Error::usage(format!("`{name}` is the name of {first}.{name} already"))
             .with_hint("give each link of the host its own name");
-        problems.add(spot, &format!("{section}.{name}"), error);
+        problems.add(position, &format!("{section}.{name}"), error);
     }
-    let mut ports: HashMap<&IfName, &IfName> = HashMap::new();
+
+    let mut bridge_by_port: HashMap<&IfName, &IfName> = HashMap::new();
     for bridge in &topology.bridges {
         for port in &bridge.ports {
             let path = format!("bridges.{}.port", bridge.name);
-            if let Some(other) = ports.insert(&port.name, &bridge.name) {
+            if let Some(other) = bridge_by_port.insert(&port.name, &bridge.name) {
                 let error = Error::usage(format!("`{}` is a port of `{other}` already", port.name))
                     .with_hint("a link is a port of one bridge");
                 problems.add(bridge.spot, &path, error);
             }
         }
     }
+
     for tunnel in &topology.tunnels {
         if let (Some(bridge), name) = (&tunnel.spec.bridge, &tunnel.spec.name)
-            && ports.get(name).is_some_and(|other| *other != bridge)
+            && bridge_by_port
+                .get(name)
+                .is_some_and(|other| *other != bridge)
         {
             let error = Error::usage(format!("`{name}` is a port of another bridge in this file"));
             let path = format!("tunnels.{name}.bridge");
             problems.add(tunnel.spot, &path, error);
         }
     }
+
     check_link_stacking_cycles(topology, problems);
 }
 
-/// The links below each link of the host, by the file.
+/// Reports each cycle in the stacking of the file's links, in which a bridge is above its ports and
+/// a tunnel is above its `dev`.
 fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
-    let mut below: HashMap<&IfName, Vec<&IfName>> = HashMap::new();
+    let mut lower_links: HashMap<&IfName, Vec<&IfName>> = HashMap::new();
     for bridge in &topology.bridges {
         let ports = bridge.ports.iter().map(|port| &port.name);
-        below.entry(&bridge.name).or_default().extend(ports);
+        lower_links.entry(&bridge.name).or_default().extend(ports);
     }
+
     for tunnel in &topology.tunnels {
         let spec = &tunnel.spec;
-        below.entry(&spec.name).or_default().extend(&spec.dev);
+        lower_links.entry(&spec.name).or_default().extend(&spec.dev);
         if let Some(bridge) = &spec.bridge {
-            below.entry(bridge).or_default().push(&spec.name);
+            lower_links.entry(bridge).or_default().push(&spec.name);
         }
     }
-    let places: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
-        .map(|(name, spot, section)| (name, (spot, section)))
+
+    let declarations: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
+        .map(|(name, position, section)| (name, (position, section)))
         .collect();
-    let mut done = HashSet::new();
+
+    let mut visited = HashSet::new();
     for (name, ..) in declared_host_links(topology) {
-        for mut way in find_link_stacking_cycles(name, &below, &mut done) {
-            // From one that the file says more of than that it is there.
-            let told = way.iter().position(|one| places.contains_key(one));
-            way.rotate_left(told.unwrap_or_default());
-            let Some((top, others)) = way.split_first() else {
+        for mut cycle in find_link_stacking_cycles(name, &lower_links, &mut visited) {
+            // Start the cycle at a link that the file declares, so that the problem has a position
+            // to point at.
+            let first_declared = cycle
+                .iter()
+                .position(|name| declarations.contains_key(name));
+            cycle.rotate_left(first_declared.unwrap_or_default());
+            let Some((top, others)) = cycle.split_first() else {
                 continue;
             };
+
             let others: Vec<_> = others
                 .iter()
                 .take(CYCLE_REPORT_LIMIT)
-                .map(|one| one.as_str())
+                .map(|name| name.as_str())
                 .collect();
-            let by = if others.is_empty() {
+            let via = if others.is_empty() {
                 String::new()
             } else {
                 format!(", by way of {}", others.join(", "))
             };
-            let error = Error::usage(format!("`{top}` would be on top of itself{by}"))
+            let error = Error::usage(format!("`{top}` would be on top of itself{via}"))
                 .with_hint("change the parent or the bridge of one of them");
-            if let Some((spot, section)) = places.get(top) {
-                problems.add(*spot, &format!("{section}.{top}"), error);
+            if let Some((position, section)) = declarations.get(top) {
+                problems.add(*position, &format!("{section}.{top}"), error);
             }
         }
     }
 }
 
-/// How many links of a cycle are named.
+/// The maximum number of links named in a cycle's message, and of cycles reported from one starting
+/// link.
 const CYCLE_REPORT_LIMIT: usize = 8;
 
-/// The cycles found on the way down from a link, each from the first of its links that was
-/// come to. Each link is gone through once, so that the time is that of the file's length.
+/// Finds the cycles reachable from `start` by a depth-first search of the lower links. Each cycle
+/// begins at the link that the search reached first. Every link is visited only once, so the time
+/// is linear in the file's size.
 fn find_link_stacking_cycles<'t>(
     start: &'t IfName,
-    below: &HashMap<&'t IfName, Vec<&'t IfName>>,
-    done: &mut HashSet<&'t IfName>,
+    lower_links: &HashMap<&'t IfName, Vec<&'t IfName>>,
+    visited: &mut HashSet<&'t IfName>,
 ) -> Vec<Vec<&'t IfName>> {
-    let mut found = Vec::new();
-    if !done.insert(start) {
-        return found;
+    let mut cycles = Vec::new();
+    if !visited.insert(start) {
+        return cycles;
     }
-    // The way down with the place of each link on it, and the next of what is below each.
-    let mut way: Vec<(&IfName, usize)> = vec![(start, 0)];
-    let mut places = HashMap::from([(start, 0)]);
-    while let Some((name, next)) = way.last_mut() {
-        let child = below.get(*name).and_then(|all| all.get(*next));
-        *next += 1;
+
+    // The stack holds the current path, with the index of each link's next child to visit.
+    // `stack_indexes` maps each link on the path to its position.
+    let mut stack: Vec<(&IfName, usize)> = vec![(start, 0)];
+    let mut stack_indexes = HashMap::from([(start, 0)]);
+    while let Some((name, next_child)) = stack.last_mut() {
+        let child = lower_links
+            .get(*name)
+            .and_then(|children| children.get(*next_child));
+        *next_child += 1;
         match child.copied() {
             None => {
-                places.remove(*name);
-                way.pop();
+                stack_indexes.remove(*name);
+                stack.pop();
             }
-            Some(child) => match places.get(child) {
-                Some(at) if found.len() < CYCLE_REPORT_LIMIT => {
-                    found.push(way[*at..].iter().map(|(name, _)| *name).collect());
+            Some(child) => match stack_indexes.get(child) {
+                Some(index) if cycles.len() < CYCLE_REPORT_LIMIT => {
+                    cycles.push(stack[*index..].iter().map(|(name, _)| *name).collect());
                 }
                 Some(_) => {}
-                None if done.insert(child) => {
-                    places.insert(child, way.len());
-                    way.push((child, 0));
+                None if visited.insert(child) => {
+                    stack_indexes.insert(child, stack.len());
+                    stack.push((child, 0));
                 }
                 None => {}
             },
         }
     }
-    found
+    cycles
 }

@@ -1,5 +1,6 @@
-//! Reading the tree: keys are known ones, values pass their grammars, and whatever does not
-//! is noted with its place. Reading goes on, so that all of a file's mistakes are told at once.
+//! Reads typed values from the YAML tree, checking that keys are known and that values parse. Each
+//! error is recorded with its position and parsing continues, so that all errors in a file are
+//! reported at once.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -9,121 +10,138 @@ use super::yaml_tree::{YamlMapEntry, YamlNode, YamlValue};
 use crate::{escape_and_truncate, invalid_value_error, join_with_commas, parse_digits_only_number};
 use netpipe_base::{Error, Result};
 
-/// A key that a mapping may have.
+/// A key that is allowed in a YAML mapping.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AllowedYamlKey {
-    /// Its name, the option's.
+    /// The key's name, which is the long name of the matching command-line option.
     pub name: &'static str,
-    /// Another spelling of one that may have several values.
+    /// An alternative plural spelling, for a key that may have several values.
     pub plural: Option<&'static str>,
 }
 
-/// The keys of a kind of mapping.
+/// The keys allowed in one kind of mapping, computed on first use.
 pub(super) type AllowedYamlKeys = LazyLock<Vec<AllowedYamlKey>>;
 
-/// Keys by their names; behind a slash stands the other spelling.
+/// Builds allowed keys from whitespace-separated names. `NAME/PLURAL` gives a key a plural
+/// spelling.
 pub(super) fn allowed_keys_from_names(names: &'static str) -> Vec<AllowedYamlKey> {
-    let key = |text: &'static str| match text.split_once('/') {
-        Some((name, plural)) => (name, Some(plural)),
-        None => (text, None),
-    };
-    let keys = names.split_whitespace().map(key);
-    keys.map(|(name, plural)| AllowedYamlKey { name, plural })
+    names
+        .split_whitespace()
+        .map(|text| match text.split_once('/') {
+            Some((name, plural)) => AllowedYamlKey {
+                name,
+                plural: Some(plural),
+            },
+            None => AllowedYamlKey {
+                name: text,
+                plural: None,
+            },
+        })
         .collect()
 }
 
-/// How alike two words must be for one to be taken for the other, 0 to 1.
+/// The minimum Jaro-Winkler similarity, from 0 to 1, at which an unknown key counts as a typo of a
+/// known key.
 const MIN_TYPO_SIMILARITY: f64 = 0.75;
 
-/// The longest word that may be a known one misspelt.
+/// The maximum length of an unknown key for which a similar key is suggested.
 const MAX_TYPO_KEY_BYTES: usize = 64;
 
-/// The known word that is nearest to this one, if one is near.
+/// Returns the known key that is most similar to `key`, if any is similar enough.
 pub(super) fn find_similar_key<'w>(
-    word: &str,
-    known: impl Iterator<Item = &'w str>,
+    key: &str,
+    known_keys: impl Iterator<Item = &'w str>,
 ) -> Option<&'w str> {
-    if word.len() > MAX_TYPO_KEY_BYTES {
+    if key.len() > MAX_TYPO_KEY_BYTES {
         return None;
     }
-    let word = word.to_lowercase().replace('_', "-");
-    let scored = known.map(|other| (strsim::jaro_winkler(&word, other), other));
-    scored
+
+    let key = key.to_lowercase().replace('_', "-");
+    known_keys
+        .map(|known_key| (strsim::jaro_winkler(&key, known_key), known_key))
         .filter(|(score, _)| *score >= MIN_TYPO_SIMILARITY)
-        .max_by(|one, other| one.0.total_cmp(&other.0))
-        .map(|(_, other)| other)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, known_key)| known_key)
 }
 
-/// A mapping with the keys it may have.
+/// The entries of a YAML mapping whose keys have been checked against the allowed keys.
 pub(super) struct MappingFields<'n> {
     pub spot: FilePosition,
-    /// Its name in messages.
+    /// The mapping's key path for messages, such as `attachments.web[0]`.
     pub path: String,
+    /// The entries with known keys, each under the key's singular name.
     found: Vec<(&'static str, &'n YamlMapEntry)>,
 }
 
-fn not_a_mapping_error(node: &YamlNode, known: &[AllowedYamlKey]) -> Error {
-    let words: Vec<_> = known.iter().take(3).map(|key| key.name).collect();
-    let words = words.join(": …, ");
+fn not_a_mapping_error(node: &YamlNode, allowed_keys: &[AllowedYamlKey]) -> Error {
+    let example_keys: Vec<_> = allowed_keys.iter().take(3).map(|key| key.name).collect();
+    let example_keys = example_keys.join(": …, ");
     Error::usage(format!(
         "this is {}, not a mapping",
         node.type_description()
     ))
-    .with_hint(format!("write keys with values: {words}: …"))
+    .with_hint(format!("write keys with values: {example_keys}: …"))
 }
 
-/// Reads a mapping; what of it is no known key is a problem.
+/// Reads a mapping, and adds a problem for each unknown or repeated key. Returns `None` if the node
+/// is not a mapping.
 pub(super) fn parse_mapping_with_known_keys<'n>(
     node: &'n YamlNode,
     path: &str,
-    known: &[AllowedYamlKey],
+    allowed_keys: &[AllowedYamlKey],
     problems: &mut FileProblems,
 ) -> Option<MappingFields<'n>> {
     let entries: &[YamlMapEntry] = match &node.value {
         YamlValue::Map(entries) => entries,
         YamlValue::Empty => &[],
         _ => {
-            problems.add(node.spot, path, not_a_mapping_error(node, known));
+            problems.add(node.spot, path, not_a_mapping_error(node, allowed_keys));
             return None;
         }
     };
-    let mut found: Vec<(&'static str, &YamlMapEntry)> = Vec::with_capacity(entries.len());
+
+    let mut known_entries: Vec<(&'static str, &YamlMapEntry)> = Vec::with_capacity(entries.len());
     for entry in entries {
-        let key = known
+        let key = allowed_keys
             .iter()
             .find(|key| key.name == entry.key || key.plural == Some(entry.key.as_str()));
         match key {
-            Some(key) if found.iter().any(|(name, _)| *name == key.name) => {
+            Some(key) if known_entries.iter().any(|(name, _)| *name == key.name) => {
                 let plural = key.plural.unwrap_or(key.name);
                 let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))
                     .with_hint("they mean the same: specify one, with a list");
                 problems.add(entry.spot, path, error);
             }
-            Some(key) => found.push((key.name, entry)),
-            None => problems.add_lazily(entry.spot, path, || unknown_key_error(&entry.key, known)),
+            Some(key) => known_entries.push((key.name, entry)),
+            None => problems.add_lazily(entry.spot, path, || {
+                unknown_key_error(&entry.key, allowed_keys)
+            }),
         }
     }
+
     Some(MappingFields {
         spot: node.spot,
         path: path.to_owned(),
-        found,
+        found: known_entries,
     })
 }
 
-fn unknown_key_error(key: &str, known: &[AllowedYamlKey]) -> Error {
-    let spellings = known.iter().map(|key| [Some(key.name), key.plural]);
-    let names = spellings.flatten().flatten();
+fn unknown_key_error(key: &str, allowed_keys: &[AllowedYamlKey]) -> Error {
+    let names = allowed_keys
+        .iter()
+        .flat_map(|key| [Some(key.name), key.plural])
+        .flatten();
     let error = Error::usage(format!("unknown key `{}`", escape_and_truncate(key)));
     match find_similar_key(key, names.clone()) {
-        Some(near) => error.with_hint(format!("did you mean `{near}`?")),
+        Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
         None => {
-            let names = join_with_commas(known.iter().map(|key| key.name));
+            let names = join_with_commas(allowed_keys.iter().map(|key| key.name));
             error.with_hint(format!("the keys are: {names}"))
         }
     }
 }
 
-/// A boolean as YAML's core schema spells it (YAML 1.2.2 section 10.3.2).
+/// Parses a boolean as YAML's core schema spells it (YAML 1.2.2 section 10.3.2).
 pub(super) fn parse_yaml_bool(text: &str) -> Option<bool> {
     match text {
         "true" | "True" | "TRUE" => Some(true),
@@ -133,29 +151,30 @@ pub(super) fn parse_yaml_bool(text: &str) -> Option<bool> {
 }
 
 impl<'n> MappingFields<'n> {
-    /// The path of one of its keys.
+    /// Returns the full key path of `key` within this mapping, for messages.
     pub fn key_path(&self, key: &str) -> String {
         join_key_path(&self.path, key)
     }
 
-    /// The value of a key, if it is given.
+    /// Returns the value of `key`, or `None` if the mapping lacks that key.
     pub fn value_node(&self, key: &str) -> Option<&'n YamlNode> {
         let (_, entry) = self.found.iter().find(|(name, _)| *name == key)?;
         Some(&entry.node)
     }
 
-    /// The one value of a key by a grammar.
+    /// Parses the single value of `key` with `parse`. Returns `None` if the key is absent, or after
+    /// adding a problem.
     pub fn parse_one_with<T>(
         &self,
         key: &str,
         problems: &mut FileProblems,
-        grammar: impl Fn(&str) -> Result<T>,
+        parse: impl Fn(&str) -> Result<T>,
     ) -> Option<T> {
         let node = self.value_node(key)?;
-        parse_scalar(node, &self.key_path(key), problems, grammar)
+        parse_scalar(node, &self.key_path(key), problems, parse)
     }
 
-    /// The one value of a key by the grammar of its type.
+    /// Parses the single value of `key` with the type's `FromStr`.
     pub fn parse_one<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -164,22 +183,23 @@ impl<'n> MappingFields<'n> {
         self.parse_one_with(key, problems, str::parse)
     }
 
-    /// All values of a key, one or a list, by a grammar.
+    /// Parses the value of `key`, which is a single value or a list, with `parse`. Invalid values
+    /// are reported and skipped.
     pub fn parse_list_with<T>(
         &self,
         key: &str,
         problems: &mut FileProblems,
-        grammar: impl Fn(&str) -> Result<T>,
+        parse: impl Fn(&str) -> Result<T>,
     ) -> Vec<T> {
         let Some(node) = self.value_node(key) else {
             return Vec::new();
         };
         parse_one_or_many(node, &self.key_path(key), |node, path| {
-            parse_scalar(node, path, problems, &grammar)
+            parse_scalar(node, path, problems, &parse)
         })
     }
 
-    /// The same by the grammar of their type.
+    /// Parses the value of `key`, which is a single value or a list, with the type's `FromStr`.
     pub fn parse_list<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -188,21 +208,23 @@ impl<'n> MappingFields<'n> {
         self.parse_list_with(key, problems, str::parse)
     }
 
-    /// The values of a key that may also have commas between them, as netpipe prints them.
+    /// Parses the values of `key` with `parse`, also splitting each value at commas, because
+    /// netpipe prints lists that way.
     pub fn parse_comma_list_with<T>(
         &self,
         key: &str,
         problems: &mut FileProblems,
-        grammar: impl Fn(&str) -> Result<T>,
+        parse: impl Fn(&str) -> Result<T>,
     ) -> Vec<T> {
         let lists = self.parse_list_with(key, problems, |text| {
-            let parts = text.split(',').map(|part| grammar(part.trim()));
-            parts.collect::<Result<Vec<T>>>()
+            text.split(',')
+                .map(|part| parse(part.trim()))
+                .collect::<Result<Vec<T>>>()
         });
         lists.into_iter().flatten().collect()
     }
 
-    /// The same by the grammar of their type.
+    /// Parses the values of `key` with the type's `FromStr`, also splitting each value at commas.
     pub fn parse_comma_list<T: FromStr<Err = Error>>(
         &self,
         key: &str,
@@ -211,30 +233,32 @@ impl<'n> MappingFields<'n> {
         self.parse_comma_list_with(key, problems, str::parse)
     }
 
-    /// One text, or a list of the parts between its separators.
+    /// Parses the value of `key` as one text. If the value is a YAML list, its items are first
+    /// joined with `separator`.
     pub fn parse_joined_list<T>(
         &self,
         key: &str,
         separator: &str,
         problems: &mut FileProblems,
-        grammar: impl Fn(&str) -> Result<T>,
+        parse: impl Fn(&str) -> Result<T>,
     ) -> Option<T> {
         let node = self.value_node(key)?;
-        let before = problems.count();
+        let initial_problem_count = problems.count();
         let entries = self.parse_list_with(key, problems, |text| Ok(text.to_owned()));
-        if problems.count() > before {
+        if problems.count() > initial_problem_count {
             return None;
         }
+
         problems.ok_or_add(
             node.spot,
             &self.key_path(key),
-            grammar(&entries.join(separator)),
+            parse(&entries.join(separator)),
         )
     }
 
-    /// Whether a switch is on.
+    /// Parses a boolean key. Returns `false` if the key is absent or invalid.
     pub fn parse_flag(&self, key: &str, problems: &mut FileProblems) -> bool {
-        let read = self.parse_one_with(key, problems, |text| {
+        let flag = self.parse_one_with(key, problems, |text| {
             parse_yaml_bool(text).ok_or_else(|| {
                 Error::usage(format!(
                     "`{}` is neither true nor false",
@@ -243,30 +267,31 @@ impl<'n> MappingFields<'n> {
                 .with_hint("write true, or leave it out")
             })
         });
-        read.unwrap_or_default()
+        flag.unwrap_or_default()
     }
 
-    /// Notes that a key is missing, with what could be written.
+    /// Adds a problem for a missing key, with a `hint` about what to write.
     pub fn report_missing_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
         let error = Error::usage(format!("there is no `{key}`")).with_hint(hint);
         problems.add(self.spot, &self.path, error);
     }
 
-    /// The same unless it is there.
+    /// Adds a problem if the mapping lacks `key`.
     pub fn require_key(&self, key: &str, hint: &str, problems: &mut FileProblems) {
         if self.value_node(key).is_none() {
             self.report_missing_key(key, hint, problems);
         }
     }
 
-    /// Notes a problem of one of its keys.
+    /// Adds a problem at the position of the value of `key`, or of the mapping if the key is
+    /// absent.
     pub fn report_error_at_key(&self, key: &str, problems: &mut FileProblems, error: Error) {
-        let spot = self.value_node(key).map_or(self.spot, |node| node.spot);
-        problems.add(spot, &self.key_path(key), error);
+        let position = self.value_node(key).map_or(self.spot, |node| node.spot);
+        problems.add(position, &self.key_path(key), error);
     }
 }
 
-/// The path of a part.
+/// Appends `key` to a dotted key path, escaping the key for use in messages.
 pub(super) fn join_key_path(path: &str, key: &str) -> String {
     if path.is_empty() {
         escape_and_truncate(key)
@@ -275,30 +300,33 @@ pub(super) fn join_key_path(path: &str, key: &str) -> String {
     }
 }
 
-/// Reads one thing, or each of a list.
+/// Parses each item of a list, or the node itself if it is not a list. Items for which `parse_item`
+/// returns `None` are skipped.
 pub(super) fn parse_one_or_many<T>(
     node: &YamlNode,
     path: &str,
-    mut read: impl FnMut(&YamlNode, &str) -> Option<T>,
+    mut parse_item: impl FnMut(&YamlNode, &str) -> Option<T>,
 ) -> Vec<T> {
     let YamlValue::List(list) = &node.value else {
-        return read(node, path).into_iter().collect();
+        return parse_item(node, path).into_iter().collect();
     };
-    let items = list.iter().enumerate();
-    items
-        .filter_map(|(nth, item)| read(item, &format!("{path}[{nth}]")))
+
+    list.iter()
+        .enumerate()
+        .filter_map(|(index, item)| parse_item(item, &format!("{path}[{index}]")))
         .collect()
 }
 
-/// A value that has to be a text, by a grammar.
+/// Parses a scalar node with `parse`. Adds a problem and returns `None` if the node is empty, not a
+/// scalar, or invalid.
 pub(super) fn parse_scalar<T>(
     node: &YamlNode,
     path: &str,
     problems: &mut FileProblems,
-    grammar: impl Fn(&str) -> Result<T>,
+    parse: impl Fn(&str) -> Result<T>,
 ) -> Option<T> {
-    let read = match &node.value {
-        YamlValue::Text(text) => grammar(text),
+    let result = match &node.value {
+        YamlValue::Text(text) => parse(text),
         YamlValue::Empty => {
             Err(Error::usage("there is no value").with_hint("specify one, or leave the key out"))
         }
@@ -308,18 +336,17 @@ pub(super) fn parse_scalar<T>(
         ))
         .with_hint("quote a text that starts with `[` or `{`")),
     };
-    problems.ok_or_add(node.spot, path, read)
+    problems.ok_or_add(node.spot, path, result)
 }
 
-/// A number.
 pub(super) fn parse_u32(text: &str) -> Result<u32> {
     let hint = "write digits, up to 4294967295";
     parse_digits_only_number(text).ok_or_else(|| invalid_value_error(text, "a number", hint))
 }
 
-/// A number of seconds to wait, up to `longest`.
-pub(super) fn parse_wait_seconds(text: &str, longest: u32, hint: &str) -> Result<u32> {
-    let seconds =
-        crate::parse_duration_as_seconds(text).filter(|seconds| (1..=longest).contains(seconds));
+/// Parses a duration into a number of seconds from 1 to `max_seconds`.
+pub(super) fn parse_wait_seconds(text: &str, max_seconds: u32, hint: &str) -> Result<u32> {
+    let seconds = crate::parse_duration_as_seconds(text)
+        .filter(|seconds| (1..=max_seconds).contains(seconds));
     seconds.ok_or_else(|| invalid_value_error(text, "a time to wait", hint))
 }

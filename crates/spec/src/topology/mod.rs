@@ -1,4 +1,5 @@
-//! Topology files: the whole of a host's wiring in one YAML file.
+//! Parses topology files, which describe a host's networks, bridges, tunnels and attachments in one
+//! YAML file.
 
 mod attachment;
 mod compose_outline;
@@ -20,10 +21,10 @@ use crate::{is_valid_name, validated_string_type};
 use field_reader::{AllowedYamlKeys, parse_mapping_with_known_keys};
 use netpipe_base::Error;
 
-/// The version of the format.
+/// The supported version of the topology file format.
 const FORMAT_VERSION: &str = "1";
 
-/// The keys of a file.
+/// The keys allowed at the top level of a topology file.
 static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     field_reader::allowed_keys_from_names(
         "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments vlan/vlans",
@@ -31,22 +32,25 @@ static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
 });
 
 validated_string_type! {
-    /// The name of a topology, by which `apply` tells one file's objects from another's.
+    /// The name of a topology, which `apply` uses to tell which objects belong to which file.
     TopologyName, |text| is_valid_name(text, 63, "", "._-"), "the name of a topology",
     "use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
 }
 
-/// The contents of a file, each part well-formed and consistent with the others.
+/// The contents of a topology file. After `parse`, every item is valid and consistent with the
+/// other items.
 #[derive(Debug, Clone, Default)]
 pub struct Topology {
-    /// The topology's name: the records of its objects have it.
+    /// The topology's name, which is stored in the records of the objects that the topology
+    /// creates.
     pub name: Option<TopologyName>,
     pub networks: Vec<NetworkItem>,
     pub bridges: Vec<BridgeItem>,
     pub tunnels: Vec<TunnelItem>,
-    /// The VLANs of ports other than the file's tunnels.
+    /// The VLAN settings of bridge ports. Settings for the file's own tunnels are merged into
+    /// `tunnels` instead.
     pub vlans: Vec<PortVlanItem>,
-    /// Attachments, those of one target in the order of the file.
+    /// The attachments. Attachments of the same target are in file order.
     pub attachments: Vec<AttachmentItem>,
 }
 
@@ -55,6 +59,7 @@ impl Topology {
         let mut problems = FileProblems::default();
         let root = yaml_tree::parse(text, &mut problems);
         let topology = root.and_then(|root| Self::from_yaml_node(&root, &mut problems));
+
         match topology {
             Some(topology) if problems.is_empty() => Ok(topology),
             _ if problems.is_empty() => {
@@ -70,8 +75,9 @@ impl Topology {
             problems.add(root.spot, "", empty_file_error());
             return None;
         }
-        let found = parse_mapping_with_known_keys(root, "", &TOP_LEVEL_KEYS, problems)?;
-        found.parse_one_with("version", problems, |text| match text {
+
+        let fields = parse_mapping_with_known_keys(root, "", &TOP_LEVEL_KEYS, problems)?;
+        fields.parse_one_with("version", problems, |text| match text {
             FORMAT_VERSION => Ok(()),
             _ => Err(Error::usage(format!(
                 "version `{}` is not known",
@@ -79,29 +85,33 @@ impl Topology {
             ))
             .with_hint(format!("this netpipe reads version {FORMAT_VERSION}"))),
         });
-        found.require_key("version", "start the file with version: 1", problems);
+        fields.require_key("version", "start the file with version: 1", problems);
+
         let mut topology = Self {
-            name: found.parse_one("name", problems),
-            networks: sections::parse_networks(found.value_node("network"), problems),
-            bridges: sections::parse_bridges(found.value_node("bridge"), problems),
-            tunnels: sections::parse_tunnels(found.value_node("tunnel"), problems),
-            vlans: sections::parse_port_vlans(found.value_node("vlan"), problems),
-            attachments: attachment::parse_attachments(found.value_node("attachment"), problems),
+            name: fields.parse_one("name", problems),
+            networks: sections::parse_networks(fields.value_node("network"), problems),
+            bridges: sections::parse_bridges(fields.value_node("bridge"), problems),
+            tunnels: sections::parse_tunnels(fields.value_node("tunnel"), problems),
+            vlans: sections::parse_port_vlans(fields.value_node("vlan"), problems),
+            attachments: attachment::parse_attachments(fields.value_node("attachment"), problems),
         };
+
+        // Fold each `vlans` item that names one of the file's tunnels into that tunnel.
         for TunnelItem { spec, .. } in &mut topology.tunnels {
-            let is_own = |item: &mut PortVlanItem| {
+            let is_for_tunnel = |item: &mut PortVlanItem| {
                 item.port == spec.name && spec.bridge.as_ref() == Some(&item.bridge)
             };
-            for item in topology.vlans.extract_if(.., is_own) {
+            for item in topology.vlans.extract_if(.., is_for_tunnel) {
                 spec.vlans = spec.vlans.merged_with(&item.edits);
             }
         }
+
         consistency::check_topology(&topology, problems);
         Some(topology)
     }
 }
 
-/// The keys of the things of a section.
+/// Returns the keys allowed in an item of the given section, such as `networks`.
 pub fn section_key_names(section: &str) -> Vec<&'static str> {
     let keys = match section {
         "networks" => &sections::NETWORK_KEYS,

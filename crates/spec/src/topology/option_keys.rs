@@ -1,4 +1,4 @@
-//! The keys that a topology file takes from the declared options of a command.
+//! Derives the keys of a topology file from a command's clap options, and reads their values.
 
 use clap::{Arg, Command};
 
@@ -7,9 +7,9 @@ use super::problem::FileProblems;
 use crate::options::{DriverOptions, OptionValueReader, SettableOptions};
 use netpipe_base::Result;
 
-/// The options of `T`, prepared once for all mappings of a file.
+/// The command-line options of `T` as YAML keys, prepared once and reused for all mappings.
 pub(super) struct CliOptionsAsYamlKeys<T> {
-    /// Each option, with the name of its field written with dashes.
+    /// Each option, with the name of its struct field in kebab case.
     args: Vec<(Arg, String)>,
     defaults: Option<T>,
 }
@@ -24,46 +24,50 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         }
     }
 
-    /// A list's field has the plural of its option, which is a key too.
+    /// Returns the options' names as allowed keys. The struct field of a list option has the plural
+    /// name, which is accepted as a key too.
     pub fn list_keys(&'static self) -> Vec<AllowedYamlKey> {
-        let keys = self.args.iter().map(|(arg, field)| {
-            let name = arg.get_long().unwrap_or_default();
-            let plural = match name {
-                "in" | "out" => None,
-                "remote" => Some("remotes"),
-                _ => (field != name).then_some(field.as_str()),
-            };
-            AllowedYamlKey { name, plural }
-        });
-        keys.collect()
+        self.args
+            .iter()
+            .map(|(arg, field)| {
+                let name = arg.get_long().unwrap_or_default();
+                let plural = match name {
+                    "in" | "out" => None,
+                    "remote" => Some("remotes"),
+                    _ => (field != name).then_some(field.as_str()),
+                };
+                AllowedYamlKey { name, plural }
+            })
+            .collect()
     }
 
-    /// Reads all options but the `special` ones, for which files have a syntax of their own.
+    /// Reads all options from a mapping, except the keys in `skipped_keys`, which have their own
+    /// syntax in files.
     pub fn read_options(
         &self,
-        found: &MappingFields<'_>,
-        special: &[&str],
+        fields: &MappingFields<'_>,
+        skipped_keys: &[&str],
         problems: &mut FileProblems,
     ) -> Option<T> {
         let mut options = self.defaults.clone()?;
         for (arg, _) in &self.args {
             let key = arg.get_long().unwrap_or_default();
-            if found.value_node(key).is_some() && !special.contains(&key) {
-                let mut field = YamlOptionValue {
-                    found,
+            if fields.value_node(key).is_some() && !skipped_keys.contains(&key) {
+                let mut reader = YamlOptionValue {
+                    found: fields,
                     arg,
                     key,
                     problems,
                 };
-                // After a mistake, which is in `problems`, the option keeps its default.
-                let _ = options.set_option(arg, &mut field);
+                // On an error, the reader has added a problem, and the option keeps its default.
+                let _ = options.set_option(arg, &mut reader);
             }
         }
         Some(options)
     }
 }
 
-/// One key of a mapping. Its mistakes are added to `problems`.
+/// Reads an option's value from one key of a YAML mapping, and adds any errors to `problems`.
 struct YamlOptionValue<'a> {
     found: &'a MappingFields<'a>,
     arg: &'a Arg,
@@ -78,26 +82,26 @@ impl OptionValueReader for YamlOptionValue<'_> {
         Ok(self.found.parse_flag(self.key, self.problems))
     }
 
-    fn read_list<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
+    fn read_list<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
         Ok(match self.arg.get_value_delimiter() {
             Some(_) => self
                 .found
-                .parse_comma_list_with(self.key, self.problems, grammar),
-            None => self.found.parse_list_with(self.key, self.problems, grammar),
+                .parse_comma_list_with(self.key, self.problems, parse),
+            None => self.found.parse_list_with(self.key, self.problems, parse),
         })
     }
 
-    fn read_single<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, ()> {
+    fn read_single<T>(&mut self, parse: fn(&str) -> Result<T>) -> Result<T, ()> {
         let Self {
-            found,
+            found: fields,
             key,
             problems,
             ..
         } = self;
         let value = match *key {
-            "in" | "out" => found.parse_joined_list(key, ", ", problems, grammar),
-            "trunk" => found.parse_joined_list(key, ",", problems, grammar),
-            _ => found.parse_one_with(key, problems, grammar),
+            "in" | "out" => fields.parse_joined_list(key, ", ", problems, parse),
+            "trunk" => fields.parse_joined_list(key, ",", problems, parse),
+            _ => fields.parse_one_with(key, problems, parse),
         };
         value.ok_or(())
     }

@@ -1,14 +1,14 @@
-//! The mistakes in a file, each with its place.
+//! Collects the errors in a topology file, each with its position.
 
 use std::fmt;
 
 use netpipe_base::{Error, Result};
 
-/// A place in a file, both counted from one.
+/// A position in a file. Lines and columns count from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct FilePosition {
     pub line: usize,
-    /// The character in it.
+    /// The column, in characters.
     pub column: usize,
 }
 
@@ -18,36 +18,43 @@ impl fmt::Display for FilePosition {
     }
 }
 
-/// One thing that is wrong.
+/// One error in a topology file.
 #[derive(Debug)]
 pub struct FileProblem {
     pub spot: FilePosition,
-    /// Which part of the topology that is, such as `attachments.web[0].mtu`; empty for the
-    /// file as a whole.
+    /// The key path of the faulty item, such as `attachments.web[0].mtu`. Empty for an error about
+    /// the whole file.
     pub path: String,
-    /// The mistake, and its remedy.
+    /// The error's message and hints.
     pub error: Error,
 }
 
 impl FileProblem {
-    /// The same as an error that names file and place.
+    /// Converts the problem into an error that is prefixed with the file name, position and key
+    /// path.
     pub fn into_located_error(self, file: &str) -> Error {
-        let Self { spot, path, error } = self;
+        let Self {
+            spot: position,
+            path,
+            error,
+        } = self;
         if path.is_empty() {
-            error.with_prefix(&format!("{file}:{spot}"))
+            error.with_prefix(&format!("{file}:{position}"))
         } else {
-            error.with_prefix(&format!("{file}:{spot}: {path}"))
+            error.with_prefix(&format!("{file}:{position}: {path}"))
         }
     }
 }
 
-/// How many are kept: a file that is no topology at all has something wrong in every line.
+/// The maximum number of problems kept. A file that is not a topology at all would have an error on
+/// every line.
 const MAX_PROBLEMS: usize = 50;
 
-/// All that is wrong with a file.
+/// The errors found in a topology file.
 #[derive(Debug, Default)]
 pub struct FileProblems {
     all: Vec<FileProblem>,
+    /// The number of problems that were dropped after `MAX_PROBLEMS` was reached.
     left_out: usize,
 }
 
@@ -56,7 +63,8 @@ impl FileProblems {
         self.add_lazily(position, path, || error);
     }
 
-    /// Adds one that takes a while to word, if it is kept.
+    /// Adds a problem whose message is expensive to build. `error` is called only if the problem is
+    /// kept.
     pub fn add_lazily(
         &mut self,
         position: FilePosition,
@@ -74,14 +82,14 @@ impl FileProblems {
         });
     }
 
-    /// The value, or none after its mistake was added.
+    /// Returns the value of `result`, or adds its error as a problem and returns `None`.
     pub fn ok_or_add<T>(
         &mut self,
         position: FilePosition,
         path: &str,
-        read: Result<T>,
+        result: Result<T>,
     ) -> Option<T> {
-        read.map_err(|error| self.add(position, path, error)).ok()
+        result.map_err(|error| self.add(position, path, error)).ok()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -92,7 +100,7 @@ impl FileProblems {
         self.all.len() + self.left_out
     }
 
-    /// Those that were kept, by their place.
+    /// Returns the kept problems, sorted by position.
     pub fn into_sorted(mut self) -> Vec<FileProblem> {
         self.all.sort_by_key(|problem| problem.spot);
         self.all

@@ -1,4 +1,5 @@
-//! What holds for every file, and for everything that `export` can write.
+//! Property tests: any text parses or reports located problems, and everything that `export` can
+//! write parses back.
 
 use super::yaml_tree::{self, YamlNode, YamlValue};
 use super::{FileProblems, MappingBuilder, Topology, YamlOutputNode};
@@ -30,11 +31,12 @@ attachments:
   - {target: c, link: 'net:shop', publish: ['8080:80', '[::]:53-54:53-54/udp'], aliases: [www, db.x]}
 ";
 
-/// Signs of YAML, and characters that it does not take as they are (YAML 1.2.2, section 5.1).
+/// YAML's indicator characters, and characters that YAML does not accept unescaped (YAML 1.2.2,
+/// section 5.1).
 const YAML_SPECIAL_CHARS: &str =
     "a1<<:-#'\"\\ \t\n,[]{}&*!|>%@`~?=./é\0\x1b\x7f\u{85}\u{2028}\u{feff}";
 
-/// A file is read, or each of its problems is told with a line that the file has.
+/// A file either parses, or each of its problems names a line that exists in the file.
 #[test]
 fn files_parse_or_report_located_problems() {
     let samples = [
@@ -44,6 +46,7 @@ fn files_parse_or_report_located_problems() {
     for sample in samples {
         Topology::parse(sample).unwrap();
     }
+
     netpipe_fuzz::fuzz_text(400, &samples, &|text| match Topology::parse(text) {
         Ok(topology) => {
             for network in topology.networks {
@@ -77,25 +80,27 @@ fn arbitrary_scalar(generator: &mut ValueGenerator<'_>) -> String {
 }
 
 fn arbitrary_mapping(generator: &mut ValueGenerator<'_>, depth: usize) -> YamlOutputNode {
-    let item = |generator: &mut ValueGenerator<'_>| {
+    let arbitrary_item = |generator: &mut ValueGenerator<'_>| {
         if depth > 0 && generator.gen_bool() {
             arbitrary_mapping(generator, depth - 1)
         } else {
             YamlOutputNode::Text(arbitrary_scalar(generator))
         }
     };
-    let mut entries = generator.gen_vec(3, |draw| {
-        if draw.gen_bool() {
+
+    let mut entries = generator.gen_vec(3, |generator| {
+        if generator.gen_bool() {
             (
-                arbitrary_scalar(draw),
-                YamlOutputNode::List(draw.gen_vec(3, item)),
+                arbitrary_scalar(generator),
+                YamlOutputNode::List(generator.gen_vec(3, arbitrary_item)),
             )
         } else {
-            (arbitrary_scalar(draw), item(draw))
+            (arbitrary_scalar(generator), arbitrary_item(generator))
         }
     });
-    entries.sort_by(|one, other| one.0.cmp(&other.0));
-    entries.dedup_by(|one, other| one.0 == other.0);
+
+    entries.sort_by(|a, b| a.0.cmp(&b.0));
+    entries.dedup_by(|a, b| a.0 == b.0);
     YamlOutputNode::Map(entries)
 }
 
@@ -108,41 +113,41 @@ fn parsed_node_to_output_node(node: &YamlNode) -> YamlOutputNode {
                 .map(|item| parsed_node_to_output_node(item))
                 .collect(),
         ),
-        YamlValue::Map(entries) => {
-            let each = entries.iter();
-            YamlOutputNode::Map(
-                each.map(|it| (it.key.clone(), parsed_node_to_output_node(&it.node)))
-                    .collect(),
-            )
-        }
+        YamlValue::Map(entries) => YamlOutputNode::Map(
+            entries
+                .iter()
+                .map(|entry| (entry.key.clone(), parsed_node_to_output_node(&entry.node)))
+                .collect(),
+        ),
     }
 }
 
 #[test]
 fn written_yaml_trees_parse_back() {
-    netpipe_fuzz::fuzz_generated(300, &|draw| {
-        let written = arbitrary_mapping(draw, 3);
+    netpipe_fuzz::fuzz_generated(300, &|generator| {
+        let written = arbitrary_mapping(generator, 3);
         for text in [written.to_yaml(), serde_json::to_string(&written).unwrap()] {
             let mut problems = FileProblems::default();
-            let read = yaml_tree::parse(&text, &mut problems)
+            let parsed = yaml_tree::parse(&text, &mut problems)
                 .map(|root| parsed_node_to_output_node(&root));
-            assert_eq!(read.as_ref(), Some(&written), "{text}\n{problems:?}");
+            assert_eq!(parsed.as_ref(), Some(&written), "{text}\n{problems:?}");
         }
     });
 }
 
-/// Each value that its grammar takes comes back, as a key and as a value.
+/// Every valid option value survives being written to YAML and parsed again, both as a key and as a
+/// value.
 #[test]
 fn written_option_values_parse_back() {
-    netpipe_fuzz::fuzz_generated(300, &|draw| {
-        let name = arbitrary_scalar(draw)
+    netpipe_fuzz::fuzz_generated(300, &|generator| {
+        let name = arbitrary_scalar(generator)
             .parse()
             .unwrap_or(IfName::eth_numbered(1));
-        let kind = draw.pick_one(&["", "netns:", "cgroup:", "/"]);
-        let target = format!("{kind}{}", arbitrary_scalar(draw));
+        let kind = generator.pick_one(&["", "netns:", "cgroup:", "/"]);
+        let target = format!("{kind}{}", arbitrary_scalar(generator));
         let target = target.parse().unwrap_or(Target::Pid(1));
-        let id: Option<DhcpClientId> = arbitrary_scalar(draw).parse().ok();
-        let setting: Option<Sysctl> = format!("net.core.x={}", arbitrary_scalar(draw))
+        let id: Option<DhcpClientId> = arbitrary_scalar(generator).parse().ok();
+        let sysctl: Option<Sysctl> = format!("net.core.x={}", arbitrary_scalar(generator))
             .parse()
             .ok();
 
@@ -151,7 +156,8 @@ fn written_option_values_parse_back() {
         attachment.add_value("address", "dhcp");
         attachment.add_value("ifname", &name);
         attachment.add_optional("dhcp-client-id", id.as_ref());
-        attachment.add_values("sysctl", &setting);
+        attachment.add_values("sysctl", &sysctl);
+
         let mut file = MappingBuilder::new();
         let mut bridges = MappingBuilder::new();
         let mut targets = MappingBuilder::new();
@@ -162,12 +168,13 @@ fn written_option_values_parse_back() {
         file.add_section("attachments", targets);
 
         let text = YamlOutputNode::from(file).to_yaml();
-        let read = Topology::parse(&text).unwrap_or_else(|why| panic!("{text}\n{why:?}"));
-        assert_eq!(read.bridges[0].name, name);
-        let request = &read.attachments[0].request;
+        let topology =
+            Topology::parse(&text).unwrap_or_else(|problems| panic!("{text}\n{problems:?}"));
+        assert_eq!(topology.bridges[0].name, name);
+        let request = &topology.attachments[0].request;
         assert_eq!((&request.target, &request.link.name), (&target, &name));
         assert_eq!(request.ifname, Some(name));
         assert_eq!(request.dhcp_client_id, id);
-        assert_eq!(request.sysctls, Vec::from_iter(setting));
+        assert_eq!(request.sysctls, Vec::from_iter(sysctl));
     });
 }

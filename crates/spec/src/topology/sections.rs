@@ -1,4 +1,4 @@
-//! Networks, bridges and tunnels of a topology file.
+//! Parses the `networks`, `bridges`, `tunnels` and `vlans` sections of a topology file.
 
 use std::sync::LazyLock;
 
@@ -25,19 +25,19 @@ static TUNNEL_ENCAP_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelEncapOptions>> 
 static TUNNEL_LINK_OPTIONS: LazyLock<CliOptionsAsYamlKeys<TunnelBridgeAndIpOptions>> =
     LazyLock::new(CliOptionsAsYamlKeys::new);
 
-/// The keys of a network.
+/// The keys allowed in a network.
 pub(super) static NETWORK_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| NETWORK_OPTIONS.list_keys());
 
-/// The keys of a bridge.
+/// The keys allowed in a bridge.
 pub(super) static BRIDGE_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| BRIDGE_OPTIONS.list_keys());
 
-/// The keys of a bridge's port that is more than a name.
+/// The keys allowed in a bridge port that is written as a mapping instead of a plain name.
 static BRIDGE_PORT_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| allowed_keys_from_names("name take-address confirm"));
 
-/// The keys of a tunnel.
+/// The keys allowed in a tunnel.
 pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     let declared = [
         TUNNEL_ENCAP_OPTIONS.list_keys(),
@@ -52,45 +52,46 @@ pub(super) static TUNNEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     .concat()
 });
 
-/// The keys of a port's VLANs.
+/// The keys allowed in an item of the `vlans` section.
 static VLAN_KEYS: AllowedYamlKeys =
     AllowedYamlKeys::new(|| allowed_keys_from_names("bridge tagged untagged pvid no-default"));
 
-/// A network of a file.
+/// A network declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct NetworkItem {
     pub spot: FilePosition,
     pub name: NetworkName,
-    /// Its properties, some of which a served network may leave open.
+    /// The network's settings. A managed network may omit its subnets and gateways, which netpipe
+    /// then chooses.
     pub request: NetworkRequest,
 }
 
-/// A bridge of a file.
+/// A bridge declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct BridgeItem {
     pub spot: FilePosition,
     pub name: IfName,
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
-    /// Addresses of the host on it.
+    /// The host's addresses on the bridge.
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub mtu: Option<Mtu>,
     pub mac: Option<LiteralOrHashedMac>,
     pub stp: bool,
-    /// The VLAN protocol, if VLAN filtering is to be on.
+    /// The VLAN protocol if VLAN filtering is enabled, and `None` if it is disabled.
     pub vlans: Option<VlanProtocol>,
-    /// Links of the host that are its ports.
+    /// The host links to add to the bridge as ports.
     pub ports: Vec<BridgePortItem>,
 }
 
-/// A port of a bridge.
+/// A host link that a topology file adds to a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BridgePortItem {
     pub name: IfName,
-    /// Whether the bridge takes its addresses and routes; none if it is to be a port and no
-    /// more, as with `bridge add --port`.
+    /// Whether the port's addresses and routes move to the bridge (`take-address`). `None` for a
+    /// port given by name only, which is added as with `bridge add --port`.
     pub take: Option<bool>,
-    /// How long its gateways have to answer.
+    /// With `take-address`, how many seconds the port's gateways have to answer after the move.
     pub confirm: Option<u32>,
 }
 
@@ -104,14 +105,14 @@ impl From<IfName> for BridgePortItem {
     }
 }
 
-/// A tunnel of a file.
+/// A tunnel declared in a topology file.
 #[derive(Debug, Clone)]
 pub struct TunnelItem {
     pub spot: FilePosition,
     pub spec: TunnelSpec,
 }
 
-/// The VLANs of a bridge port.
+/// An item of the `vlans` section: the VLAN settings of one bridge port.
 #[derive(Debug, Clone)]
 pub struct PortVlanItem {
     pub bridge: IfName,
@@ -119,23 +120,23 @@ pub struct PortVlanItem {
     pub edits: VlanEdits,
 }
 
-/// Reads a section that maps names to things.
+/// Parses a section that maps names to items, calling `parse_entry` for each entry.
 fn parse_named_entries<T>(
     node: Option<&YamlNode>,
     path: &str,
     problems: &mut FileProblems,
-    read: impl Fn(&YamlMapEntry, &str, &mut FileProblems) -> Option<T>,
+    parse_entry: impl Fn(&YamlMapEntry, &str, &mut FileProblems) -> Option<T>,
 ) -> Vec<T> {
     let Some(node) = node else {
         return Vec::new();
     };
+
     match &node.value {
         YamlValue::Empty => Vec::new(),
-        YamlValue::Map(entries) => {
-            let read =
-                |entry: &YamlMapEntry| read(entry, &join_key_path(path, &entry.key), problems);
-            entries.iter().filter_map(read).collect()
-        }
+        YamlValue::Map(entries) => entries
+            .iter()
+            .filter_map(|entry| parse_entry(entry, &join_key_path(path, &entry.key), problems))
+            .collect(),
         _ => {
             let error = Error::usage(format!(
                 "this is {}, not a mapping",
@@ -154,19 +155,20 @@ pub(super) fn parse_networks(
 ) -> Vec<NetworkItem> {
     parse_named_entries(node, "networks", problems, |entry, path, problems| {
         let name: Option<NetworkName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
-        let before = problems.count();
-        let options = NETWORK_OPTIONS.read_options(&found, &[], problems)?;
-        if !options.nat && found.value_node("tenant").is_none() {
+        let fields = parse_mapping_with_known_keys(&entry.node, path, &NETWORK_KEYS, problems)?;
+
+        let initial_problem_count = problems.count();
+        let options = NETWORK_OPTIONS.read_options(&fields, &[], problems)?;
+        if !options.nat && fields.value_node("tenant").is_none() {
             let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
-            found.require_key("subnet", hint, problems);
+            fields.require_key("subnet", hint, problems);
         }
-        if problems.count() > before {
+        if problems.count() > initial_problem_count {
             return None;
         }
 
         let request = options.into_request().and_then(NetworkRequest::validated);
-        let request = problems.ok_or_add(found.spot, path, request);
+        let request = problems.ok_or_add(fields.spot, path, request);
         Some(NetworkItem {
             spot: entry.spot,
             name: name?,
@@ -180,40 +182,41 @@ pub(super) fn parse_bridges(
     problems: &mut FileProblems,
 ) -> Vec<BridgeItem> {
     parse_named_entries(node, "bridges", problems, |entry, path, problems| {
-        let before = problems.count();
+        let initial_problem_count = problems.count();
         let name: Option<LinkSpec> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
-        let options = BRIDGE_OPTIONS.read_options(&found, &["port"], problems)?;
-        let ports = parse_bridge_ports(&found, problems);
-        if found.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
+        let fields = parse_mapping_with_known_keys(&entry.node, path, &BRIDGE_KEYS, problems)?;
+        let options = BRIDGE_OPTIONS.read_options(&fields, &["port"], problems)?;
+        let ports = parse_bridge_ports(&fields, problems);
+
+        if fields.value_node("vlan-protocol").is_some() && !options.vlan_filtering {
             let error = Error::usage("`vlan-protocol` is for a bridge with VLAN filtering")
                 .with_hint("specify vlan-filtering: true as well");
-            found.report_error_at_key("vlan-protocol", problems, error);
+            fields.report_error_at_key("vlan-protocol", problems, error);
         }
 
         let item = BridgeItem {
             spot: entry.spot,
             ports,
-            ..problems.ok_or_add(found.spot, path, options.into_bridge_item(&name?))?
+            ..problems.ok_or_add(fields.spot, path, options.into_bridge_item(&name?))?
         };
-        (problems.count() == before).then_some(item)
+        (problems.count() == initial_problem_count).then_some(item)
     })
 }
 
-/// The ports of a bridge.
+/// Parses a bridge's `port` key, which holds one port or a list of ports.
 fn parse_bridge_ports(
-    found: &MappingFields<'_>,
+    fields: &MappingFields<'_>,
     problems: &mut FileProblems,
 ) -> Vec<BridgePortItem> {
-    let Some(node) = found.value_node("port") else {
+    let Some(node) = fields.value_node("port") else {
         return Vec::new();
     };
-    parse_one_or_many(node, &found.key_path("port"), |node, path| {
+    parse_one_or_many(node, &fields.key_path("port"), |node, path| {
         parse_bridge_port(node, path, problems)
     })
 }
 
-/// A port: its name, or a mapping where there is more to say.
+/// Parses one bridge port: either a plain name, or a mapping with `name` and further keys.
 fn parse_bridge_port(
     node: &YamlNode,
     path: &str,
@@ -222,20 +225,22 @@ fn parse_bridge_port(
     if !matches!(node.value, YamlValue::Map(_)) {
         return parse_scalar(node, path, problems, str::parse::<IfName>).map(BridgePortItem::from);
     }
-    let found = parse_mapping_with_known_keys(node, path, &BRIDGE_PORT_KEYS, problems)?;
-    found.require_key("name", "specify the link: name: eth0", problems);
-    let take = found.parse_flag("take-address", problems);
-    let confirm = found.parse_one_with("confirm", problems, |text| {
+
+    let fields = parse_mapping_with_known_keys(node, path, &BRIDGE_PORT_KEYS, problems)?;
+    fields.require_key("name", "specify the link: name: eth0", problems);
+    let take_address = fields.parse_flag("take-address", problems);
+    let confirm = fields.parse_one_with("confirm", problems, |text| {
         parse_wait_seconds(text, 3600, "write a number of seconds from 1 to 3600")
     });
-    if confirm.is_some() && !take {
+    if confirm.is_some() && !take_address {
         let error = Error::usage("`confirm` needs `take-address`")
             .with_hint("specify take-address: true as well");
-        found.report_error_at_key("confirm", problems, error);
+        fields.report_error_at_key("confirm", problems, error);
     }
+
     Some(BridgePortItem {
-        name: found.parse_one("name", problems)?,
-        take: Some(take),
+        name: fields.parse_one("name", problems)?,
+        take: Some(take_address),
         confirm,
     })
 }
@@ -245,34 +250,35 @@ pub(super) fn parse_tunnels(
     problems: &mut FileProblems,
 ) -> Vec<TunnelItem> {
     parse_named_entries(node, "tunnels", problems, |entry, path, problems| {
-        let before = problems.count();
+        let initial_problem_count = problems.count();
         let name: Option<IfName> = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
-        let spec = parse_tunnel(&found, name, problems)?;
-        if problems.count() > before {
+        let fields = parse_mapping_with_known_keys(&entry.node, path, &TUNNEL_KEYS, problems)?;
+        let spec = parse_tunnel(&fields, name, problems)?;
+        if problems.count() > initial_problem_count {
             return None;
         }
+
         Some(TunnelItem {
             spot: entry.spot,
-            spec: problems.ok_or_add(found.spot, path, spec.validated())?,
+            spec: problems.ok_or_add(fields.spot, path, spec.validated())?,
         })
     })
 }
 
 fn parse_tunnel(
-    found: &MappingFields<'_>,
+    fields: &MappingFields<'_>,
     name: Option<IfName>,
     problems: &mut FileProblems,
 ) -> Option<TunnelSpec> {
-    let kind: Option<TunnelKind> = found.parse_one("kind", problems);
+    let kind: Option<TunnelKind> = fields.parse_one("kind", problems);
     let hint = "it is gre, gretap, ip6gretap, vxlan or geneve";
-    found.require_key("kind", hint, problems);
-    let ends = TUNNEL_ENCAP_OPTIONS.read_options(found, &[], problems)?;
-    let link = TUNNEL_LINK_OPTIONS.read_options(found, &[], problems)?;
+    fields.require_key("kind", hint, problems);
+    let encap_options = TUNNEL_ENCAP_OPTIONS.read_options(fields, &[], problems)?;
+    let link_options = TUNNEL_LINK_OPTIONS.read_options(fields, &[], problems)?;
 
-    let mut spec = link.merge_into_spec(ends.into_spec(kind?, name?));
+    let mut spec = link_options.merge_into_spec(encap_options.into_spec(kind?, name?));
     spec.peers
-        .extend(found.parse_comma_list_with("peer", problems, parse_ip));
+        .extend(fields.parse_comma_list_with("peer", problems, parse_ip));
     Some(spec)
 }
 
@@ -282,21 +288,23 @@ pub(super) fn parse_port_vlans(
 ) -> Vec<PortVlanItem> {
     parse_named_entries(node, "vlans", problems, |entry, path, problems| {
         let port = problems.ok_or_add(entry.spot, path, entry.key.parse());
-        let found = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
-        found.require_key("bridge", "specify the port's bridge", problems);
+        let fields = parse_mapping_with_known_keys(&entry.node, path, &VLAN_KEYS, problems)?;
+        fields.require_key("bridge", "specify the port's bridge", problems);
+
         let mut added = PortVlans::default();
         for (key, untagged) in [("tagged", false), ("untagged", true)] {
-            let vlans = found.parse_joined_list(key, ",", problems, str::parse);
+            let vlans = fields.parse_joined_list(key, ",", problems, str::parse);
             added.add(&vlans.unwrap_or_default(), untagged);
         }
-        added.pvid = found.parse_one("pvid", problems);
+        added.pvid = fields.parse_one("pvid", problems);
         if added.pvid.is_some_and(|id| !added.contains(id)) {
             let error = Error::usage("the port is not in this VLAN");
-            found.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
+            fields.report_error_at_key("pvid", problems, error.with_hint("add it to `untagged`"));
         }
-        let no_default = found.parse_flag("no-default", problems);
+
+        let no_default = fields.parse_flag("no-default", problems);
         Some(PortVlanItem {
-            bridge: found.parse_one("bridge", problems)?,
+            bridge: fields.parse_one("bridge", problems)?,
             port: port?,
             edits: VlanEdits { added, no_default },
         })

@@ -1,9 +1,10 @@
-//! A YAML document (YAML 1.2.2) as a tree whose nodes know their places. Values are texts:
-//! what a text means is for the grammar of its key, so that `010` or `no` are never taken
-//! for something else. JSON is YAML too.
+//! Parses a YAML document (YAML 1.2.2, which includes JSON) into a tree whose nodes know their file
+//! positions. All scalars stay text, and each key's own parser interprets them, so that `010` or
+//! `no` is never silently converted.
 //!
-//! An alias shares the node of its anchor, and counts as if it were written out, so that a
-//! few lines cannot stand for millions. The parser keeps its own stack, and so does this.
+//! An alias shares its anchor's node, but counts towards the size limit as if it were written out,
+//! so that a few lines cannot expand into millions of nodes. Neither the YAML parser nor the tree
+//! builder recurses: both use an explicit stack.
 
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
@@ -14,38 +15,39 @@ use super::problem::{FilePosition, FileProblems};
 use crate::escape_and_truncate;
 use netpipe_base::Error;
 
-/// How deep a document may be: a topology needs seven levels.
+/// The maximum nesting depth of a document. A topology needs seven levels.
 const MAX_DEPTH: usize = 16;
 
-/// The most nodes, those behind aliases included.
+/// The maximum number of nodes in a document, counting every alias as fully expanded.
 const MAX_NODES: usize = 1 << 19;
 
-/// A part of the document.
+/// A node of the YAML document: a scalar, a list or a mapping.
 #[derive(Debug)]
 pub(super) struct YamlNode {
-    /// Where it begins.
+    /// The position in the file at which the node starts.
     pub spot: FilePosition,
     pub value: YamlValue,
-    /// Whether it is a bare `<<`. In quotes that is a text like any other, such as a link's name.
+    /// Whether the node is an unquoted `<<`, the merge key. A quoted `<<` is ordinary text, such as
+    /// a link's name.
     merges: bool,
 }
 
 /// The value of a node.
 #[derive(Debug)]
 pub(super) enum YamlValue {
-    /// Nothing: `key:`, `~` or `null`.
+    /// A null value: `key:` without a value, `~` or `null`.
     Empty,
-    /// A text, a number or a word.
+    /// Any other scalar, including numbers and booleans, as text.
     Text(String),
     List(Vec<Rc<YamlNode>>),
-    /// A mapping, in the order of the file; no key is there twice.
+    /// A mapping's entries in file order, without duplicate keys.
     Map(Vec<YamlMapEntry>),
 }
 
 impl YamlValue {
     fn from_scalar(text: &str, style: ScalarStyle) -> Self {
-        let nothing = ["", "~", "null", "Null", "NULL"].contains(&text);
-        if style == ScalarStyle::Plain && nothing {
+        let is_null = ["", "~", "null", "Null", "NULL"].contains(&text);
+        if style == ScalarStyle::Plain && is_null {
             Self::Empty
         } else {
             Self::Text(text.to_owned())
@@ -56,14 +58,14 @@ impl YamlValue {
 /// One key of a mapping with its value.
 #[derive(Debug, Clone)]
 pub(super) struct YamlMapEntry {
-    /// Where the key is.
+    /// The position of the key in the file.
     pub spot: FilePosition,
     pub key: String,
     pub node: Rc<YamlNode>,
 }
 
 impl YamlNode {
-    /// Its type, for a message.
+    /// Describes the node's type for an error message, such as "a list".
     pub fn type_description(&self) -> &'static str {
         match self.value {
             YamlValue::Empty => "nothing",
@@ -74,7 +76,7 @@ impl YamlNode {
     }
 }
 
-/// A node that has been read whole, with what it counts for.
+/// A fully parsed node, with its node count and depth for the size limits.
 #[derive(Clone)]
 struct CompletedNode {
     node: Rc<YamlNode>,
@@ -82,7 +84,7 @@ struct CompletedNode {
     levels: usize,
 }
 
-/// A list or mapping that is being read.
+/// A list or mapping whose end has not been reached yet.
 struct OpenCollection {
     spot: FilePosition,
     anchor: usize,
@@ -100,14 +102,14 @@ enum CollectionItems {
 struct OpenMapping {
     entries: Vec<YamlMapEntry>,
     keys: HashSet<String>,
-    /// The key whose value comes next, and whether it merges that.
+    /// The key that awaits its value: its position, its text, and whether it is the merge key `<<`.
     key: Option<(FilePosition, String, bool)>,
-    /// The values of `<<`, merged once all own keys are known.
+    /// The values of `<<` keys, which are merged once all of the mapping's explicit keys are known.
     merged: Vec<(FilePosition, Rc<YamlNode>)>,
 }
 
 impl OpenMapping {
-    /// Adds the next node; keys and values take turns.
+    /// Adds the mapping's next node, which is alternately a key and a value.
     fn push_key_or_value(
         &mut self,
         node: Rc<YamlNode>,
@@ -115,25 +117,29 @@ impl OpenMapping {
     ) -> Result<(), FatalParseError> {
         match self.key.take() {
             None => self.key = Some((node.spot, key_text(&node)?, node.merges)),
-            Some((spot, _, true)) => self.merged.push((spot, node)),
-            Some((spot, key, _)) if self.keys.insert(key.clone()) => {
-                self.entries.push(YamlMapEntry { spot, key, node });
+            Some((position, _, true)) => self.merged.push((position, node)),
+            Some((position, key, _)) if self.keys.insert(key.clone()) => {
+                self.entries.push(YamlMapEntry {
+                    spot: position,
+                    key,
+                    node,
+                });
             }
-            Some((spot, key, _)) => {
+            Some((position, key, _)) => {
                 let error = Error::usage(format!("`{}` is given twice", escape_and_truncate(&key)))
                     .with_hint("leave one of the two out");
-                problems.add(spot, "", error);
+                problems.add(position, "", error);
             }
         }
         Ok(())
     }
 }
 
-/// The reason why the reading stops.
+/// An error that stops parsing, with its position.
 type FatalParseError = (FilePosition, Error);
 
-/// Reads the one document of a text; none if it could not be read to the end. Mistakes are added to
-/// `problems`.
+/// Parses the single YAML document in `text`, adding errors to `problems`. Returns `None` if there
+/// is no document, or parsing stopped early.
 pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNode>> {
     let mut builder = TreeBuilder {
         stack: Vec::new(),
@@ -142,11 +148,13 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
         root: None,
         problems,
     };
-    // A byte order mark is no part of the document (YAML 1.2.2 section 5.2).
+
+    // A byte order mark is not part of the document (YAML 1.2.2 section 5.2).
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+
     let mut has_document = false;
     for event in Parser::new_from_str(text) {
-        let took = match event {
+        let result = match event {
             Ok((Event::DocumentStart(_), span)) if has_document => Err((
                 marker_to_position(span.start),
                 Error::usage("a second document begins here")
@@ -163,11 +171,12 @@ pub(super) fn parse(text: &str, problems: &mut FileProblems) -> Option<Rc<YamlNo
                     .with_hint("see examples/topology.yaml for what a topology looks like"),
             )),
         };
-        if let Err((spot, error)) = took {
-            builder.problems.add(spot, "", error);
+        if let Err((position, error)) = result {
+            builder.problems.add(position, "", error);
             return None;
         }
     }
+
     builder.root
 }
 
@@ -188,59 +197,71 @@ struct TreeBuilder<'p> {
 
 impl TreeBuilder<'_> {
     fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), FatalParseError> {
-        let at = marker_to_position(span.start);
+        let position = marker_to_position(span.start);
         match event {
             Event::Scalar(text, style, anchor, tag) => {
-                reject_unsupported_yaml_tag(at, tag.as_deref())?;
+                reject_unsupported_yaml_tag(position, tag.as_deref())?;
                 let value = YamlValue::from_scalar(&text, style);
-                let merges = style == ScalarStyle::Plain && text == "<<";
+                let is_merge_key = style == ScalarStyle::Plain && text == "<<";
                 let node = Rc::new(YamlNode {
-                    spot: at,
+                    spot: position,
                     value,
-                    merges,
+                    merges: is_merge_key,
                 });
-                let whole = CompletedNode {
+                let completed = CompletedNode {
                     node,
                     nodes: 1,
                     levels: 1,
                 };
-                self.add_to_node_count(at, 1)?;
-                self.add_completed_node(whole, anchor)
+                self.add_to_node_count(position, 1)?;
+                self.add_completed_node(completed, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
-                reject_unsupported_yaml_tag(at, tag.as_deref())?;
-                self.open_collection(at, anchor, CollectionItems::List(Vec::new()))
+                reject_unsupported_yaml_tag(position, tag.as_deref())?;
+                self.open_collection(position, anchor, CollectionItems::List(Vec::new()))
             }
             Event::MappingStart(anchor, tag) => {
-                reject_unsupported_yaml_tag(at, tag.as_deref())?;
-                self.open_collection(at, anchor, CollectionItems::Map(OpenMapping::default()))
+                reject_unsupported_yaml_tag(position, tag.as_deref())?;
+                self.open_collection(
+                    position,
+                    anchor,
+                    CollectionItems::Map(OpenMapping::default()),
+                )
             }
             Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
-            Event::Alias(anchor) => self.expand_alias(at, anchor),
+            Event::Alias(anchor) => self.expand_alias(position, anchor),
             _ => Ok(()),
         }
     }
 
-    fn expand_alias(&mut self, at: FilePosition, anchor: usize) -> Result<(), FatalParseError> {
-        let Some(whole) = self.anchors.get(&anchor).cloned() else {
+    fn expand_alias(
+        &mut self,
+        position: FilePosition,
+        anchor: usize,
+    ) -> Result<(), FatalParseError> {
+        let Some(completed) = self.anchors.get(&anchor).cloned() else {
             return Err((
-                at,
+                position,
                 Error::usage("this alias is inside its own anchor")
                     .with_hint("write the value itself"),
             ));
         };
-        self.add_to_node_count(at, whole.nodes)?;
-        self.add_completed_node(whole, 0)
+        self.add_to_node_count(position, completed.nodes)?;
+        self.add_completed_node(completed, 0)
     }
 
-    /// Counts further nodes against the bounds.
-    fn add_to_node_count(&mut self, at: FilePosition, more: usize) -> Result<(), FatalParseError> {
-        self.nodes += more;
+    /// Adds `count` to the document's node count, and fails if the total exceeds `MAX_NODES`.
+    fn add_to_node_count(
+        &mut self,
+        position: FilePosition,
+        count: usize,
+    ) -> Result<(), FatalParseError> {
+        self.nodes += count;
         if self.nodes <= MAX_NODES {
             return Ok(());
         }
         Err((
-            at,
+            position,
             Error::usage(format!("the file has more than {MAX_NODES} values"))
                 .with_hint("split it into several; aliases count in full"),
         ))
@@ -248,30 +269,31 @@ impl TreeBuilder<'_> {
 
     fn open_collection(
         &mut self,
-        at: FilePosition,
+        position: FilePosition,
         anchor: usize,
-        parts: CollectionItems,
+        items: CollectionItems,
     ) -> Result<(), FatalParseError> {
-        self.add_to_node_count(at, 1)?;
+        self.add_to_node_count(position, 1)?;
         if self.stack.len() == MAX_DEPTH {
-            return Err(too_deep_error(at));
+            return Err(too_deep_error(position));
         }
-        self.reject_collection_as_key(at)?;
+        self.reject_collection_as_key(position)?;
+
         self.stack.push(OpenCollection {
-            spot: at,
+            spot: position,
             anchor,
             nodes: 1,
             levels: 1,
-            parts,
+            parts: items,
         });
         Ok(())
     }
 
-    /// Refuses a list or mapping where a key has to be.
-    fn reject_collection_as_key(&self, at: FilePosition) -> Result<(), FatalParseError> {
-        match self.stack.last().map(|open| &open.parts) {
+    /// Rejects a list or mapping in the position of a mapping key.
+    fn reject_collection_as_key(&self, position: FilePosition) -> Result<(), FatalParseError> {
+        match self.stack.last().map(|collection| &collection.parts) {
             Some(CollectionItems::Map(OpenMapping { key: None, .. })) => Err((
-                at,
+                position,
                 Error::usage("a list or mapping cannot be a key")
                     .with_hint("quote a text that starts with `[` or `{`"),
             )),
@@ -280,60 +302,66 @@ impl TreeBuilder<'_> {
     }
 
     fn close_collection(&mut self) -> Result<(), FatalParseError> {
-        let Some(open) = self.stack.pop() else {
+        let Some(collection) = self.stack.pop() else {
             return Ok(());
         };
-        let value = match open.parts {
+
+        let value = match collection.parts {
             CollectionItems::List(list) => YamlValue::List(list),
             CollectionItems::Map(mut map) => {
-                for (at, node) in map.merged {
-                    apply_merge_key(&mut map.entries, &mut map.keys, at, &node)?;
+                for (position, node) in map.merged {
+                    apply_merge_key(&mut map.entries, &mut map.keys, position, &node)?;
                 }
                 YamlValue::Map(map.entries)
             }
         };
-        let whole = CompletedNode {
+
+        let completed = CompletedNode {
             node: Rc::new(YamlNode {
-                spot: open.spot,
+                spot: collection.spot,
                 value,
                 merges: false,
             }),
-            nodes: open.nodes,
-            levels: open.levels,
+            nodes: collection.nodes,
+            levels: collection.levels,
         };
-        self.add_completed_node(whole, open.anchor)
+        self.add_completed_node(completed, collection.anchor)
     }
 
-    /// Puts a whole node where it belongs.
+    /// Adds a completed node to the innermost open collection, or makes it the root. Also registers
+    /// the node's anchor, if `anchor` is not 0.
     fn add_completed_node(
         &mut self,
-        whole: CompletedNode,
+        completed: CompletedNode,
         anchor: usize,
     ) -> Result<(), FatalParseError> {
         if anchor != 0 {
-            self.anchors.insert(anchor, whole.clone());
+            self.anchors.insert(anchor, completed.clone());
         }
+
         let depth = self.stack.len();
-        let Some(open) = self.stack.last_mut() else {
-            self.root = Some(whole.node);
+        let Some(collection) = self.stack.last_mut() else {
+            self.root = Some(completed.node);
             return Ok(());
         };
-        open.nodes += whole.nodes;
-        open.levels = open.levels.max(whole.levels + 1);
-        if depth + whole.levels > MAX_DEPTH + 1 {
-            return Err(too_deep_error(whole.node.spot));
+
+        collection.nodes += completed.nodes;
+        collection.levels = collection.levels.max(completed.levels + 1);
+        if depth + completed.levels > MAX_DEPTH + 1 {
+            return Err(too_deep_error(completed.node.spot));
         }
-        match &mut open.parts {
-            CollectionItems::List(list) => list.push(whole.node),
-            CollectionItems::Map(map) => map.push_key_or_value(whole.node, self.problems)?,
+
+        match &mut collection.parts {
+            CollectionItems::List(list) => list.push(completed.node),
+            CollectionItems::Map(map) => map.push_key_or_value(completed.node, self.problems)?,
         }
         Ok(())
     }
 }
 
-fn too_deep_error(at: FilePosition) -> FatalParseError {
+fn too_deep_error(position: FilePosition) -> FatalParseError {
     (
-        at,
+        position,
         Error::usage(format!("the file is more than {MAX_DEPTH} levels deep"))
             .with_hint("see examples/topology.yaml for what a topology looks like"),
     )
@@ -349,29 +377,34 @@ fn key_text(node: &YamlNode) -> Result<String, FatalParseError> {
     }
 }
 
-/// Adds the keys of `<<`, those that are not given beside it (yaml.org/type/merge.html).
+/// Merges the entries of a `<<` value into a mapping. Keys that the mapping already has take
+/// precedence (yaml.org/type/merge.html).
 fn apply_merge_key(
     entries: &mut Vec<YamlMapEntry>,
     keys: &mut HashSet<String>,
-    at: FilePosition,
+    position: FilePosition,
     node: &YamlNode,
 ) -> Result<(), FatalParseError> {
     match &node.value {
-        YamlValue::Map(more) => {
-            let new = more.iter().filter(|entry| keys.insert(entry.key.clone()));
-            entries.extend(new.cloned());
+        YamlValue::Map(merged_entries) => {
+            let new_entries = merged_entries
+                .iter()
+                .filter(|entry| keys.insert(entry.key.clone()));
+            entries.extend(new_entries.cloned());
             Ok(())
         }
         YamlValue::List(list)
             if list
                 .iter()
-                .all(|one| matches!(one.value, YamlValue::Map(_))) =>
+                .all(|item| matches!(item.value, YamlValue::Map(_))) =>
         {
-            list.iter()
-                .try_for_each(|one| apply_merge_key(entries, keys, at, one))
+            for item in list {
+                apply_merge_key(entries, keys, position, item)?;
+            }
+            Ok(())
         }
         _ => Err((
-            at,
+            position,
             Error::usage(format!(
                 "`<<` merges a mapping, and this is {}",
                 node.type_description()
@@ -381,15 +414,19 @@ fn apply_merge_key(
     }
 }
 
-/// Refuses a tag that says more than a grammar would.
-fn reject_unsupported_yaml_tag(at: FilePosition, tag: Option<&Tag>) -> Result<(), FatalParseError> {
+/// Rejects YAML tags other than the basic tags of the core schema, because this parser would ignore
+/// their meaning.
+fn reject_unsupported_yaml_tag(
+    position: FilePosition,
+    tag: Option<&Tag>,
+) -> Result<(), FatalParseError> {
     const ALLOWED_TAGS: [&str; 6] = ["str", "int", "bool", "null", "map", "seq"];
     match tag {
         Some(tag)
             if !(tag.is_yaml_core_schema() && ALLOWED_TAGS.contains(&tag.suffix.as_str())) =>
         {
             Err((
-                at,
+                position,
                 Error::usage(format!(
                     "the tag `{}` is not supported",
                     escape_and_truncate(&tag.to_string())

@@ -1,4 +1,4 @@
-//! Writing a topology, in the block style of YAML with lists of values in one line.
+//! Writes a topology as YAML in block style, with each list of scalars on a single line.
 
 use std::fmt::Write as _;
 
@@ -6,16 +6,16 @@ use serde::ser::{Serialize, Serializer};
 
 use crate::{collect_given_option_values, join_with_commas};
 
-/// A part of a file.
+/// A node of a YAML document to be written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum YamlOutputNode {
     Text(String),
     List(Vec<YamlOutputNode>),
-    /// A mapping, in order.
+    /// A mapping, whose entries are written in this order.
     Map(Vec<(String, YamlOutputNode)>),
 }
 
-/// A mapping being filled.
+/// Builds a YAML mapping entry by entry.
 #[derive(Debug, Default)]
 pub struct MappingBuilder(Vec<(String, YamlOutputNode)>);
 
@@ -24,58 +24,60 @@ impl MappingBuilder {
         Self::default()
     }
 
-    #[allow(clippy::needless_pass_by_value)] // Whatever can be written, owned or not.
-    pub fn add_node(&mut self, key: impl ToString, part: YamlOutputNode) {
-        self.0.push((key.to_string(), part));
+    #[allow(clippy::needless_pass_by_value)] // Accepts both owned and borrowed keys.
+    pub fn add_node(&mut self, key: impl ToString, node: YamlOutputNode) {
+        self.0.push((key.to_string(), node));
     }
 
-    #[allow(clippy::needless_pass_by_value)] // As above.
+    #[allow(clippy::needless_pass_by_value)] // Accepts both owned and borrowed values.
     pub fn add_value(&mut self, key: &str, value: impl ToString) {
         self.add_node(key, YamlOutputNode::Text(value.to_string()));
     }
 
-    /// Adds a value if there is one.
+    /// Adds an entry, unless `value` is `None`.
     pub fn add_optional(&mut self, key: &str, value: Option<impl ToString>) {
         if let Some(value) = value {
             self.add_value(key, value);
         }
     }
 
-    /// Adds a switch if it is on.
-    pub fn add_flag(&mut self, key: &str, on: bool) {
-        if on {
+    /// Adds `key: true` if the flag is set.
+    pub fn add_flag(&mut self, key: &str, is_set: bool) {
+        if is_set {
             self.add_value(key, true);
         }
     }
 
-    /// Adds values if there are any: one by itself, several as a list.
+    /// Adds a single value as a scalar, or several values as a list. Adds nothing if `values` is
+    /// empty.
     pub fn add_values(&mut self, key: &str, values: impl IntoIterator<Item = impl ToString>) {
-        let parts = values
+        let mut nodes: Vec<YamlOutputNode> = values
             .into_iter()
-            .map(|value| YamlOutputNode::Text(value.to_string()));
-        let mut parts: Vec<YamlOutputNode> = parts.collect();
-        if parts.len() > 1 {
-            self.add_node(key, YamlOutputNode::List(parts));
-        } else if let Some(part) = parts.pop() {
-            self.add_node(key, part);
+            .map(|value| YamlOutputNode::Text(value.to_string()))
+            .collect();
+        if nodes.len() > 1 {
+            self.add_node(key, YamlOutputNode::List(nodes));
+        } else if let Some(node) = nodes.pop() {
+            self.add_node(key, node);
         }
     }
 
-    /// Adds the declared options that differ from their defaults.
+    /// Adds an entry for each command-line option in `options` that differs from its default.
     pub fn add_options(&mut self, options: &(impl clap::Args + Serialize)) {
         for option in collect_given_option_values(options) {
             self.add_values(&option.key, option.values);
         }
     }
 
-    /// Adds a mapping if anything is in it.
-    pub fn add_section(&mut self, key: &str, filled: Self) {
-        if !filled.0.is_empty() {
-            self.add_node(key, filled.into());
+    /// Adds a nested mapping, unless that mapping is empty.
+    pub fn add_section(&mut self, key: &str, mapping: Self) {
+        if !mapping.0.is_empty() {
+            self.add_node(key, mapping.into());
         }
     }
 
-    /// Sorts the keys as the words of `order`. Other keys follow.
+    /// Sorts the entries by the position of their keys in the whitespace-separated `order`.
+    /// Unlisted keys come last.
     pub fn sort_keys(&mut self, order: &str) {
         let rank = |key: &str| {
             order
@@ -92,8 +94,8 @@ impl MappingBuilder {
 }
 
 impl From<MappingBuilder> for YamlOutputNode {
-    fn from(filled: MappingBuilder) -> Self {
-        Self::Map(filled.0)
+    fn from(mapping: MappingBuilder) -> Self {
+        Self::Map(mapping.0)
     }
 }
 
@@ -107,22 +109,23 @@ impl YamlOutputNode {
     fn is_single_line(&self) -> bool {
         match self {
             Self::Text(_) => true,
-            Self::List(list) => list.iter().all(|part| matches!(part, Self::Text(_))),
+            Self::List(list) => list.iter().all(|node| matches!(node, Self::Text(_))),
             Self::Map(entries) => entries.is_empty(),
         }
     }
 
-    /// Writes it at an indentation; `inline` if the line has begun.
+    /// Appends the node to `out`, indented by `indent` spaces. `inline` means that the current line
+    /// has already been started.
     fn append_yaml(&self, out: &mut String, indent: usize, inline: bool) {
         let pad = " ".repeat(indent);
         match self {
             Self::Text(text) => out.push_str(&quote_if_needed(text)),
             Self::List(list) if self.is_single_line() => {
-                let words = list.iter().map(|part| match part {
+                let items = list.iter().map(|node| match node {
                     Self::Text(text) => quote_if_needed(text),
                     _ => String::new(),
                 });
-                let _ = write!(out, "[{}]", join_with_commas(words));
+                let _ = write!(out, "[{}]", join_with_commas(items));
             }
             Self::List(list) => {
                 for item in list {
@@ -135,18 +138,18 @@ impl YamlOutputNode {
             }
             Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
             Self::Map(entries) => {
-                for (nth, (key, part)) in entries.iter().enumerate() {
-                    if nth > 0 || !inline {
+                for (index, (key, node)) in entries.iter().enumerate() {
+                    if index > 0 || !inline {
                         out.push_str(&pad);
                     }
                     let _ = write!(out, "{}:", quote_if_needed(key));
-                    if part.is_single_line() {
+                    if node.is_single_line() {
                         out.push(' ');
-                        part.append_yaml(out, indent, true);
+                        node.append_yaml(out, indent, true);
                         out.push('\n');
                     } else {
                         out.push('\n');
-                        part.append_yaml(out, indent + 2, false);
+                        node.append_yaml(out, indent + 2, false);
                     }
                 }
             }
@@ -154,7 +157,8 @@ impl YamlOutputNode {
     }
 }
 
-/// A text as YAML reads it back: plain where that is beyond doubt, in JSON's quotes else.
+/// Formats a string as a YAML scalar: unquoted if that is unambiguous, and otherwise as a JSON
+/// string.
 fn quote_if_needed(text: &str) -> String {
     let plain = text
         .chars()
@@ -174,7 +178,7 @@ impl Serialize for YamlOutputNode {
         match self {
             Self::Text(text) => out.serialize_str(text),
             Self::List(list) => out.collect_seq(list),
-            Self::Map(entries) => out.collect_map(entries.iter().map(|(key, part)| (key, part))),
+            Self::Map(entries) => out.collect_map(entries.iter().map(|(key, node)| (key, node))),
         }
     }
 }
@@ -192,14 +196,12 @@ mod tests {
             YamlValue::List(list) => {
                 YamlOutputNode::List(list.iter().map(|node| node_to_output(node)).collect())
             }
-            YamlValue::Map(entries) => {
-                let entries = entries.iter();
-                YamlOutputNode::Map(
-                    entries
-                        .map(|one| (one.key.clone(), node_to_output(&one.node)))
-                        .collect(),
-                )
-            }
+            YamlValue::Map(entries) => YamlOutputNode::Map(
+                entries
+                    .iter()
+                    .map(|entry| (entry.key.clone(), node_to_output(&entry.node)))
+                    .collect(),
+            ),
         }
     }
 
@@ -209,20 +211,22 @@ mod tests {
             "10.0.0.5/24 fd00:: ::1/128 null #x ~ é\"\\ a,b [x] 10,20-29,native=5 netns:blue
                      *x &x !x << 02:00:00:00:00:01";
         let others = ["", "a: b", "- x", "x #y", "a\nb"];
+
         for text in words.split_whitespace().chain(others) {
-            let mut one = MappingBuilder::new();
-            one.add_value("key", text);
-            one.add_values("list", [text, text]);
-            // As the ports of a bridge: names, then mappings.
+            let mut item = MappingBuilder::new();
+            item.add_value("key", text);
+            item.add_values("list", [text, text]);
+            // Mix scalars and mappings in one list, as a bridge's ports do.
             let mapping =
                 YamlOutputNode::Map(vec![(text.into(), YamlOutputNode::Text(text.into()))]);
-            one.add_node(
+            item.add_node(
                 "mixed",
                 YamlOutputNode::List(vec![YamlOutputNode::Text(text.into()), mapping]),
             );
             let mut file = MappingBuilder::new();
-            file.add_node(format!("k{text}"), YamlOutputNode::List(vec![one.into()]));
+            file.add_node(format!("k{text}"), YamlOutputNode::List(vec![item.into()]));
             let file = YamlOutputNode::from(file);
+
             let root = parse(&file.to_yaml(), &mut FileProblems::default()).unwrap();
             assert_eq!(node_to_output(&root), file);
         }
