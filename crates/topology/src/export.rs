@@ -1,5 +1,5 @@
 //! Exports this host's networks, bridges, tunnels and attachments as a topology file. Applying the
-//! file here changes nothing; applying it to an empty host reproduces them.
+//! file on this host changes nothing, and applying it on an empty host reproduces the objects.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -30,46 +30,53 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
 
-/// The default MTU of a link.
+/// The MTU that a new link has by default.
 const DEFAULT_MTU: u32 = 1500;
 
 struct Exporter<'a> {
     ctx: &'a Context,
+    /// The only topology to export. `None` exports all objects.
     only: Option<&'a TopologyName>,
+    /// The topology of each object exported so far, or `None` for an object without a topology.
     of: Vec<Option<TopologyName>>,
 }
 
-/// Exports all objects, or those of one topology.
+/// Exports all objects, or only the objects of the topology `topology_filter`.
 pub fn host_state_to_topology_yaml(
     ctx: &Context,
-    only: Option<&TopologyName>,
+    topology_filter: Option<&TopologyName>,
 ) -> Result<YamlOutputNode> {
-    let mut export = Exporter {
+    let mut exporter = Exporter {
         ctx,
-        only,
+        only: topology_filter,
         of: Vec::new(),
     };
-    let networks = export.networks_section()?;
-    let bridges = export.bridges_section()?;
-    let mut vlans = export.vlans_section()?;
-    let tunnels = export.tunnels_section(&mut vlans)?;
-    let attachments = export.attachments_section()?;
-    let nothing = [&networks, &bridges, &tunnels, &vlans, &attachments]
+
+    let networks = exporter.networks_section()?;
+    let bridges = exporter.bridges_section()?;
+    let mut vlans = exporter.vlans_section()?;
+    let tunnels = exporter.tunnels_section(&mut vlans)?;
+    let attachments = exporter.attachments_section()?;
+
+    let is_empty = [&networks, &bridges, &tunnels, &vlans, &attachments]
         .iter()
         .all(|section| section.is_empty());
-    if let (Some(name), true) = (only, nothing) {
+    if let (Some(name), true) = (topology_filter, is_empty) {
         return Err(
             Error::not_found(format!("no object belongs to the topology `{name}`"))
                 .with_hint("without --name, export writes all objects"),
         );
     }
+
     let mut file = MappingBuilder::new();
     file.add_value("version", 1);
-    let mut all = export.of.iter();
-    let first = all.next().cloned().flatten();
-    // The file gets a name only if all its objects belong to that topology.
-    let common = first.filter(|name| all.all(|other| other.as_ref() == Some(name)));
-    file.add_optional("name", only.cloned().or(common));
+
+    let mut topologies = exporter.of.iter();
+    let first = topologies.next().cloned().flatten();
+    // Name the file only if all of its objects belong to the same topology.
+    let common_topology = first.filter(|name| topologies.all(|other| other.as_ref() == Some(name)));
+    file.add_optional("name", topology_filter.cloned().or(common_topology));
+
     file.add_section("networks", networks);
     file.add_section("bridges", bridges);
     file.add_section("tunnels", tunnels);
@@ -79,13 +86,14 @@ pub fn host_state_to_topology_yaml(
 }
 
 impl Exporter<'_> {
-    /// Whether an object of this topology is exported; if so, remembers the topology.
-    fn select_if_in_topology(&mut self, of: Option<&TopologyName>) -> bool {
-        let takes = self.only.is_none() || self.only == of;
-        if takes {
-            self.of.push(of.cloned());
+    /// Returns whether an object that belongs to `topology` is exported. If so, also records that
+    /// topology.
+    fn select_if_in_topology(&mut self, topology: Option<&TopologyName>) -> bool {
+        let is_selected = self.only.is_none() || self.only == topology;
+        if is_selected {
+            self.of.push(topology.cloned());
         }
-        takes
+        is_selected
     }
 
     fn networks_section(&mut self) -> Result<MappingBuilder> {
@@ -94,9 +102,9 @@ impl Exporter<'_> {
             if !self.select_if_in_topology(record.topology.as_ref()) {
                 continue;
             }
-            let mut net = MappingBuilder::new();
-            net.add_options(&NetworkAddOptions::from(record.spec));
-            section.add_node(name, net.into());
+            let mut network = MappingBuilder::new();
+            network.add_options(&NetworkAddOptions::from(record.spec));
+            section.add_node(name, network.into());
         }
         Ok(section)
     }
@@ -104,38 +112,47 @@ impl Exporter<'_> {
     fn bridges_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
-        let notes = ctx.registry()?;
-        let notes =
-            notes.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
-        let notes = notes.into_iter().flatten();
-        let notes = notes.filter_map(|note| Some((note.name, note.topology?)));
-        let notes: HashMap<IfName, TopologyName> = notes.collect();
-        for found in bridge::list(ctx)? {
-            // A name that netpipe refuses is that of another program's bridge.
-            let Ok(name) = found.link.name.parse::<IfName>() else {
+        let topology_by_bridge: HashMap<IfName, TopologyName> = ctx
+            .registry()?
+            .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?
+            .into_iter()
+            .flatten()
+            .filter_map(|record| Some((record.name, record.topology?)))
+            .collect();
+
+        for linux_bridge in bridge::list(ctx)? {
+            // A bridge whose name netpipe would reject must belong to another program.
+            let Ok(name) = linux_bridge.link.name.parse::<IfName>() else {
                 continue;
             };
-            // An automatic bridge needs an entry only for what its attachments and tunnels do not bring.
-            let own = found.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
-                || found.is_owned_by_netpipe()
+
+            // An automatic bridge is recreated by its attachments and tunnels, so it needs an entry
+            // only if it has recorded port VLANs or NIC ports.
+            let needs_entry = linux_bridge.link.alias.as_deref()
+                == Some(PERMANENT_BRIDGE_OWNER_MARK)
+                || linux_bridge.is_owned_by_netpipe()
                     && (bridge::bridge_record::find(ctx, &name)?
-                        .is_some_and(|it| !it.port_vlans.is_empty())
+                        .is_some_and(|record| !record.port_vlans.is_empty())
                         || !port::list_nic_port_records_of_bridge(ctx, &name)?.is_empty());
-            if own && self.select_if_in_topology(notes.get(&name)) {
-                section.add_node(&name, linux_bridge_to_yaml(ctx, &name, &found)?.into());
+            if needs_entry && self.select_if_in_topology(topology_by_bridge.get(&name)) {
+                section.add_node(
+                    &name,
+                    linux_bridge_to_yaml(ctx, &name, &linux_bridge)?.into(),
+                );
             }
         }
+
         if ctx.has_ovs() {
-            for found in ovs_bridge::list(ctx)? {
-                let Ok(name) = found.bridge.name.parse::<IfName>() else {
+            for state in ovs_bridge::list(ctx)? {
+                let Ok(name) = state.bridge.name.parse::<IfName>() else {
                     continue;
                 };
-                let stays = found.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK);
-                if is_netpipe_bridge(&found.bridge)
-                    && stays
-                    && self.select_if_in_topology(notes.get(&name))
+                let is_permanent = state.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK);
+                if is_netpipe_bridge(&state.bridge)
+                    && is_permanent
+                    && self.select_if_in_topology(topology_by_bridge.get(&name))
                 {
-                    section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &found)?.into());
+                    section.add_node(&name, ovs_bridge_to_yaml(ctx, &name, &state)?.into());
                 }
             }
         }
@@ -145,40 +162,46 @@ impl Exporter<'_> {
     fn vlans_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
-        let all = ctx
+        let records = ctx
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
+
         for (_, port, vlans) in netpipe_host::vlan::list_unrecorded_port_vlans(ctx)? {
             ctx.warn(format!(
                 "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
             ));
         }
-        for record in all
+
+        for record in records
             .into_iter()
             .flatten()
-            .filter(|it| !it.port_vlans.is_empty())
+            .filter(|linux_bridge| !linux_bridge.port_vlans.is_empty())
         {
-            let found = bridge::find(ctx, &record.name)?;
+            let linux_bridge = bridge::find(ctx, &record.name)?;
             let links = || {
-                found
+                linux_bridge
                     .iter()
-                    .flat_map(|it| it.ports.iter().chain([&it.link]))
+                    .flat_map(|linux_bridge| linux_bridge.ports.iter().chain([&linux_bridge.link]))
             };
-            for one in &record.port_vlans {
-                if !links().any(|link| link.name == one.port.as_str()) {
+            for port_vlans in &record.port_vlans {
+                if !links().any(|link| link.name == port_vlans.port.as_str()) {
                     ctx.warn(format!(
                         "left out: the VLANs of `{}`, which is no port of `{}` now",
-                        one.port, record.name
+                        port_vlans.port, record.name
                     ));
-                } else if self.select_if_in_topology(one.topology.as_ref()) {
-                    section.add_node(&one.port, port_vlans_to_yaml(&record.name, &one.edits));
+                } else if self.select_if_in_topology(port_vlans.topology.as_ref()) {
+                    section.add_node(
+                        &port_vlans.port,
+                        port_vlans_to_yaml(&record.name, &port_vlans.edits),
+                    );
                 }
             }
         }
         Ok(section)
     }
 
-    /// VLANs that no `trunk` can express go into `vlans`.
+    /// Builds the `tunnels` section. VLAN settings that `trunk` cannot express are added to the
+    /// `vlans` section instead.
     fn tunnels_section(&mut self, vlans: &mut MappingBuilder) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
@@ -211,31 +234,44 @@ impl Exporter<'_> {
     fn attachments_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let registry = ctx.registry()?;
-        let found = registry.attachments()?;
-        for broken in &found.broken {
-            ctx.warn(format!("left out: {broken}"));
+        let attachments = registry.attachments()?;
+        for unreadable in &attachments.broken {
+            ctx.warn(format!("left out: {unreadable}"));
         }
+
         let networks = registry.networks()?;
         let links = links::list(&mut ctx.open_host_netlink()?)?;
-        // An automatically created bridge got its MTU from its first attachment.
+
+        // An automatic bridge got its MTU from its first attachment, so treat its MTU as the
+        // default. That attachment then exports its MTU explicitly.
         let mtus = links.into_iter().map(|link| {
-            let made = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
-            (link.name, if made { DEFAULT_MTU } else { link.mtu })
+            let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
+            (
+                link.name,
+                if is_auto_bridge {
+                    DEFAULT_MTU
+                } else {
+                    link.mtu
+                },
+            )
         });
         let mtus: HashMap<String, u32> = mtus.collect();
+
         let mut targets: BTreeMap<String, Vec<YamlOutputNode>> = BTreeMap::new();
-        for record in found.records {
-            let is_engines = record.engine_network.is_some();
+        for record in attachments.records {
+            let is_engine_link = record.engine_network.is_some();
             if record.detaching
-                || is_engines
+                || is_engine_link
                 || !self.select_if_in_topology(record.topology.as_ref())
             {
                 continue;
             }
+
             let out = attachment_to_yaml(ctx, &record, &networks, &mtus)?;
             let target = targets.entry(target_to_yaml_key(ctx, &record.owner.target)?);
             target.or_default().push(out.into());
         }
+
         let mut section = MappingBuilder::new();
         for (target, list) in targets {
             section.add_node(target, YamlOutputNode::List(list));
@@ -244,7 +280,8 @@ impl Exporter<'_> {
     }
 }
 
-/// A target's key in the file, which does not confuse this host with a container named `host`.
+/// Returns a target's key in the file, spelled so that this host cannot be confused with a
+/// container named `host`.
 fn target_to_yaml_key(ctx: &Context, target: &Target) -> Result<String> {
     Ok(match target {
         Target::Host if ctx.has_container_named_host()? => HOST_NETNS_PATH.to_owned(),
@@ -256,102 +293,139 @@ fn target_to_yaml_key(ctx: &Context, target: &Target) -> Result<String> {
 fn linux_bridge_to_yaml(
     ctx: &Context,
     name: &IfName,
-    found: &LinuxBridge,
+    linux_bridge: &LinuxBridge,
 ) -> Result<MappingBuilder> {
     let records = port::list_nic_port_records_of_bridge(ctx, name)?;
-    let moved = records.iter().filter_map(|record| record.moved.as_ref());
-    let moved: Vec<_> = moved.collect();
-    let taken = |ip| {
+    let moved: Vec<_> = records
+        .iter()
+        .filter_map(|record| record.moved.as_ref())
+        .collect();
+    let is_moved_from_port = |ip| {
         let mut addresses = moved.iter().flat_map(|moved| &moved.addresses);
         addresses.any(|address| address.ip == ip)
     };
-    // A network gives the bridge its gateway, unless the bridge has that as its own.
+
+    // Omit gateways that a NAT network adds to the bridge, unless the bridge's own record lists
+    // them too.
     let registry = ctx.registry()?;
     let record: Option<BridgeRecord> = registry.get_record(&keys::bridge_key(&ctx.host, name))?;
-    let recorded = record
-        .and_then(|it| it.made)
-        .map(|it| it.addresses)
+    let recorded_addresses = record
+        .and_then(|config| config.made)
+        .map(|config| config.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
-    let mut lent = netpipe_tenants::managed_network::nat_gateways_on_bridge(
+    let mut nat_gateways = netpipe_tenants::managed_network::nat_gateways_on_bridge(
         networks.iter().map(|(_, spec)| spec),
         name,
     );
-    lent.retain(|ip| !recorded.contains(ip));
-    let own = found.addresses.iter().map(|address| address.ip);
-    let own = own.filter(|ip| !taken(*ip) && !lent.contains(ip));
+    nat_gateways.retain(|ip| !recorded_addresses.contains(ip));
 
-    let link = &found.link;
+    let own_addresses = linux_bridge
+        .addresses
+        .iter()
+        .map(|address| address.ip)
+        .filter(|ip| !is_moved_from_port(*ip) && !nat_gateways.contains(ip));
+
+    let link = &linux_bridge.link;
     let mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
     let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
         ovs: false,
         datapath: None,
-        addresses: own.map(Into::into).collect(),
+        addresses: own_addresses.map(Into::into).collect(),
         mtu: (link.mtu != DEFAULT_MTU).then_some(Mtu(link.mtu)),
         mac: mac.filter(|_| moved.is_empty()).map(LiteralOrHashedMac),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,
         vlan_protocol: protocol.unwrap_or_default(),
-        // A file can say more about a port than the option can.
+        // The ports are added separately below, because a file can say more about a port than
+        // `--port` can.
         ports: Vec::new(),
     });
-    add_bridge_ports_to_yaml(&mut out, &records, list_unrecorded_ports(found, &records));
+    add_bridge_ports_to_yaml(
+        &mut out,
+        &records,
+        list_unrecorded_ports(linux_bridge, &records),
+    );
     Ok(out)
 }
 
-/// The ports without netpipe's mark or a record: those of `bridge add --port`.
-fn list_unrecorded_ports<'f>(found: &'f LinuxBridge, records: &[NicPortRecord]) -> Vec<&'f str> {
-    let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
-    let plain = found.ports.iter();
-    let plain = plain.filter(|port| !links::has_owner_mark(port) && !is_recorded(port));
-    plain.map(|port| port.name.as_str()).collect()
+/// Returns the ports that have neither netpipe's owner mark nor a record, such as the ports added
+/// with `bridge add --port`.
+fn list_unrecorded_ports<'f>(
+    linux_bridge: &'f LinuxBridge,
+    records: &[NicPortRecord],
+) -> Vec<&'f str> {
+    let is_recorded = |port: &Link| {
+        records
+            .iter()
+            .any(|record| record.nic.as_str() == port.name)
+    };
+    linux_bridge
+        .ports
+        .iter()
+        .filter(|port| !links::has_owner_mark(port) && !is_recorded(port))
+        .map(|port| port.name.as_str())
+        .collect()
 }
 
-fn add_bridge_ports_to_yaml(out: &mut MappingBuilder, records: &[NicPortRecord], plain: Vec<&str>) {
-    let plain = plain
+fn add_bridge_ports_to_yaml(
+    out: &mut MappingBuilder,
+    records: &[NicPortRecord],
+    plain_ports: Vec<&str>,
+) {
+    let mut ports: Vec<YamlOutputNode> = plain_ports
         .into_iter()
-        .map(|name| YamlOutputNode::Text(name.to_owned()));
-    let mut all: Vec<YamlOutputNode> = plain.collect();
-    all.extend(records.iter().map(|record| {
+        .map(|name| YamlOutputNode::Text(name.to_owned()))
+        .collect();
+    ports.extend(records.iter().map(|record| {
         let mut port = MappingBuilder::new();
         port.add_value("name", &record.nic);
         port.add_flag("take-address", record.moved.is_some());
         port.into()
     }));
-    if !all.is_empty() {
-        out.add_node("port", YamlOutputNode::List(all));
+
+    if !ports.is_empty() {
+        out.add_node("port", YamlOutputNode::List(ports));
     }
 }
 
 fn ovs_bridge_to_yaml(
     ctx: &Context,
     name: &IfName,
-    found: &ovs_bridge::OvsBridgeState,
+    state: &ovs_bridge::OvsBridgeState,
 ) -> Result<MappingBuilder> {
-    // The link's own MTU may come from its ports.
-    let made = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.made);
-    let mac = found.link.as_ref().and_then(|link| link.mac);
-    let own = found.bridge.ports_except_local();
-    let own = own.filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
+    // Take the MTU from the record, because the link's current MTU may come from its ports.
+    let config = bridge::bridge_record::find(ctx, name)?.and_then(|record| record.made);
+    let mac = state.link.as_ref().and_then(|link| link.mac);
+    let own_ports = state
+        .bridge
+        .ports_except_local()
+        .filter(|port| port.owner_mark() == Some(PORT_OWNER_MARK));
 
     let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
         ovs: !has_ovs_prefix(name),
-        datapath: found
+        datapath: state
             .bridge
             .has_userspace_datapath()
             .then_some(OvsDatapath::Netdev),
-        addresses: found.addresses.iter().map(|one| one.ip.into()).collect(),
-        mtu: made.and_then(|made| made.mtu).map(Mtu),
+        addresses: state
+            .addresses
+            .iter()
+            .map(|address| address.ip.into())
+            .collect(),
+        mtu: config.and_then(|config| config.mtu).map(Mtu),
         mac: mac
             .filter(|mac| *mac != default_mac(ctx, name))
             .map(LiteralOrHashedMac),
-        stp: found.bridge.stp,
+        stp: state.bridge.stp,
         vlan_filtering: false,
         vlan_protocol: VlanProtocol::default(),
-        ports: own.filter_map(|port| port.name.parse().ok()).collect(),
+        ports: own_ports
+            .filter_map(|port| port.name.parse().ok())
+            .collect(),
     });
     Ok(out)
 }
@@ -374,13 +448,13 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
     let remotes = record
         .per_link_records()
         .into_iter()
-        .filter_map(|it| it.encap.remote);
-    let has_usual_port = encap.port == encap.kind.default_udp_port();
+        .filter_map(|link| link.encap.remote);
+    let has_default_port = encap.port == encap.kind.default_udp_port();
 
     let mut out = MappingBuilder::new();
     out.add_value("kind", encap.kind);
     out.add_options(&TunnelEncapOptions {
-        // With the address that netpipe chose, the file would pin it.
+        // Omit a local address that netpipe chose, because the file would otherwise pin it.
         local: encap.local.filter(|_| record.chosen_local.is_none()),
         remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
         group: encap.remote.filter(IpAddr::is_multicast),
@@ -389,7 +463,7 @@ fn tunnel_to_yaml(record: &TunnelRecord) -> MappingBuilder {
         dev: record.dev.clone(),
         ttl: TunnelTtl(encap.ttl),
         tos: TunnelTos(encap.tos),
-        port: encap.port.filter(|_| !has_usual_port).map(UdpPort),
+        port: encap.port.filter(|_| !has_default_port).map(UdpPort),
         mtu: (!record.ovs).then_some(Mtu(record.mtu)),
     });
     out.sort_keys("kind local remote group key vni ttl tos port");
@@ -412,38 +486,44 @@ fn attachment_to_yaml(
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<MappingBuilder> {
-    let mut all = networks.iter();
-    let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
+    let network = networks
+        .iter()
+        .find(|(name, _)| record.network.as_ref() == Some(name));
     let specs = networks.iter().map(|(_, spec)| spec);
-    let asked = managed_network::copy_without_network_defaults(
+    let without_defaults = managed_network::copy_without_network_defaults(
         ctx,
         record,
-        own.map(|(_, spec)| spec),
+        network.map(|(_, spec)| spec),
         specs,
     );
-    let own = own.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
-    let kind = None;
-    let name = record.link.clone();
-    let link = LinkSpec { kind, name };
+    let gateway_network =
+        network.filter(|(_, spec)| managed_network::is_on_gateway_link(record, spec));
+
+    let link = LinkSpec {
+        kind: None,
+        name: record.link.clone(),
+    };
     let mut request = AttachRequest::new(record.owner.target.clone(), link, Vec::new());
-    request.config = asked.to_link_config();
-    let usual =
+    request.config = without_defaults.to_link_config();
+    let default_network =
         network::choose_network_name_by_link_and_vlan(networks, &request, &record.link).ok();
+
     let mut config = request.config;
     config
         .network
-        .take_if(|name| own.is_some() || usual.as_ref() == Some(name));
-    if own.is_some() && !config.vlan_filtering {
+        .take_if(|name| gateway_network.is_some() || default_network.as_ref() == Some(name));
+    if gateway_network.is_some() && !config.vlan_filtering {
         (config.vlan, config.trunk, config.svlan) = (None, None, None);
     }
     clear_default_link_options(&mut config, record, mtus)?;
 
     let mut out = MappingBuilder::new();
-    let link = own.map_or_else(
+    let link = gateway_network.map_or_else(
         || format_link_arg(record),
         |(name, _)| format!("net:{name}"),
     );
     out.add_value("link", link);
+
     let leases = record.leasing.asks.iter().map(ToString::to_string);
     let addresses = record.addresses.iter().map(ToString::to_string);
     let mut addresses: Vec<String> = addresses.chain(leases).collect();
@@ -451,33 +531,38 @@ fn attachment_to_yaml(
         addresses.push("none".into());
     }
     out.add_values("address", addresses);
+
     out.add_section("shape", shape_to_yaml(record.shape));
-    let far = record.peer.as_ref();
-    out.add_section("peer-shape", shape_to_yaml(far.and_then(|peer| peer.shape)));
+    let peer = record.peer.as_ref();
+    out.add_section(
+        "peer-shape",
+        shape_to_yaml(peer.and_then(|peer| peer.shape)),
+    );
     add_link_config_to_yaml(&mut out, &config);
     Ok(out)
 }
 
-/// The attachment's LINK argument, with a kind prefix if the name does not imply the kind.
+/// Formats the attachment's LINK argument, with a kind prefix if the name does not imply the kind.
 fn format_link_arg(record: &AttachmentRecord) -> String {
     let name = &record.link;
     if let Some(peer) = &record.peer {
         return format!("{}:{}", LinkKind::Veth, peer.target);
     }
-    let said = match record.kind {
+
+    let name_implies_kind = match record.kind {
         LinkKind::Bridge => name.as_str().starts_with("br"),
         LinkKind::Ovs => has_ovs_prefix(name),
         LinkKind::Dummy => name.as_str() == LinkKind::Dummy.as_str(),
         _ => false,
     };
-    if said {
+    if name_implies_kind {
         name.to_string()
     } else {
         format!("{}:{name}", record.kind)
     }
 }
 
-/// Leaves out the names, MACs, mode and MTU that netpipe would choose again.
+/// Clears the names, MACs, mode and MTU that netpipe would choose again by itself.
 fn clear_default_link_options(
     config: &mut AttachLinkOptions,
     record: &AttachmentRecord,
@@ -486,25 +571,30 @@ fn clear_default_link_options(
     let host_ifname = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
     config.host_ifname.take_if(|name| *name == host_ifname);
     config.ifname.take_if(|_| record.is_host_target());
-    let mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
-    config.mode.take_if(|own| Some(*own) == mode);
+    let default_mode = NicSubinterfaceMode::default_for_link_kind(record.kind).map(LinkMode::Nic);
+    config.mode.take_if(|mode| Some(*mode) == default_mode);
+
     config.mac.take_if(|mac| match record.kind {
         LinkKind::Ipoib => true,
-        LinkKind::Phys => record.home.as_ref().is_none_or(|home| home.mac == mac.0),
+        LinkKind::Phys => record
+            .home
+            .as_ref()
+            .is_none_or(|original| original.mac == mac.0),
         _ => record.shares_parent_mac() || mac.0 == names::derive_target_mac(&record.owner),
     });
     if let Some(peer) = &record.peer {
         let derived = names::derive_target_mac(&peer.attachment_id(&record.owner.host));
         config.peer_mac.take_if(|mac| mac.0 == derived);
     }
-    let usual = match &record.home {
-        Some(home) => home.mtu,
+
+    let default_mtu = match &record.home {
+        Some(original) => original.mtu,
         None if record.kind == LinkKind::Routed => DEFAULT_MTU,
         None => *mtus
             .get(record.parent_link().as_str())
             .unwrap_or(&DEFAULT_MTU),
     };
-    config.mtu.take_if(|mtu| mtu.0 == usual);
+    config.mtu.take_if(|mtu| mtu.0 == default_mtu);
     Ok(())
 }
 

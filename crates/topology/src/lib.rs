@@ -1,5 +1,8 @@
-//! Declared state: applies a topology file or the hooks of a Compose project to this host, and exports the host as a
-//! file. It must not change the host itself, but calls the operation of the command for each thing.
+//! Declarative state: applies a topology file or the hooks of a Compose project to this host, and
+//! exports the host as a topology file. This crate must not change the host directly: for each
+//! object, it calls the same operation as the matching command.
+//!
+//! Start reading at `apply::apply`.
 
 pub mod apply;
 pub mod export;

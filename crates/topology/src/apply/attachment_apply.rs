@@ -1,5 +1,5 @@
-//! Applies a file's attachments. Targets that need only plain new attachments are batched; the
-//! others run one by one. Either way a target gets all its changes or none.
+//! Applies a file's attachments. Targets that need only plain new attachments are batched, and all
+//! other targets are handled one by one. Either way, a target gets all of its changes or none.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -24,7 +24,7 @@ use netpipe_sys::lock;
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
-/// Runs the plans, and reports each item.
+/// Runs the plans of all targets, and adds the result of each change to `report`.
 pub(super) fn apply_plans(
     ctx: &Context,
     plans: Vec<TargetChangePlan>,
@@ -33,29 +33,33 @@ pub(super) fn apply_plans(
     progress: &dyn Fn(usize, usize),
 ) {
     let total = plans.iter().map(|plan| plan.items.len()).sum();
-    let mut done = 0;
-    let (mut together, alone): (VecDeque<_>, VecDeque<_>) =
+    let mut finished_count = 0;
+    let (mut batch_queue, unbatchable): (VecDeque<_>, VecDeque<_>) =
         plans.into_iter().partition(is_target_plan_batchable);
-    while let Some(group) = take_next_batch(&mut together) {
+
+    while let Some(batch) = take_next_batch(&mut batch_queue) {
         if note_pending_signal_in_report(ctx, report) {
-            together.extend(group);
+            batch_queue.extend(batch);
             break;
         }
-        done += attach_batch(ctx, group, &mut together, report);
-        progress(done, total);
+        finished_count += attach_batch(ctx, batch, &mut batch_queue, report);
+        progress(finished_count, total);
     }
-    // Plans that were deferred keep their relative order from the file.
-    for plan in together.into_iter().chain(alone) {
-        let items = plan.items.len();
+
+    // Run the remaining plans one by one. Each queue keeps the order of the file.
+    for plan in batch_queue.into_iter().chain(unbatchable) {
+        let task_count = plan.items.len();
         if note_pending_signal_in_report(ctx, report) {
-            let items = plan.items.into_iter();
-            let noted = items.map(|item| (item.change, ChangeResult::NotBegun));
-            report.changes.extend(noted);
+            let not_started = plan
+                .items
+                .into_iter()
+                .map(|task| (task.change, ChangeResult::NotBegun));
+            report.changes.extend(not_started);
         } else {
-            apply_target_plan(ctx, plan, options, report)
+            apply_target_plan(ctx, plan, options, report);
         }
-        done += items;
-        progress(done, total);
+        finished_count += task_count;
+        progress(finished_count, total);
     }
 }
 
@@ -68,150 +72,164 @@ fn pending_signal(ctx: &Context) -> Option<i32> {
     error_to_signal(&ctx.interrupt.fail_if_interrupted().err()?)
 }
 
-/// Whether the plan has only plain new attachments, and fits into one transaction.
+/// Returns whether the plan has only plain new attachments, and fits into one transaction.
 fn is_target_plan_batchable(plan: &TargetChangePlan) -> bool {
-    let mut size = 0;
+    let mut op_count = 0;
     plan.place.is_ok()
-        && plan.items.iter().all(|item| {
-            size += group::count_txn_ops(&item.request);
-            matches!(item.verdict, AttachmentAction::New)
-                && group::is_request_batchable(&item.request)
+        && plan.items.iter().all(|task| {
+            op_count += group::count_txn_ops(&task.request);
+            matches!(task.verdict, AttachmentAction::New)
+                && group::is_request_batchable(&task.request)
         })
-        && size <= MAX_TXN_OPS
+        && op_count <= MAX_TXN_OPS
 }
 
-/// The next targets that fit into one transaction and do not share a lock file.
+/// Removes and returns the next plans that fit into one transaction, and whose targets do not share
+/// a lock file.
 fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetChangePlan>> {
-    let mut group = Vec::new();
-    let mut buckets = BTreeSet::new();
-    let mut room = MAX_TXN_OPS;
+    let mut batch = Vec::new();
+    let mut lock_buckets = BTreeSet::new();
+    let mut remaining_ops = MAX_TXN_OPS;
+
     while let Some(plan) = plans.front() {
-        let sizes = plan
+        let op_count: usize = plan
             .items
             .iter()
-            .map(|item| group::count_txn_ops(&item.request));
-        let size: usize = sizes.sum();
-        let place = plan.place.as_ref().ok();
-        let is_own = place.is_none_or(|place| {
-            buckets.insert(lock::hash_name_to_lock_bucket(&place.target.to_string()))
+            .map(|task| group::count_txn_ops(&task.request))
+            .sum();
+        let resolved_target = plan.place.as_ref().ok();
+        let has_own_lock = resolved_target.is_none_or(|resolved_target| {
+            lock_buckets.insert(lock::hash_name_to_lock_bucket(
+                &resolved_target.target.to_string(),
+            ))
         });
-        if !group.is_empty() && (size > room || !is_own) {
+        if !batch.is_empty() && (op_count > remaining_ops || !has_own_lock) {
             break;
         }
-        room = room.saturating_sub(size);
-        group.extend(plans.pop_front());
+
+        remaining_ops = remaining_ops.saturating_sub(op_count);
+        batch.extend(plans.pop_front());
     }
-    (!group.is_empty()).then_some(group)
+
+    (!batch.is_empty()).then_some(batch)
 }
 
-/// Attaches a group, and returns the number of finished items. If the group cannot be batched, its
-/// first target runs alone, after which the rest often can be.
+/// Attaches a batch of targets, and returns the number of finished tasks. If the batch cannot be
+/// attached at once, its first target runs alone, after which the rest can often be batched.
 fn attach_batch(
     ctx: &Context,
-    group: Vec<TargetChangePlan>,
-    together: &mut VecDeque<TargetChangePlan>,
+    batch: Vec<TargetChangePlan>,
+    batch_queue: &mut VecDeque<TargetChangePlan>,
     report: &mut ApplyReport,
 ) -> usize {
-    // A group has only simple plans, and each of those has a place.
-    let mut places = Vec::new();
-    let mut items = Vec::new();
+    // Only batchable plans get here, so every target has been resolved.
+    let mut resolved_targets = Vec::new();
+    let mut tasks = Vec::new();
     let mut waits = Vec::new();
-    for plan in group {
-        places.extend(plan.place);
-        items.push(plan.items);
+    for plan in batch {
+        resolved_targets.extend(plan.place);
+        tasks.push(plan.items);
         waits.push(plan.wait);
     }
-    let jobs = places
+
+    let jobs: Vec<TargetAttachJob<'_>> = resolved_targets
         .into_iter()
-        .zip(&items)
-        .map(|(place, items)| TargetAttachJob {
-            place,
-            requests: items.iter().map(|item| &item.request).collect(),
-        });
-    let asked: Vec<TargetAttachJob<'_>> = jobs.collect();
-    let outcomes = group::try_attach_targets(ctx, &asked);
-    let places: Vec<ResolvedTarget> = asked.into_iter().map(|job| job.place).collect();
+        .zip(&tasks)
+        .map(|(resolved_target, tasks)| TargetAttachJob {
+            place: resolved_target,
+            requests: tasks.iter().map(|task| &task.request).collect(),
+        })
+        .collect();
+    let outcomes = group::try_attach_targets(ctx, &jobs);
+    let resolved_targets: Vec<ResolvedTarget> = jobs.into_iter().map(|job| job.place).collect();
+
     let Some(outcomes) = outcomes else {
-        let back = places.into_iter().zip(items).zip(waits);
-        let back = back.map(|((place, items), wait)| TargetChangePlan {
-            place: Ok(place),
-            wait,
-            items,
-        });
-        return apply_first_and_requeue_rest(ctx, back.collect(), together, report);
+        let plans = resolved_targets.into_iter().zip(tasks).zip(waits).map(
+            |((resolved_target, tasks), wait)| TargetChangePlan {
+                place: Ok(resolved_target),
+                wait,
+                items: tasks,
+            },
+        );
+        return apply_first_and_requeue_rest(ctx, plans.collect(), batch_queue, report);
     };
-    add_batch_results_to_report(items, outcomes, report)
+    add_batch_results_to_report(tasks, outcomes, report)
 }
 
-/// Runs the first plan alone and requeues the others. Returns the number of finished items.
+/// Runs the first plan alone, and puts the other plans back at the front of the queue. Returns the
+/// number of finished tasks.
 fn apply_first_and_requeue_rest(
     ctx: &Context,
-    mut group: VecDeque<TargetChangePlan>,
-    together: &mut VecDeque<TargetChangePlan>,
+    mut batch: VecDeque<TargetChangePlan>,
+    batch_queue: &mut VecDeque<TargetChangePlan>,
     report: &mut ApplyReport,
 ) -> usize {
-    let Some(first) = group.pop_front() else {
+    let Some(first) = batch.pop_front() else {
         return 0;
     };
-    for plan in group.into_iter().rev() {
-        together.push_front(plan);
+    for plan in batch.into_iter().rev() {
+        batch_queue.push_front(plan);
     }
+
     let count = first.items.len();
     apply_target_plan(ctx, first, &ApplyOptions::default(), report);
     count
 }
 
-/// Reports a group's results by target, and returns the number of items.
+/// Adds a batch's results to the report, target by target. Returns the number of finished tasks.
 fn add_batch_results_to_report(
-    items: Vec<Vec<AttachmentTask>>,
+    tasks: Vec<Vec<AttachmentTask>>,
     outcomes: Vec<Result<Vec<AttachOutcome>>>,
     report: &mut ApplyReport,
 ) -> usize {
-    let mut ended = 0;
-    for (items, outcome) in items.into_iter().zip(outcomes) {
-        ended += items.len();
-        let changes = items.into_iter().map(|item| item.change);
+    let mut finished_count = 0;
+    for (tasks, outcome) in tasks.into_iter().zip(outcomes) {
+        finished_count += tasks.len();
+        let changes = tasks.into_iter().map(|task| task.change);
         match outcome {
-            Ok(done) => report.changes.extend(
+            Ok(attach_outcomes) => report.changes.extend(
                 changes
-                    .zip(done)
+                    .zip(attach_outcomes)
                     .map(|(change, outcome)| (change, ChangeResult::Attached(Box::new(outcome)))),
             ),
             Err(error) => add_target_failure_to_report(changes, error, report),
         }
     }
-    ended
+    finished_count
 }
 
-/// Reports that a target's changes failed together; only the first carries the error.
+/// Reports that all of a target's changes failed together. The first change carries the error, and
+/// the other changes count as rolled back.
 fn add_target_failure_to_report(
     changes: impl Iterator<Item = super::ResourceChange>,
     error: Error,
     report: &mut ApplyReport,
 ) {
     report.signal = error_to_signal(&error).or(report.signal);
+
     let mut error = Some(error);
-    let noted = changes.map(|change| {
-        let fate = error
+    let results = changes.map(|change| {
+        let result = error
             .take()
             .map_or(ChangeResult::TakenBack, ChangeResult::Failed);
-        (change, fate)
+        (change, result)
     });
-    report.changes.extend(noted);
+    report.changes.extend(results);
 }
 
-/// Moves a refused item to the front, so that the target fails before anything is changed.
-fn move_rejected_task_first(items: Vec<AttachmentTask>) -> VecDeque<AttachmentTask> {
-    let mut items = VecDeque::from(items);
-    let mut verdicts = items.iter().map(|item| &item.verdict);
-    let refused = verdicts.position(|verdict| matches!(verdict, AttachmentAction::Refused(_)));
-    if let Some(item) = refused.and_then(|at| items.remove(at)) {
-        items.push_front(item);
+/// Moves a rejected task to the front, so that the target fails before anything is changed.
+fn move_rejected_task_first(tasks: Vec<AttachmentTask>) -> VecDeque<AttachmentTask> {
+    let mut tasks = VecDeque::from(tasks);
+    let rejected_index = tasks
+        .iter()
+        .position(|task| matches!(task.verdict, AttachmentAction::Refused(_)));
+    if let Some(task) = rejected_index.and_then(|index| tasks.remove(index)) {
+        tasks.push_front(task);
     }
-    items
+    tasks
 }
 
-/// Applies one target's changes in the order of the file, all or none.
+/// Applies one target's changes in file order. If any change fails, all are rolled back.
 fn apply_target_plan(
     ctx: &Context,
     plan: TargetChangePlan,
@@ -220,45 +238,52 @@ fn apply_target_plan(
 ) {
     let wait = plan.wait.or(options.wait);
     let options = &ApplyOptions { wait, ..*options };
+
     if let Err(error) = plan.place {
-        let target = plan.items.first().map(|item| item.request.target.clone());
+        let target = plan.items.first().map(|task| task.request.target.clone());
         let target = target.map(|target| target.to_string()).unwrap_or_default();
         let error = error.with_prefix(&format!("cannot attach `{target}`"));
-        let changes = plan.items.into_iter().map(|item| item.change);
+        let changes = plan.items.into_iter().map(|task| task.change);
         return add_target_failure_to_report(changes, error, report);
     }
+
     let mut undos: Vec<AttachmentUndo> = Vec::new();
-    let mut fates: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
-    let mut items = move_rejected_task_first(plan.items);
-    while let Some(item) = items.pop_front() {
-        let done = ctx.run_unless_interrupted(|| {
-            apply_one_attachment_change(ctx, &item, options, &mut undos)
+    let mut results: Vec<(super::ResourceChange, ChangeResult)> = Vec::new();
+    let mut tasks = move_rejected_task_first(plan.items);
+    while let Some(task) = tasks.pop_front() {
+        let result = ctx.run_unless_interrupted(|| {
+            apply_one_attachment_change(ctx, &task, options, &mut undos)
         });
-        match done {
-            Ok(outcome) => fates.push((item.change, ChangeResult::Attached(Box::new(outcome)))),
+        match result {
+            Ok(outcome) => results.push((task.change, ChangeResult::Attached(Box::new(outcome)))),
             Err(error) => {
                 // A signal that arrives during the rollback must still stop the next target.
                 let (error, signal) = roll_back_target(ctx, undos, error);
                 report.signal = report.signal.or(signal);
-                let before = fates.into_iter().map(|(change, _)| change);
-                let before = before.map(|change| (change, ChangeResult::TakenBack));
-                report.changes.extend(before);
+
+                let rolled_back = results
+                    .into_iter()
+                    .map(|(change, _)| (change, ChangeResult::TakenBack));
+                report.changes.extend(rolled_back);
                 report
                     .changes
-                    .push((item.change, ChangeResult::Failed(error)));
-                let rest = items.into_iter().map(|item| match item.verdict {
-                    AttachmentAction::Refused(error) => (item.change, ChangeResult::Failed(error)),
-                    _ => (item.change, ChangeResult::TakenBack),
+                    .push((task.change, ChangeResult::Failed(error)));
+
+                let not_run = tasks.into_iter().map(|task| match task.verdict {
+                    AttachmentAction::Refused(error) => (task.change, ChangeResult::Failed(error)),
+                    _ => (task.change, ChangeResult::TakenBack),
                 });
-                report.changes.extend(rest);
+                report.changes.extend(not_run);
                 return;
             }
         }
     }
-    report.changes.extend(fates);
+
+    report.changes.extend(results);
 }
 
-/// Rolls back a target's changes despite a pending signal, and returns that signal.
+/// Rolls back a target's changes, even if a signal is pending. Returns the error with a hint for
+/// each failed rollback, and the signal.
 fn roll_back_target(
     ctx: &Context,
     undos: Vec<AttachmentUndo>,
@@ -268,37 +293,43 @@ fn roll_back_target(
     if undos.is_empty() {
         return (error, signal);
     }
+
     ctx.interrupt.clear_received_signal();
     let error = undos.into_iter().rev().fold(error, |error, undo| {
         let what = format!("{undo:?}");
         match undo.run(ctx) {
             Ok(()) => error,
-            Err(why) => {
+            Err(undo_error) => {
                 tracing::warn!(what, "cannot roll back a change");
-                error.with_hint(format!("not taken back: {why}"))
+                error.with_hint(format!("not taken back: {undo_error}"))
             }
         }
     });
+
     (error, signal.or(pending_signal(ctx)))
 }
 
-/// Applies one item, and records its undo.
+/// Applies one attachment task, and pushes the matching undo steps onto `undos`.
 fn apply_one_attachment_change(
     ctx: &Context,
-    item: &AttachmentTask,
+    task: &AttachmentTask,
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    let request = &item.request;
-    let unknown = || Error::failed("there is no record of it");
-    let mut record = item.record.clone();
-    let new = services::allocate::find_missing_services(
+    let request = &task.request;
+    let missing_record_error = || Error::failed("there is no record of it");
+    let mut record = task.record.clone();
+
+    let new_services = services::allocate::find_missing_services(
         ctx,
         request.network.as_ref(),
         &request.services,
     )?;
-    undos.extend((!new.is_empty()).then_some(AttachmentUndo::Unclaim(new)));
-    if let Some((before, lists)) = item.record.as_ref().zip(item.lists.clone()) {
+    if !new_services.is_empty() {
+        undos.push(AttachmentUndo::Unclaim(new_services));
+    }
+
+    if let Some((before, lists)) = task.record.as_ref().zip(task.lists.clone()) {
         record = Some(access::set_access_lists_and_names(
             ctx,
             before,
@@ -307,146 +338,173 @@ fn apply_one_attachment_change(
         )?);
         undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
     }
-    let recorded = || record.as_ref().ok_or_else(unknown);
-    let outcome = match &item.verdict {
+
+    let require_record = || record.as_ref().ok_or_else(missing_record_error);
+    let outcome = match &task.verdict {
         AttachmentAction::Refused(error) => return Err(clone_error(error)),
         AttachmentAction::New => attach::attach_target(ctx, request, options.wait)?,
-        _ if item.services.is_some() => {
-            rerun_attach_and_update_services(ctx, item, options, undos)?
+        _ if task.services.is_some() => {
+            rerun_attach_and_update_services(ctx, task, options, undos)?
         }
-        AttachmentAction::Mend => rerun_attach_and_update_services(ctx, item, options, undos)?,
+        AttachmentAction::Mend => rerun_attach_and_update_services(ctx, task, options, undos)?,
         AttachmentAction::Replace => {
             let mut request = request.clone();
             request.replace = true;
-            if let Some(record) = &item.record {
+            if let Some(record) = &task.record {
                 request.ifname = Some(record.owner.ifname.clone());
             }
             attach::attach_dropping_omitted_settings(ctx, &request, options.wait)?
         }
-        AttachmentAction::Repair => repair_attachment(ctx, recorded()?)?,
+        AttachmentAction::Repair => repair_attachment(ctx, require_record()?)?,
         AttachmentAction::Reshape => {
-            AttachOutcome::new(AttachChangeKind::Reshaped, recorded()?.clone())
+            AttachOutcome::new(AttachChangeKind::Reshaped, require_record()?.clone())
         }
         AttachmentAction::Update => {
-            AttachOutcome::new(AttachChangeKind::Updated, recorded()?.clone())
+            AttachOutcome::new(AttachChangeKind::Updated, require_record()?.clone())
         }
         AttachmentAction::Same => {
-            AttachOutcome::new(AttachChangeKind::Unchanged, recorded()?.clone())
+            AttachOutcome::new(AttachChangeKind::Unchanged, require_record()?.clone())
         }
     };
-    undos.extend(AttachmentUndo::from_outcome(&outcome, item.record.as_ref()));
-    apply_traffic_shaping(ctx, item, outcome, undos)
+
+    undos.extend(AttachmentUndo::from_outcome(&outcome, task.record.as_ref()));
+    apply_traffic_shaping(ctx, task, outcome, undos)
 }
 
-/// Repeats the attach, which first recovers an interrupted replacement and then compares again. It also changes the
-/// services, because a new backend needs its container's health and the routes for its answers.
+/// Runs the attach again, which first recovers an interrupted replacement and then compares the
+/// record with the request. Services are changed this way too, because a new backend needs its
+/// container's health and routes for its replies.
 fn rerun_attach_and_update_services(
     ctx: &Context,
-    item: &AttachmentTask,
+    task: &AttachmentTask,
     options: &ApplyOptions,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    let record = item.record.as_ref();
-    let of = record.and_then(|record| record.topology.as_ref());
-    let mut request = item.request.clone();
-    request.replace |= options.replace || of.is_some() && of == ctx.origin.topology_name();
-    if let Some((before, services)) = record.zip(item.services.as_ref()) {
+    let record = task.record.as_ref();
+    let record_topology = record.and_then(|record| record.topology.as_ref());
+    let mut request = task.request.clone();
+    request.replace |= options.replace
+        || record_topology.is_some() && record_topology == ctx.origin.topology_name();
+
+    if let Some((before, services)) = record.zip(task.services.as_ref()) {
         request.ifname = Some(before.owner.ifname.clone());
         request.services.clone_from(services);
         request.no_service = services.is_empty();
         undos.push(AttachmentUndo::Rejoin(Box::new(before.clone())));
     }
+
     attach::attach_target(ctx, &request, options.wait)
 }
 
-fn repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<AttachOutcome> {
+fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
-    let key = keys::attachment_key(&seen.owner);
+    let key = keys::attachment_key(&recorded.owner);
     let change = if repairs::reconcile_object_with_record(ctx, &ObjectId { kind, key })? {
         AttachChangeKind::Repaired
     } else {
         AttachChangeKind::Unchanged
     };
-    // The link has another name now if the restarted target uses the recorded one.
-    let mut all = ctx
+
+    // Read the record again. The link has a new name if the restarted target already used the
+    // recorded name, so also match by MAC.
+    let mut candidates = ctx
         .registry()?
-        .attachment_list_of_target(&seen.owner.target)?
+        .attachment_list_of_target(&recorded.owner.target)?
         .records;
-    all.retain(|now| now.owner == seen.owner || now.mac == seen.mac);
-    let record = all.into_iter().max_by_key(|now| now.owner == seen.owner);
+    candidates
+        .retain(|candidate| candidate.owner == recorded.owner || candidate.mac == recorded.mac);
+    let record = candidates
+        .into_iter()
+        .max_by_key(|candidate| candidate.owner == recorded.owner);
     let record = record.ok_or_else(|| Error::failed("it was detached meanwhile"))?;
     Ok(AttachOutcome::new(change, record))
 }
 
-/// Applies traffic shaping to an attachment that was not just created with it.
+/// Applies the requested traffic shaping to both ends of an attachment, unless the attachment was
+/// just created with that shaping.
 fn apply_traffic_shaping(
     ctx: &Context,
-    item: &AttachmentTask,
+    task: &AttachmentTask,
     mut outcome: AttachOutcome,
     undos: &mut Vec<AttachmentUndo>,
 ) -> Result<AttachOutcome> {
-    let made = [
+    let was_created = [
         attach::AttachChangeKind::Attached,
         attach::AttachChangeKind::Replaced,
     ]
     .contains(&outcome.change);
-    if made && outcome.changed_in_place.is_none() {
+    if was_created && outcome.changed_in_place.is_none() {
         return Ok(outcome);
     }
+
     let owner = outcome.record.owner.clone();
-    let is_asked = matches!(
-        item.verdict,
+    let may_clear = matches!(
+        task.verdict,
         AttachmentAction::Reshape | AttachmentAction::Replace
     );
-    let wanted = item.request.shape;
-    if outcome.record.shape != wanted && (wanted.is_some() || is_asked) {
+    let desired_shape = task.request.shape;
+    if outcome.record.shape != desired_shape && (desired_shape.is_some() || may_clear) {
         let before = outcome.record.shape;
-        shape::set_or_clear_shaping(ctx, &owner.target, &owner.ifname, wanted)?;
+        shape::set_or_clear_shaping(ctx, &owner.target, &owner.ifname, desired_shape)?;
         undos.push(AttachmentUndo::Reshape(owner.target, owner.ifname, before));
-        outcome.record.shape = wanted;
+        outcome.record.shape = desired_shape;
     }
-    let peers = (outcome.record.peer.clone(), item.request.peer.as_ref());
-    if let (Some(is), Some(asked)) = peers
-        && is.shape != asked.shape
-        && (asked.shape.is_some() || is_asked)
+
+    let peers = (outcome.record.peer.clone(), task.request.peer.as_ref());
+    if let (Some(actual_peer), Some(requested_peer)) = peers
+        && actual_peer.shape != requested_peer.shape
+        && (requested_peer.shape.is_some() || may_clear)
     {
-        shape::set_or_clear_shaping(ctx, &is.target, &is.ifname, asked.shape)?;
-        undos.push(AttachmentUndo::Reshape(is.target, is.ifname, is.shape));
+        shape::set_or_clear_shaping(
+            ctx,
+            &actual_peer.target,
+            &actual_peer.ifname,
+            requested_peer.shape,
+        )?;
+        undos.push(AttachmentUndo::Reshape(
+            actual_peer.target,
+            actual_peer.ifname,
+            actual_peer.shape,
+        ));
     }
     Ok(outcome)
 }
 
-/// Copies an error.
+/// Copies an error's message and hints. Kinds other than usage, conflict and not found become a
+/// plain failure.
 fn clone_error(error: &Error) -> Error {
     let text = error.to_string();
-    let same = match error.kind() {
+    let copy = match error.kind() {
         ErrorKind::Usage => Error::usage(text),
         ErrorKind::Conflict => Error::conflict(text),
         ErrorKind::NotFound => Error::not_found(text),
         _ => Error::failed(text),
     };
-    error.hints().iter().fold(same, Error::with_hint)
+    error.hints().iter().fold(copy, Error::with_hint)
 }
 
-/// The inverse of an applied item.
+/// A step that undoes part of an applied attachment task.
 #[derive(Debug)]
 pub(super) enum AttachmentUndo {
     Detach(Target, IfName),
+    /// Removes the addresses that the second record has in addition to the first record.
     Shorten(Box<AttachmentRecord>, Box<AttachmentRecord>),
+    /// Restores this attachment, which was replaced.
     PutBack(Box<AttachmentRecord>),
-    /// Changes the link in place, back to this record.
+    /// Changes the link in place, back to the settings in this record.
     Revert(Box<AttachmentRecord>),
     Reshape(Target, IfName, Option<TrafficShape>),
-    /// Restores the access lists of this record.
+    /// Restores the access lists that this record has.
     Relist(Box<AttachmentRecord>),
-    /// Restores the services of this record.
+    /// Restores the services that this record has.
     Rejoin(Box<AttachmentRecord>),
-    /// Removes the services that did not exist before.
+    /// Removes the services that were created for the attachment.
     Unclaim(CreatedServiceIds),
 }
 
 impl AttachmentUndo {
-    /// The undo for an outcome; none for a mere repair.
+    /// Returns the step that undoes an attach outcome, or `None` if nothing needs undoing, as after
+    /// a mere repair.
     pub fn from_outcome(
         outcome: &AttachOutcome,
         before: Option<&AttachmentRecord>,
@@ -454,6 +512,7 @@ impl AttachmentUndo {
         if let Some(before) = &outcome.changed_in_place {
             return Some(Self::Revert(before.clone()));
         }
+
         let record = &outcome.record;
         match (outcome.change, before) {
             (AttachChangeKind::Attached, _) => Some(Self::Detach(
@@ -480,7 +539,7 @@ impl AttachmentUndo {
             Self::PutBack(before) => restore_replaced_attachment(ctx, &before),
             Self::Revert(before) => {
                 update::lock_and_update_attachment(ctx, &before.owner, |record| {
-                    // A lease may have been renewed meanwhile.
+                    // Keep the current leases, which may have been renewed meanwhile.
                     let leases = std::mem::take(&mut record.leasing.leases);
                     record.clone_from(&before);
                     record.leasing.leases = leases;
@@ -493,8 +552,8 @@ impl AttachmentUndo {
                     .map(drop)
             }
             Self::Rejoin(before) => backend::roll_back_services_and_health(ctx, &before).map(drop),
-            Self::Unclaim(new) => {
-                new.remove_if_unused(ctx);
+            Self::Unclaim(new_services) => {
+                new_services.remove_if_unused(ctx);
                 Ok(())
             }
             Self::Reshape(target, ifname, before) => {
@@ -508,87 +567,109 @@ fn resolve_and_lock_target(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<(Box<ResolvedTarget>, Vec<TargetLock>)> {
-    let place = target_state::query_both_ends_before_locking(ctx, record)?
+    let resolved_target = target_state::query_both_ends_before_locking(ctx, record)?
         .into_resolved_or_error(&record.owner.target)?;
     let locks = ctx.lock_target_and_peer(record)?;
-    place.require_alive()?;
-    Ok((place, locks))
+    resolved_target.require_alive()?;
+    Ok((resolved_target, locks))
 }
 
-/// Removes the addresses that `after` added, through the same path as crash recovery.
+/// Removes the addresses and leases that `after` added to `before`, using the same code as crash
+/// recovery.
 fn roll_back_added_addresses(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
-    let (place, _locks) = resolve_and_lock_target(ctx, after)?;
+    let (resolved_target, _locks) = resolve_and_lock_target(ctx, after)?;
+
     let mut pending = after.clone();
     pending.state = RecordState::Pending;
-    let added = after.addresses.iter();
-    let added = added.filter(|ip| !before.addresses.contains(ip));
-    pending.adding = added.copied().collect();
-    let asks = after.leasing.asks.iter();
-    let asks = asks.filter(|kind| !before.leasing.asks.contains(kind));
-    pending.leasing.adding = asks.copied().collect();
+    pending.adding = after
+        .addresses
+        .iter()
+        .filter(|ip| !before.addresses.contains(ip))
+        .copied()
+        .collect();
+    pending.leasing.adding = after
+        .leasing
+        .asks
+        .iter()
+        .filter(|kind| !before.leasing.asks.contains(kind))
+        .copied()
+        .collect();
+
     ctx.registry()?.update_attachment(after, &pending)?;
-    recover::roll_back_even_if_complete(ctx, &place, &pending)
+    recover::roll_back_even_if_complete(ctx, &resolved_target, &pending)
 }
 
 /// Restores an attachment that was replaced.
 fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
-    let (place, _locks) = resolve_and_lock_target(ctx, before)?;
-    let now = ctx.registry()?.attachment(&before.owner)?;
-    let Some(now) = now else {
+    let (resolved_target, _locks) = resolve_and_lock_target(ctx, before)?;
+    let current = ctx.registry()?.attachment(&before.owner)?;
+    let Some(current) = current else {
         return Err(Error::failed("its record no longer exists"));
     };
-    remove::roll_back_replacement(ctx, TargetPresence::Here(&place), &now, before)?;
-    attach::restore_torn_down_attachment(ctx, &place, before)
+
+    remove::roll_back_replacement(
+        ctx,
+        TargetPresence::Here(&resolved_target),
+        &current,
+        before,
+    )?;
+    attach::restore_torn_down_attachment(ctx, &resolved_target, before)
 }
 
-/// Withdraws published ports from attachments that will be changed, if others are to get them.
-/// So ports can move between attachments in any order.
+/// Unpublishes ports that the file moves to another attachment, before any attachment is changed.
+/// Ports can therefore move between attachments in any order.
 pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChangePlan]) {
     let can_run = |plan: &TargetChangePlan| {
-        let is_refused =
-            |verdict: &AttachmentAction| matches!(verdict, AttachmentAction::Refused(_));
-        plan.place.is_ok() && !plan.items.iter().any(|item| is_refused(&item.verdict))
+        let is_rejected =
+            |action: &AttachmentAction| matches!(action, AttachmentAction::Refused(_));
+        plan.place.is_ok() && !plan.items.iter().any(|task| is_rejected(&task.verdict))
     };
-    let items = plans
+
+    let tasks = plans
         .iter()
         .filter(|plan| can_run(plan))
         .flat_map(|plan| &plan.items);
-    let wanted: Vec<(String, PortMapping)> = items
-        .flat_map(|item| {
-            item.request
+    let requested_ports: Vec<(String, PortMapping)> = tasks
+        .flat_map(|task| {
+            task.request
                 .publish
                 .iter()
-                .map(|port| (item.change.name.clone(), *port))
+                .map(|port| (task.change.name.clone(), *port))
         })
         .collect();
+
     let plans = plans.iter_mut().filter(|plan| can_run(plan));
-    for item in plans.flat_map(|plan| &mut plan.items) {
-        let (AttachmentAction::Replace, Some(record)) = (&item.verdict, &item.record) else {
+    for task in plans.flat_map(|plan| &mut plan.items) {
+        let (AttachmentAction::Replace, Some(record)) = (&task.verdict, &task.record) else {
             continue;
         };
-        // The ports of one service are not those of another.
-        let own = if record.published_ports_service() == item.request.services.first() {
-            item.request.publish.as_slice()
+
+        // Backends of one service may share its ports, so the task's own ports are no conflict
+        // while its service stays the same.
+        let shared_ports = if record.published_ports_service() == task.request.services.first() {
+            task.request.publish.as_slice()
         } else {
             &[]
         };
-        let mut kept = record.publish.clone();
-        kept.retain(|port| {
-            !wanted.iter().any(|(name, it)| {
-                *name != item.change.name
-                    && !own.contains(it)
-                    && it.conflicting_host_port(port).is_some()
+        let mut kept_ports = record.publish.clone();
+        kept_ports.retain(|port| {
+            !requested_ports.iter().any(|(name, requested_port)| {
+                *name != task.change.name
+                    && !shared_ports.contains(requested_port)
+                    && requested_port.conflicting_host_port(port).is_some()
             })
         });
-        if kept.len() < record.publish.len() {
-            match ctx.run_unless_interrupted(|| publish::replace_published_ports(ctx, record, kept))
-            {
-                Ok(now) => item.record = Some(now),
-                Err(error) => ctx.warn(format!("{} keeps its ports: {error}", item.change.name)),
+
+        if kept_ports.len() < record.publish.len() {
+            match ctx.run_unless_interrupted(|| {
+                publish::replace_published_ports(ctx, record, kept_ports)
+            }) {
+                Ok(updated) => task.record = Some(updated),
+                Err(error) => ctx.warn(format!("{} keeps its ports: {error}", task.change.name)),
             }
         }
     }

@@ -1,5 +1,5 @@
-//! Compares a file's attachments with the records, asks the reconciler about the kernel, and
-//! decides what each needs.
+//! Decides what each attachment of a file needs, by comparing it with its record and having the
+//! reconciler compare the record with the kernel.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,64 +26,71 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// The work for one attachment.
+/// The action that one attachment of a file needs.
 #[derive(Debug)]
 pub(super) enum AttachmentAction {
     Same,
     New,
-    /// It is recorded as the file says, and the kernel differs.
+    /// The record matches the file, but the kernel's state differs from the record.
     Repair,
-    /// Its record lacks something that a repeated attach adds or recovers.
+    /// The record lacks something that running the attach again adds or recovers.
     Mend,
-    /// It gets exactly the settings of the request, in place if possible.
+    /// The attachment gets exactly the request's settings, in place if possible.
     Replace,
     Reshape,
-    /// Only its access lists or its services differ.
+    /// Only the attachment's access lists or services differ from the file.
     Update,
     Refused(Error),
 }
 
-/// One attachment of a file, with its verdict.
+/// One attachment of a file, with the action that it needs.
 #[derive(Debug)]
 pub(super) struct AttachmentTask {
     pub request: AttachRequest,
     pub verdict: AttachmentAction,
     pub record: Option<AttachmentRecord>,
-    /// The access lists that the record gets before the verdict's own work.
+    /// The new access lists, if they differ. They are set before `action` runs.
     pub lists: Option<AccessLists>,
-    /// The services that it gets in place.
+    /// The new services, if they differ. They are changed in place.
     pub services: Option<Vec<ServiceName>>,
     pub change: ResourceChange,
 }
 
 #[derive(Debug)]
 pub(super) struct TargetChangePlan {
-    /// The resolved target.
+    /// The resolved target, or the error that resolving it gave.
     pub place: Result<ResolvedTarget>,
     pub wait: Option<Duration>,
-    /// The attachments that need work, in the order of the file.
+    /// The target's attachments that need a change, in file order.
     pub items: Vec<AttachmentTask>,
 }
 
-/// The longest wait that any attachment of a target requests.
+/// Returns the longest time to wait for a target's container that its attachments or the options
+/// request.
 fn longest_container_wait(items: &[&AttachmentItem], options: &ApplyOptions) -> Option<Duration> {
-    let own = items.iter().filter_map(|item| item.wait);
-    let own = own.map(|seconds| Duration::from_secs(seconds.into()));
-    own.chain(options.wait).max()
+    items
+        .iter()
+        .filter_map(|item| item.wait)
+        .map(|seconds| Duration::from_secs(seconds.into()))
+        .chain(options.wait)
+        .max()
 }
 
-/// Compares all attachments of a file, and counts the unchanged ones.
+/// Plans the changes for all attachments of a file, and adds the number of unchanged attachments to
+/// `report`.
 pub(super) fn plan_attachments(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> Vec<TargetChangePlan> {
     let mut plans = Vec::new();
     let mut checker = DriftChecker::new(host_records.ctx);
+
     for (target, items) in group_by_target(host_records.topology) {
-        // The caller that runs or shows the plans reports the interruption.
+        // Just stop on a signal. The caller that runs or shows the plans reports the interruption.
         if host_records.ctx.interrupt.fail_if_interrupted().is_err() {
             break;
         }
+
         let plan = plan_attachments_of_target(host_records, &mut checker, &target, &items);
         report.unchanged += items.len() - plan.items.len();
         if !plan.items.is_empty() {
@@ -95,15 +102,16 @@ pub(super) fn plan_attachments(
 
 pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
     let mut groups: Vec<(Target, Vec<&AttachmentItem>)> = Vec::new();
-    let mut index: BTreeMap<Target, usize> = BTreeMap::new();
-    let mut seen: BTreeMap<&Target, Target> = BTreeMap::new();
+    let mut group_indexes: BTreeMap<Target, usize> = BTreeMap::new();
+    let mut canonical_targets: BTreeMap<&Target, Target> = BTreeMap::new();
+
     for item in &topology.attachments {
-        let asked = &item.request.target;
-        let target = seen
-            .entry(asked)
-            .or_insert_with(|| canonicalize_netns_path(asked));
-        let at = *index.entry(target.clone()).or_insert(groups.len());
-        match groups.get_mut(at) {
+        let requested_target = &item.request.target;
+        let target = canonical_targets
+            .entry(requested_target)
+            .or_insert_with(|| canonicalize_netns_path(requested_target));
+        let index = *group_indexes.entry(target.clone()).or_insert(groups.len());
+        match groups.get_mut(index) {
             Some((_, items)) => items.push(item),
             None => groups.push((target.clone(), vec![item])),
         }
@@ -111,21 +119,23 @@ pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&Attachme
     groups
 }
 
-/// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
+/// Builds the task for a request, or returns `None` if the attachment is unchanged. If the
+/// comparison failed, the task is rejected with that error.
 fn build_attachment_task(
     host_records: &HostRecordsSnapshot<'_>,
     mut request: AttachRequest,
     record: Option<&AttachmentRecord>,
-    judged: Result<(AttachmentAction, Vec<String>)>,
+    decision: Result<(AttachmentAction, Vec<String>)>,
 ) -> Option<AttachmentTask> {
-    let (verdict, reasons) = match judged {
+    let (action, reasons) = match decision {
         Ok((AttachmentAction::Same, _)) => return None,
-        Ok(judged) => judged,
+        Ok(decision) => decision,
         Err(error) => (AttachmentAction::Refused(error), Vec::new()),
     };
+
     let mut lists = None;
     let mut services = None;
-    match (&verdict, record) {
+    match (&action, record) {
         (AttachmentAction::Replace, Some(record)) => {
             if host_records.options.prune == PruneMode::No {
                 request = compare::with_previous_shape_and_security(&request, record);
@@ -136,19 +146,21 @@ fn build_attachment_task(
             request.config.services = desired_services(host_records, &request, record);
         }
         (AttachmentAction::Refused(_), _) | (_, None) => {}
-        // The attach recovers an unfinished record, and then sets the file's lists.
+        // Leave an unfinished record to the attach, which recovers it and then sets the file's
+        // lists.
         (_, Some(record)) if record.is_unfinished() => {}
         (_, Some(record)) => {
             lists = Some(desired_access_lists(host_records, &request, record))
-                .filter(|it| *it != record.own_access_lists());
+                .filter(|desired| *desired != record.own_access_lists());
             services = Some(desired_services(host_records, &request, record))
                 .filter(|names| *names != record.service_names());
         }
     }
-    let change = build_attachment_report_entry(&request, record, &verdict, reasons);
+
+    let change = build_attachment_report_entry(&request, record, &action, reasons);
     Some(AttachmentTask {
         request,
-        verdict,
+        verdict: action,
         record: record.cloned(),
         lists,
         services,
@@ -156,7 +168,8 @@ fn build_attachment_task(
     })
 }
 
-/// The file's access lists, and those of the record that stay because they are not pruned.
+/// Returns the access lists that an attachment is to have: the file's lists, plus the record's
+/// lists for directions that the file omits, unless settings are pruned.
 fn desired_access_lists(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -175,7 +188,8 @@ fn desired_access_lists(
     }
 }
 
-/// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
+/// Returns the services that an attachment is to have: the file's services, or else the record's
+/// unless settings are pruned. Services that come from a container's labels are never pruned.
 pub(super) fn desired_services(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -191,15 +205,15 @@ pub(super) fn desired_services(
     }
 }
 
-/// Adds the access lists in the labels of the request's container, so that they are not pruned.
+/// Adds the access lists from the container's labels to the request, so that they are not pruned.
 fn with_label_access_lists(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     mut request: AttachRequest,
 ) -> Result<AttachRequest> {
-    if let Some(place) = place {
+    if let Some(resolved_target) = resolved_target {
         let AccessLists { inbound, outbound } =
-            labels::merge_option_and_label_lists(ctx, place, request.access_lists())?;
+            labels::merge_option_and_label_lists(ctx, resolved_target, request.access_lists())?;
         (request.config.inbound, request.config.outbound) = (inbound, outbound);
     }
     Ok(request)
@@ -214,55 +228,78 @@ fn plan_attachments_of_target(
     let ctx = host_records.ctx;
     let options = host_records.options;
     let wait = longest_container_wait(items, options);
-    let place = ctx.resolve_target(target, wait);
-    let asked = items.iter().map(|item| {
-        let mut request = file_item_to_attach_request(host_records, item)?;
-        move_request_off_pruned_network(host_records, &mut request)?;
-        Ok(request)
-    });
-    let resolved: Vec<Result<AttachRequest>> = asked.collect();
-    let name = place.as_ref().map_or(target, |place| &place.target);
+    let resolved_target = ctx.resolve_target(target, wait);
+
+    let requests: Vec<Result<AttachRequest>> = items
+        .iter()
+        .map(|item| {
+            let mut request = file_item_to_attach_request(host_records, item)?;
+            move_request_off_pruned_network(host_records, &mut request)?;
+            Ok(request)
+        })
+        .collect();
+
+    let canonical_target = resolved_target
+        .as_ref()
+        .map_or(target, |resolved_target| &resolved_target.target);
     let records = host_records
         .attachments
-        .get(name)
+        .get(canonical_target)
         .cloned()
         .unwrap_or_default();
-    let pairs = match_requests_to_records(host_records, &resolved, &records);
-    let entered = match &place {
-        Ok(place) => checker.preload_target(place, &records),
+    let record_indexes = match_requests_to_records(host_records, &requests, &records);
+    let preload_result = match &resolved_target {
+        Ok(resolved_target) => checker.preload_target(resolved_target, &records),
         Err(_) => Ok(()),
     };
-    let mut out: Vec<AttachmentTask> = Vec::new();
-    for ((request, at), item) in resolved.into_iter().zip(pairs).zip(items) {
-        let record = at.and_then(|at| records.get(at));
-        let request =
-            request.and_then(|request| with_label_access_lists(ctx, place.as_ref().ok(), request));
-        let (request, judged) = match (request, &entered, record.zip(place.as_ref().ok())) {
+
+    let mut tasks: Vec<AttachmentTask> = Vec::new();
+    for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
+        let record = index.and_then(|index| records.get(index));
+        let request = request.and_then(|request| {
+            with_label_access_lists(ctx, resolved_target.as_ref().ok(), request)
+        });
+        let (request, decision) = match (
+            request,
+            &preload_result,
+            record.zip(resolved_target.as_ref().ok()),
+        ) {
             (Err(error), ..) => (item.request.clone(), Err(error)),
             (Ok(request), Err(error), _) => (request, Err(Error::failed(error.to_string()))),
             (Ok(request), Ok(()), None) => (request, Ok((AttachmentAction::New, Vec::new()))),
-            (Ok(request), Ok(()), Some((record, place))) => {
-                let judged =
-                    decide_attachment_action(host_records, checker, place, &request, record);
-                (request, judged)
+            (Ok(request), Ok(()), Some((record, resolved_target))) => {
+                let decision = decide_attachment_action(
+                    host_records,
+                    checker,
+                    resolved_target,
+                    &request,
+                    record,
+                );
+                (request, decision)
             }
         };
-        out.extend(build_attachment_task(host_records, request, record, judged));
+        tasks.extend(build_attachment_task(
+            host_records,
+            request,
+            record,
+            decision,
+        ));
     }
-    if let Ok(place) = &place {
-        assign_ifnames_to_new_links(host_records, place, &records, &mut out);
+
+    if let Ok(resolved_target) = &resolved_target {
+        assign_ifnames_to_new_links(host_records, resolved_target, &records, &mut tasks);
     }
     TargetChangePlan {
-        place,
+        place: resolved_target,
         wait,
-        items: out,
+        items: tasks,
     }
 }
 
 fn build_attachment_report_entry(
     request: &AttachRequest,
     record: Option<&AttachmentRecord>,
-    verdict: &AttachmentAction,
+    action: &AttachmentAction,
     reasons: Vec<String>,
 ) -> ResourceChange {
     let ifname = record.map(|record| &record.owner.ifname);
@@ -270,10 +307,11 @@ fn build_attachment_report_entry(
         Some(ifname) => format!("{} {ifname}", request.target),
         None => request.target.to_string(),
     };
-    let action = match (verdict, record) {
+    let action = match (action, record) {
         (AttachmentAction::New, _) | (_, None) => ChangeAction::Add,
         _ => ChangeAction::Change,
     };
+
     ResourceChange {
         action,
         sort: ResourceKind::Attachment,
@@ -287,56 +325,63 @@ fn build_attachment_report_entry(
     }
 }
 
-/// Matches each request with at most one record, and each record with at most one request. Requests
-/// that name an interface match first, then the others in order, then those that differ in
-/// prefix length, and last those that can take over the link of a record that would be pruned.
+/// Pairs requests with records one to one, and returns each request's record index. Matching takes
+/// four passes: requests that name an interface, then requests that a record satisfies, then
+/// requests that differ only in prefix length, and last requests that can take over a link that
+/// would be pruned.
 pub(super) fn match_requests_to_records(
     host_records: &HostRecordsSnapshot<'_>,
     requests: &[Result<AttachRequest>],
     records: &[AttachmentRecord],
 ) -> Vec<Option<usize>> {
-    let mut taken = vec![false; records.len()];
-    let mut pairs = vec![None; requests.len()];
-    for (named, resized) in [(true, false), (false, false), (false, true)] {
-        for (nth, request) in requests.iter().enumerate() {
+    let mut is_matched = vec![false; records.len()];
+    let mut record_indexes = vec![None; requests.len()];
+
+    for (has_ifname, ignore_prefix_length) in [(true, false), (false, false), (false, true)] {
+        for (request_index, request) in requests.iter().enumerate() {
             let Ok(request) = request else { continue };
-            if request.ifname.is_some() != named || pairs[nth].is_some() {
+            if request.ifname.is_some() != has_ifname || record_indexes[request_index].is_some() {
                 continue;
             }
-            let fits = |record: &AttachmentRecord| match &request.ifname {
+
+            let is_match = |record: &AttachmentRecord| match &request.ifname {
                 Some(ifname) => record.owner.ifname == *ifname,
-                None if resized => {
+                None if ignore_prefix_length => {
                     diff_request_against_record(request, record).only_prefix_lengths_conflict()
                 }
                 None => compare::link_satisfies_request(request, record),
             };
-            let mut all = records.iter().enumerate();
-            let found = all.position(|(at, record)| !taken[at] && fits(record));
-            if let Some(at) = found {
-                taken[at] = true;
-                pairs[nth] = Some(at);
+            let matching_index = records
+                .iter()
+                .enumerate()
+                .position(|(index, record)| !is_matched[index] && is_match(record));
+            if let Some(index) = matching_index {
+                is_matched[index] = true;
+                record_indexes[request_index] = Some(index);
             }
         }
     }
 
-    for (request, pair) in requests.iter().zip(&mut pairs) {
+    for (request, record_index) in requests.iter().zip(&mut record_indexes) {
         if let Ok(request) = request
             && request.ifname.is_none()
-            && pair.is_none()
+            && record_index.is_none()
         {
-            *pair = (0..records.len()).find(|at| {
-                !taken[*at] && can_reuse_pruned_attachment(host_records, request, &records[*at])
+            *record_index = (0..records.len()).find(|index| {
+                !is_matched[*index]
+                    && can_reuse_pruned_attachment(host_records, request, &records[*index])
             });
-            if let Some(at) = *pair {
-                taken[at] = true;
+            if let Some(index) = *record_index {
+                is_matched[index] = true;
             }
         }
     }
-    pairs
+    record_indexes
 }
 
-/// Whether a record that would be pruned can change into the request instead. Pruning comes first, so it still
-/// removes a record that is in the way of another attachment or of its network's change.
+/// Returns whether an attachment that would be pruned can instead be changed in place into the
+/// request. It cannot if its addresses are needed by another attachment or its network changes,
+/// because only pruning runs early enough for those cases.
 fn can_reuse_pruned_attachment(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -349,33 +394,39 @@ fn can_reuse_pruned_attachment(
         return false;
     }
 
-    let mut freed = record.addresses.clone();
-    freed.retain(|own| request.static_addresses().all(|it| it.ip != *own));
-    let is_in_the_way = host_records.topology.attachments.iter().any(|item| {
+    let mut freed_addresses = record.addresses.clone();
+    freed_addresses.retain(|freed_address| {
+        request
+            .static_addresses()
+            .all(|network| network.ip != *freed_address)
+    });
+    let blocks_other_attachment = host_records.topology.attachments.iter().any(|item| {
         let is_sibling =
             item.request.target == request.target && item.request.addresses != request.addresses;
-        let is_needed = |own: &IpNetwork| {
+        let is_needed = |freed_address: &IpNetwork| {
             item.request
                 .static_ips_of_both_ends()
-                .any(|ip| ip == own.ip() || is_sibling && own.contains(ip))
+                .any(|ip| ip == freed_address.ip() || is_sibling && freed_address.contains(ip))
         };
-        freed.iter().any(is_needed)
+        freed_addresses.iter().any(is_needed)
     });
 
     let keeps_network = record.network.as_ref().is_none_or(|name| {
-        let listed = host_records
+        let declared = host_records
             .topology
             .networks
             .iter()
-            .find(|it| it.name == *name);
-        match (host_records.find_network(name), listed) {
-            (Some(known), Some(listed)) => known.spec == listed.request.spec,
-            (Some(known), None) => !host_records
-                .should_prune_settings(host_records.is_owned_by_topology(known.topology.as_ref())),
-            (None, listed) => listed.is_none(),
+            .find(|network| network.name == *name);
+        match (host_records.find_network(name), declared) {
+            (Some(registered), Some(declared)) => registered.spec == declared.request.spec,
+            (Some(registered), None) => !host_records.should_prune_settings(
+                host_records.is_owned_by_topology(registered.topology.as_ref()),
+            ),
+            (None, declared) => declared.is_none(),
         }
     });
-    !is_in_the_way
+
+    !blocks_other_attachment
         && keeps_network
         && omitted_options::can_change_in_place(
             request,
@@ -384,7 +435,8 @@ fn can_reuse_pruned_attachment(
         )
 }
 
-/// The error for recreating an attachment that does not belong to this topology.
+/// Builds the error for an attachment that would have to be recreated, but does not belong to this
+/// topology.
 fn not_owned_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     let error = Error::conflict(format!(
         "`{}` of `{}` is attached already, and {}",
@@ -399,71 +451,81 @@ fn not_owned_error(record: &AttachmentRecord, conflicts: &[String]) -> Error {
     error.with_hint("pass --replace to change it, or another ifname")
 }
 
-fn describe_addresses_to_add(found: &AttachRequestDiff) -> Vec<String> {
-    let addresses = found.addresses.iter();
-    let mut lacks: Vec<String> = addresses
+fn describe_addresses_to_add(diff: &AttachRequestDiff) -> Vec<String> {
+    let mut missing: Vec<String> = diff
+        .addresses
+        .iter()
         .map(|ip| format!("it has no address {ip}"))
         .collect();
-    if found.auto {
-        lacks.push("it has no address chosen by netpipe".into());
+    if diff.auto {
+        missing.push("it has no address chosen by netpipe".into());
     }
-    let asks = found.asks.iter().map(|ask| ask.as_str());
-    lacks.extend(asks.map(|word| format!("it does not request {word}")));
-    lacks
+    missing.extend(
+        diff.asks
+            .iter()
+            .map(|kind| kind.as_str())
+            .map(|word| format!("it does not request {word}")),
+    );
+    missing
 }
 
-/// If the record is pruned, whatever it has beyond the request and its network is a conflict too.
+/// Compares a request with its record. If settings are pruned, any setting beyond the request and
+/// its network counts as a conflict too.
 fn diff_request_with_record(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let mut found = diff_request_against_record(request, record);
+    let mut diff = diff_request_against_record(request, record);
+
     if host_records
         .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
     {
         let networks = host_records.network_specs();
-        found
-            .conflicts
+        diff.conflicts
             .extend(omitted_options::describe_unrequested_settings(
                 host_records.ctx,
                 request,
                 record,
                 &networks,
             ));
-        found
-            .conflicts
+        diff.conflicts
             .extend(omitted_options::describe_unmet_minor_options(
                 request, record,
             ));
-        // An exported file does not tell these apart, and applying it must change nothing.
-        if found.conflicts.is_empty() && host_records.options.prune == PruneMode::Settings {
-            found.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
+        // Only `--exact` distinguishes inherited from explicit settings. An exported file cannot
+        // express that difference, and applying it must change nothing.
+        if diff.conflicts.is_empty() && host_records.options.prune == PruneMode::Settings {
+            diff.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
         }
     }
-    // Two services cannot share a port, so backends that do cannot change their service one after the other.
-    let moves =
+
+    // Two services cannot share a port, so backends that share a port cannot switch their service
+    // one after the other, and must be replaced.
+    let changes_service =
         record.published_ports_service() != desired_services(host_records, request, record).first();
-    if moves && shares_port_with_other_backend(host_records, record) {
-        let why = "it shares a port with another backend of its service";
-        found.conflicts.push(why.into());
+    if changes_service && shares_port_with_other_backend(host_records, record) {
+        let conflict = "it shares a port with another backend of its service";
+        diff.conflicts.push(conflict.into());
     }
-    found
+    diff
 }
 
 fn shares_port_with_other_backend(
     host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,
 ) -> bool {
-    let clashes = |port| {
+    let conflicts_with_record = |port| {
         record
             .publish
             .iter()
-            .any(|own| own.conflicting_host_port(port).is_some())
+            .any(|own_port| own_port.conflicting_host_port(port).is_some())
     };
-    let mut others = host_records.attachments.values().flatten();
+    let mut all_records = host_records.attachments.values().flatten();
     record.backend.is_some()
-        && others.any(|other| other.owner != record.owner && other.publish.iter().any(clashes))
+        && all_records.any(|other| {
+            other.owner != record.owner && other.publish.iter().any(conflicts_with_record)
+        })
 }
 
 fn may_replace(
@@ -476,7 +538,8 @@ fn may_replace(
         || request.replace
 }
 
-/// Whether the attachment will get exactly the settings of the request, as far as its record tells.
+/// Returns whether the attachment will be replaced with exactly the request's settings, judging by
+/// its record.
 pub(super) fn will_overwrite_conflicting_settings(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -488,7 +551,7 @@ pub(super) fn will_overwrite_conflicting_settings(
             .is_empty()
 }
 
-/// Decides the work for a recorded attachment, and gives the reasons.
+/// Decides the action for an attachment that has a record, and returns it with the reasons.
 fn decide_attachment_action(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
@@ -500,134 +563,155 @@ fn decide_attachment_action(
         let reason = "it belongs to an earlier container".into();
         return Ok((AttachmentAction::Mend, vec![reason]));
     }
-    let own = host_records.is_owned_by_topology(record.topology.as_ref());
+
+    let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
     let is_exact =
-        host_records.should_prune_settings(own) && may_replace(host_records, request, record);
+        host_records.should_prune_settings(is_owned) && may_replace(host_records, request, record);
     if record.is_unfinished() {
-        let verdict = if is_exact {
+        let action = if is_exact {
             AttachmentAction::Replace
         } else {
             AttachmentAction::Mend
         };
-        return Ok((verdict, vec![format!("it is {}", record.state_label())]));
+        return Ok((action, vec![format!("it is {}", record.state_label())]));
     }
-    let found = diff_request_with_record(host_records, request, record);
-    let mut relisted = record
+
+    let diff = diff_request_with_record(host_records, request, record);
+    let mut list_differences = record
         .own_access_lists()
         .describe_differences(&desired_access_lists(host_records, request, record));
     let services = desired_services(host_records, request, record);
-    relisted.extend(ServiceName::describe_list_difference(
+    list_differences.extend(ServiceName::describe_list_difference(
         &record.service_names(),
         &services,
     ));
-    // Unlike a repeated attach, this also changes the routes of addresses and services, and is finished after a crash.
+
+    // Prefer an in-place change to running the attach again: it also updates the routes of
+    // addresses and services, and is finished after a crash.
     let changes_in_place = is_exact
-        && (found.adds_addresses() || !relisted.is_empty())
+        && (diff.adds_addresses() || !list_differences.is_empty())
         && omitted_options::can_change_in_place(request, record, &host_records.network_specs());
-    if !found.conflicts.is_empty() || changes_in_place {
+    if !diff.conflicts.is_empty() || changes_in_place {
         if may_replace(host_records, request, record) {
-            let missing = describe_addresses_to_add(&found);
-            relisted.extend(describe_shape_difference(
+            let missing = describe_addresses_to_add(&diff);
+            list_differences.extend(describe_shape_difference(
                 request,
                 record,
-                host_records.should_prune_settings(own),
+                host_records.should_prune_settings(is_owned),
             ));
             return Ok((
                 AttachmentAction::Replace,
-                [found.conflicts, missing, relisted].concat(),
+                [diff.conflicts, missing, list_differences].concat(),
             ));
         }
-        return Err(not_owned_error(record, &found.conflicts));
+        return Err(not_owned_error(record, &diff.conflicts));
     }
-    if !relisted.is_empty()
+
+    if !list_differences.is_empty()
         && record.topology.is_some()
         && !may_replace(host_records, request, record)
     {
-        return Err(not_owned_error(record, &relisted));
+        return Err(not_owned_error(record, &list_differences));
     }
-    let mut reasons = describe_addresses_to_add(&found);
-    let diff = netpipe_reconcile::compare_object_with_host(
+
+    let mut reasons = describe_addresses_to_add(&diff);
+    let drift = netpipe_reconcile::compare_object_with_host(
         checker,
         &netpipe_reconcile::AttachmentObject(record.clone()),
     )?;
-    // The file may pin the name or turn probes off, which a repair does not know. And only an attach
-    // waits for the target at the other end.
-    let pins = diff.restarted && request.ifname.is_some() && record.named != Some(true);
-    let tells_more = pins || request.no_probe && !record.leasing.unprobed;
-    let verdict = match diff.remedy {
-        Some(DriftRemedy::Repair) if reasons.is_empty() && !tells_more => AttachmentAction::Repair,
+
+    // A repair does not know if the file pins the interface name or turns probing off, so those
+    // cases need an attach. Only an attach also waits for the peer's target.
+    let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
+    let needs_request = pins_ifname || request.no_probe && !record.leasing.unprobed;
+    let action = match drift.remedy {
+        Some(DriftRemedy::Repair) if reasons.is_empty() && !needs_request => {
+            AttachmentAction::Repair
+        }
         _ => AttachmentAction::Mend,
     };
-    reasons.extend(diff.lines);
-    let (verdict, reasons) =
-        match describe_shape_difference(request, record, host_records.should_prune_settings(own)) {
-            _ if !reasons.is_empty() => (verdict, reasons),
-            Some(reason) => (AttachmentAction::Reshape, vec![reason]),
-            None if !relisted.is_empty() => (AttachmentAction::Update, Vec::new()),
-            None => (AttachmentAction::Same, Vec::new()),
-        };
-    Ok((verdict, [reasons, relisted].concat()))
+    reasons.extend(drift.lines);
+
+    let (action, reasons) = match describe_shape_difference(
+        request,
+        record,
+        host_records.should_prune_settings(is_owned),
+    ) {
+        _ if !reasons.is_empty() => (action, reasons),
+        Some(reason) => (AttachmentAction::Reshape, vec![reason]),
+        None if !list_differences.is_empty() => (AttachmentAction::Update, Vec::new()),
+        None => (AttachmentAction::Same, Vec::new()),
+    };
+    Ok((action, [reasons, list_differences].concat()))
 }
 
-/// How the shapes of an attachment and its far end differ, if they do.
+/// Describes how the traffic shaping of an attachment or its peer differs from the request. Returns
+/// `None` if it does not differ.
 fn describe_shape_difference(
     request: &AttachRequest,
     record: &AttachmentRecord,
     prunes: bool,
 ) -> Option<String> {
-    let differs = |is: Option<TrafficShape>, wanted: Option<TrafficShape>| match (is, wanted) {
-        (is, Some(wanted)) if is != Some(wanted) => Some(match is {
-            Some(is) => format!("its shape is {is}, not {wanted}"),
-            None => "it has no shape".into(),
-        }),
-        (Some(is), None) if prunes => Some(format!("its shape is {is}")),
-        _ => None,
-    };
-    let far = record.peer.as_ref().zip(request.peer.as_ref());
-    differs(record.shape, request.shape)
-        .or_else(|| far.and_then(|(is, wanted)| differs(is.shape, wanted.shape)))
+    let describe =
+        |actual: Option<TrafficShape>, desired: Option<TrafficShape>| match (actual, desired) {
+            (actual, Some(desired)) if actual != Some(desired) => Some(match actual {
+                Some(actual) => format!("its shape is {actual}, not {desired}"),
+                None => "it has no shape".into(),
+            }),
+            (Some(actual), None) if prunes => Some(format!("its shape is {actual}")),
+            _ => None,
+        };
+
+    let peers = record.peer.as_ref().zip(request.peer.as_ref());
+    describe(record.shape, request.shape)
+        .or_else(|| peers.and_then(|(actual, desired)| describe(actual.shape, desired.shape)))
 }
 
-/// Names new attachments up front where they could be confused with each other or with an existing
-/// one of the same target.
+/// Chooses interface names for new attachments in advance, if they could otherwise be confused with
+/// each other or with an existing attachment of the same target.
 fn assign_ifnames_to_new_links(
     host_records: &HostRecordsSnapshot<'_>,
     resolved_target: &ResolvedTarget,
     records: &[AttachmentRecord],
-    items: &mut [AttachmentTask],
+    tasks: &mut [AttachmentTask],
 ) {
-    let is_nameless = |item: &AttachmentTask| {
-        matches!(item.verdict, AttachmentAction::New) && item.request.ifname.is_none()
+    let is_nameless = |task: &AttachmentTask| {
+        matches!(task.verdict, AttachmentAction::New) && task.request.ifname.is_none()
     };
-    let nameless = items.iter().filter(|item| is_nameless(item)).count();
-    if nameless == 0 || (nameless == 1 && records.is_empty()) {
+    let nameless_count = tasks.iter().filter(|task| is_nameless(task)).count();
+    if nameless_count == 0 || (nameless_count == 1 && records.is_empty()) {
         return;
     }
-    let Ok((mut inside, _)) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new()) else {
-        // The attach will report the error.
+
+    let Ok((mut netns_state, _)) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())
+    else {
+        // Ignore the error here: the attach will report it.
         return;
     };
-    host_records.hide_detached_links(&resolved_target.target, &mut inside);
-    let mut taken: Vec<IfName> = records
+    host_records.hide_detached_links(&resolved_target.target, &mut netns_state);
+
+    let mut used_names: Vec<IfName> = records
         .iter()
         .map(|record| record.owner.ifname.clone())
-        .chain(items.iter().filter_map(|item| item.request.ifname.clone()))
+        .chain(tasks.iter().filter_map(|task| task.request.ifname.clone()))
         .collect();
     let veths = host_records
         .veths
         .get(&resolved_target.target)
         .into_iter()
         .flatten();
-    taken.extend(veths.map(|(name, _)| name.clone()));
-    for item in items.iter_mut().filter(|item| is_nameless(item)) {
-        let name = inside.first_free_ifname(resolved_target, &taken);
-        item.change.name = format!("{} {name}", item.request.target);
-        item.request.ifname = Some(name.clone());
-        taken.push(name);
+    used_names.extend(veths.map(|(name, _)| name.clone()));
+
+    for task in tasks.iter_mut().filter(|task| is_nameless(task)) {
+        let name = netns_state.first_free_ifname(resolved_target, &used_names);
+        task.change.name = format!("{} {name}", task.request.target);
+        task.request.ifname = Some(name.clone());
+        used_names.push(name);
     }
 }
 
-/// Sets the network of a request whose link's current network is about to be pruned.
+/// Sets the network explicitly in a request whose link's current default network is about to be
+/// pruned.
 fn move_request_off_pruned_network(
     host_records: &HostRecordsSnapshot<'_>,
     request: &mut AttachRequest,
@@ -635,14 +719,16 @@ fn move_request_off_pruned_network(
     if host_records.leaving.is_empty() || request.no_register || request.network.is_some() {
         return Ok(());
     }
+
     let mut networks = host_records.network_specs();
-    let now =
+    let current_network =
         network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-    if host_records.leaving.contains(&now) && request.peer.is_none() {
+    if host_records.leaving.contains(&current_network) && request.peer.is_none() {
         networks.retain(|(name, _)| !host_records.leaving.contains(name));
-        let then =
+        let next_network =
             network::choose_network_name_by_link_and_vlan(&networks, request, &request.link.name)?;
-        request.network = Some(then).filter(|then| *then != now);
+        request.network =
+            Some(next_network).filter(|next_network| *next_network != current_network);
     }
     Ok(())
 }

@@ -18,27 +18,28 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{AttachRequest, IfName, join_with_commas};
 
-/// The work for one bridge.
+/// The planned changes to one bridge.
 #[derive(Debug)]
 pub(super) struct BridgeTask {
     name: IfName,
-    /// What the file has and the bridge's record lacks.
+    /// The settings that the file has and the bridge's record lacks. `None` if nothing is missing.
     more: Option<DesiredBridgeConfig>,
-    /// The addresses that it gets once the file's attachments have given them up.
+    /// The addresses that are added only after the file's attachments have released them.
     pub later: Option<DesiredBridgeConfig>,
-    /// The ports that have no record yet, or none that can be repaired.
+    /// The NIC ports to add, because they have no record, or no record that can be repaired.
     ports: Vec<port::NicPortAddRequest>,
-    /// Set if pruning changes the existing bridge; `more` then has all its options.
+    /// The planned reconfiguration, if pruning removes settings from the existing bridge.
+    /// `additions` then holds all of the bridge's settings.
     exact: Option<PlannedBridgeChange>,
-    /// Plain ports that neither the file nor the host has any more.
+    /// The recorded plain ports that are no longer in the file and no longer exist on the host.
     gone: Vec<IfName>,
-    /// The ports that pruning removes, each as the request that restores it.
+    /// The ports that pruning removes, each as the request that would restore it.
     pruned: Vec<port::NicPortAddRequest>,
     repairs: PendingRepairs,
     pub commands: Vec<String>,
 }
 
-/// The change that a bridge needs, if any.
+/// Plans the change that a bridge needs. Returns `None` if the bridge is unchanged.
 pub(super) fn plan_creation_or_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
@@ -48,45 +49,63 @@ pub(super) fn plan_creation_or_change(
     } else {
         ChangeAction::Change
     };
-    let mut what = Vec::from_iter(item.ovs.then(|| "of Open vSwitch".to_owned()));
+
+    let mut description = Vec::from_iter(item.ovs.then(|| "of Open vSwitch".to_owned()));
     if !item.addresses.is_empty() {
-        what.push(format!("with {}", join_with_commas(&item.addresses)));
+        description.push(format!("with {}", join_with_commas(&item.addresses)));
     }
-    let mut change = ResourceChange::new(action, ResourceKind::Bridge, &item.name, what.join(" "));
-    let wanted = build_bridge_task(host_records, item);
-    if let Ok(wanted) = &wanted {
-        if wanted.commands.is_empty() && wanted.exact.is_none() && wanted.repairs.is_empty() {
+    let mut change = ResourceChange::new(
+        action,
+        ResourceKind::Bridge,
+        &item.name,
+        description.join(" "),
+    );
+
+    let task = build_bridge_task(host_records, item);
+    if let Ok(task) = &task {
+        if task.commands.is_empty() && task.exact.is_none() && task.repairs.is_empty() {
             return None;
         }
-        change.reasons.clone_from(&wanted.repairs.reasons);
+
+        change.reasons.clone_from(&task.repairs.reasons);
         change.reasons.extend(
-            wanted
-                .pruned
+            task.pruned
                 .iter()
                 .map(|port| format!("it has the port `{}`", port.nic)),
         );
         change
             .reasons
-            .extend(wanted.exact.iter().flat_map(|exact| exact.reasons.clone()));
+            .extend(task.exact.iter().flat_map(|exact| exact.reasons.clone()));
     }
-    Some((change, wanted))
+    Some((change, task))
 }
 
-/// The part of a request that the record lacks, if there is one.
+/// Returns the part of a desired configuration that the recorded configuration lacks, or `None` if
+/// nothing is missing.
 fn options_missing_from_record(
-    made: &RecordedBridgeConfig,
-    mut more: DesiredBridgeConfig,
+    recorded: &RecordedBridgeConfig,
+    mut additions: DesiredBridgeConfig,
 ) -> Option<DesiredBridgeConfig> {
-    more.addresses.retain(|ip| !made.addresses.contains(ip));
-    more.ports.retain(|port| !made.ports.contains(port));
-    more.mtu.take_if(|mtu| made.mtu == Some(*mtu));
-    more.mac.take_if(|mac| made.mac == Some(*mac));
-    more.vlans.take_if(|vlans| made.vlans == Some(*vlans));
-    more.datapath.take_if(|kind| made.datapath == Some(*kind));
-    more.stp &= !made.stp;
-    let sets = more.mtu.is_some() || more.mac.is_some() || more.datapath.is_some();
-    let adds = !more.addresses.is_empty() || !more.ports.is_empty();
-    (sets || adds || more.stp || more.vlans.is_some()).then_some(more)
+    additions
+        .addresses
+        .retain(|ip| !recorded.addresses.contains(ip));
+    additions
+        .ports
+        .retain(|port| !recorded.ports.contains(port));
+    additions.mtu.take_if(|mtu| recorded.mtu == Some(*mtu));
+    additions.mac.take_if(|mac| recorded.mac == Some(*mac));
+    additions
+        .vlans
+        .take_if(|vlans| recorded.vlans == Some(*vlans));
+    additions
+        .datapath
+        .take_if(|kind| recorded.datapath == Some(*kind));
+    additions.stp &= !recorded.stp;
+
+    let sets_value =
+        additions.mtu.is_some() || additions.mac.is_some() || additions.datapath.is_some();
+    let adds_items = !additions.addresses.is_empty() || !additions.ports.is_empty();
+    (sets_value || adds_items || additions.stp || additions.vlans.is_some()).then_some(additions)
 }
 
 fn build_bridge_task(
@@ -99,7 +118,8 @@ fn build_bridge_task(
         .bridges
         .iter()
         .find(|record| record.name == *name);
-    let mut wanted = BridgeTask {
+
+    let mut task = BridgeTask {
         name: name.clone(),
         more: Some(DesiredBridgeConfig::from(item)),
         later: None,
@@ -110,119 +130,135 @@ fn build_bridge_task(
         repairs: PendingRepairs::default(),
         commands: Vec::new(),
     };
-    let own =
+
+    let is_owned =
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let all_options = build_exact_request(item, record);
-    if host_records.should_prune_settings(own) {
-        let mut now = all_options.clone();
-        now.addresses
+    if host_records.should_prune_settings(is_owned) {
+        let mut immediate_config = all_options.clone();
+        immediate_config
+            .addresses
             .retain(|ip| !will_attachment_release_ip(host_records, name, ip.ip()));
-        wanted.exact = change::reclaim_ips_and_plan_change(ctx, &now)?;
-        if wanted
+        task.exact = change::reclaim_ips_and_plan_change(ctx, &immediate_config)?;
+        if task
             .exact
             .as_ref()
             .is_some_and(|exact| exact.commands.is_empty())
-            && only_restates_current_settings(host_records, &now, record)?
+            && only_restates_current_settings(host_records, &immediate_config, record)?
         {
-            wanted.exact = None;
+            task.exact = None;
         }
     }
 
-    if wanted.exact.is_some() {
-        wanted.more = Some(all_options);
+    if task.exact.is_some() {
+        task.more = Some(all_options);
     } else if let Some(record) = record
-        && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
+        && let Some(recorded) = record
+            .made
+            .as_ref()
+            .filter(|recorded| recorded.ovs == item.ovs)
     {
-        let more = options_missing_from_record(made, DesiredBridgeConfig::from(item));
-        // A missing or automatic bridge that the file changes is made as the file says, and
-        // recorded anew.
-        let keeps_record = match &more {
-            Some(more) => {
+        let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
+        // If the file changes a missing or automatic bridge, create the bridge as the file says and
+        // replace its record.
+        let keeps_record = match &additions {
+            Some(additions) => {
                 !host_records.is_bridge_to_be_created(name)
-                    && bridge::is_existing_permanent_bridge(ctx, more)?
+                    && bridge::is_existing_permanent_bridge(ctx, additions)?
             }
             None => {
                 !host_records.is_bridge_to_be_created(name)
-                    || !host_records.should_prune_settings(own)
-                    || change::describe_options_not_in_request(made, &all_options).is_empty()
+                    || !host_records.should_prune_settings(is_owned)
+                    || change::describe_options_not_in_request(recorded, &all_options).is_empty()
             }
         };
         if keeps_record {
-            wanted.gone = list_vanished_ports(ctx, item, made)?;
-            wanted.more = more;
-            // The file's VLANs may have changed the record since the survey.
-            let now = bridge::bridge_record::find(ctx, name)?;
-            wanted.repairs.add_if_drifted(
+            task.gone = list_vanished_ports(ctx, item, recorded)?;
+            task.more = additions;
+            // Read the record again, because applying the file's VLANs may have changed it since
+            // the snapshot.
+            let current_record = bridge::bridge_record::find(ctx, name)?;
+            task.repairs.add_if_drifted(
                 ctx,
                 ObjectKind::Bridge,
-                now.as_ref().unwrap_or(record),
+                current_record.as_ref().unwrap_or(record),
             )?;
         }
     }
-    if let Some(more) = &mut wanted.more {
-        let all = std::mem::take(&mut more.addresses).into_iter();
-        let (addresses, now): (Vec<_>, _) =
-            all.partition(|ip| will_attachment_release_ip(host_records, name, ip.ip()));
-        more.addresses = now;
-        // A tunnel may have lowered the MTU by then.
-        wanted.later = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
+
+    if let Some(additions) = &mut task.more {
+        let all_addresses = std::mem::take(&mut additions.addresses).into_iter();
+        let (addresses, immediate_addresses): (Vec<_>, _) =
+            all_addresses.partition(|ip| will_attachment_release_ip(host_records, name, ip.ip()));
+        additions.addresses = immediate_addresses;
+        // Leave the MTU and MAC out of the deferred change: a tunnel may have lowered the MTU by
+        // then.
+        task.later = (!addresses.is_empty()).then(|| DesiredBridgeConfig {
             addresses,
             mtu: None,
             mac: None,
-            ..more.clone()
+            ..additions.clone()
         });
     }
+
     if !item.ports.is_empty() {
-        plan_nic_port_adds_and_repairs(ctx, item, &mut wanted)?;
+        plan_nic_port_adds_and_repairs(ctx, item, &mut task)?;
     }
-    wanted.commands = dry_run_commands(ctx, &wanted)?;
-    Ok(wanted)
+    task.commands = dry_run_commands(ctx, &task)?;
+    Ok(task)
 }
 
-/// Whether an attachment on the bridge has an address that the file takes from it.
+/// Returns whether an attachment on the bridge has the address `ip` now, but will lose it when the
+/// file is applied.
 fn will_attachment_release_ip(
     host_records: &HostRecordsSnapshot<'_>,
     bridge: &IfName,
     ip: IpAddr,
 ) -> bool {
-    let has = |record: &&AttachmentRecord| {
-        record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
+    let has_ip = |record: &&AttachmentRecord| {
+        record.link == *bridge && record.addresses.iter().any(|address| address.ip() == ip)
     };
-    let mut records = host_records.attachments.values().flatten().filter(has);
+
+    let mut records = host_records.attachments.values().flatten().filter(has_ip);
     records.any(|record| {
-        let all = host_records
+        let requests: Vec<_> = host_records
             .topology
             .attachments
             .iter()
-            .map(|item| &item.request);
-        let all =
-            all.filter(|request| canonicalize_netns_path(&request.target) == record.owner.target);
-        let requests: Vec<_> = all.collect();
-        let keeps = |request: &&AttachRequest| {
-            request.wants_auto_address() || request.static_addresses().any(|own| own.ip.ip() == ip)
+            .map(|item| &item.request)
+            .filter(|request| canonicalize_netns_path(&request.target) == record.owner.target)
+            .collect();
+        let keeps_ip = |request: &&AttachRequest| {
+            request.wants_auto_address()
+                || request
+                    .static_addresses()
+                    .any(|address| address.ip.ip() == ip)
         };
-        let own = host_records.is_owned_by_topology(record.topology.as_ref());
-        let may_change = !requests.is_empty() && (own || host_records.options.replace);
-        (may_change || host_records.should_prune_settings(own)) && !requests.iter().any(keeps)
+
+        let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+        let may_change = !requests.is_empty() && (is_owned || host_records.options.replace);
+        (may_change || host_records.should_prune_settings(is_owned))
+            && !requests.iter().any(keeps_ip)
     })
 }
 
 fn list_vanished_ports(
     ctx: &Context,
     item: &BridgeItem,
-    made: &RecordedBridgeConfig,
+    recorded: &RecordedBridgeConfig,
 ) -> Result<Vec<IfName>> {
-    let mut gone = Vec::new();
-    for nic in &made.ports {
+    let mut vanished = Vec::new();
+    for nic in &recorded.ports {
         let is_named = item.ports.iter().any(|port| port.name == *nic);
         if !is_named && links::find(&mut ctx.open_host_netlink()?, nic)?.is_none() {
-            gone.push(nic.clone());
+            vanished.push(nic.clone());
         }
     }
-    Ok(gone)
+    Ok(vanished)
 }
 
-/// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
+/// Returns the bridge's NIC ports that belong to the topology but are no longer in the file. A port
+/// from `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
 fn list_ports_to_prune(
     host_records: &HostRecordsSnapshot<'_>,
     item: &BridgeItem,
@@ -230,6 +266,7 @@ fn list_ports_to_prune(
     if !host_records.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
+
     let mut records = port::list_nic_port_records_of_bridge(host_records.ctx, &item.name)?;
     records.retain(|record| {
         host_records.is_owned_by_topology(record.topology.as_ref())
@@ -249,25 +286,23 @@ fn list_ports_to_prune(
 fn plan_nic_port_adds_and_repairs(
     ctx: &Context,
     item: &BridgeItem,
-    wanted: &mut BridgeTask,
+    task: &mut BridgeTask,
 ) -> Result<()> {
     let records = port::list_nic_port_records_of_bridge(ctx, &item.name)?;
     for port in &item.ports {
         if let Some(record) = records.iter().find(|record| record.nic == port.name) {
-            wanted
-                .repairs
-                .add_if_drifted(ctx, ObjectKind::Port, record)?;
+            task.repairs.add_if_drifted(ctx, ObjectKind::Port, record)?;
             let is_same = port.take == Some(record.moved.is_some());
             if is_same && lifecycle::is_record_active_in_this_boot(ctx, record)? {
                 continue;
             }
         }
-        wanted
-            .ports
-            .extend(port.take.map(|take| port::NicPortAddRequest {
+
+        task.ports
+            .extend(port.take.map(|take_address| port::NicPortAddRequest {
                 bridge: item.name.clone(),
                 nic: port.name.clone(),
-                take,
+                take: take_address,
                 confirm: port.confirm,
                 firewall: true,
             }));
@@ -275,55 +310,60 @@ fn plan_nic_port_adds_and_repairs(
     Ok(())
 }
 
-/// Whether a file only adds to the record what the bridge has anyway. `export` writes that, such as a tunnel's MTU,
-/// and recording it would pin it.
+/// Returns whether the file adds to the record only settings that the bridge has anyway. `export`
+/// writes such settings, for example an MTU that a tunnel caused, and recording them would pin
+/// them.
 fn only_restates_current_settings(
     host_records: &HostRecordsSnapshot<'_>,
     request: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
 ) -> Result<bool> {
-    let Some(made) = record.and_then(|record| record.made.as_ref()) else {
+    let Some(recorded) = record.and_then(|record| record.made.as_ref()) else {
         return Ok(false);
     };
     let link = links::find(&mut host_records.ctx.open_host_netlink()?, &request.name)?;
     Ok(host_records.options.prune != PruneMode::Settings
-        && change::describe_options_not_in_request(made, request).is_empty()
-        && (request.mtu == made.mtu || request.mtu == link.map(|link| link.mtu)))
+        && change::describe_options_not_in_request(recorded, request).is_empty()
+        && (request.mtu == recorded.mtu || request.mtu == link.map(|link| link.mtu)))
 }
 
-/// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.
+/// Builds the full configuration for a bridge whose settings are pruned. A recorded plain port
+/// stays in the bridge if the file now gives it more options.
 fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> DesiredBridgeConfig {
     let mut request = DesiredBridgeConfig::from(item);
-    if let Some(made) = record.and_then(|record| record.made.as_ref()) {
+    if let Some(recorded) = record.and_then(|record| record.made.as_ref()) {
         let staying = item
             .ports
             .iter()
-            .filter(|port| port.take.is_some() && made.ports.contains(&port.name));
+            .filter(|port| port.take.is_some() && recorded.ports.contains(&port.name));
         request.ports.extend(staying.map(|port| port.name.clone()));
     }
     request
 }
 
-fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
-    let name = &wanted.name;
-    let mut all = Vec::new();
-    for port::NicPortAddRequest { nic, .. } in &wanted.pruned {
-        all.push(format!("netpipe bridge port del {name} {nic}"));
+fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
+    let name = &task.name;
+    let mut commands = Vec::new();
+    for port::NicPortAddRequest { nic, .. } in &task.pruned {
+        commands.push(format!("netpipe bridge port del {name} {nic}"));
     }
-    all.extend(match (&wanted.exact, &wanted.more) {
+
+    commands.extend(match (&task.exact, &task.more) {
         (Some(exact), _) => exact.commands.clone(),
-        (None, Some(more)) => bridge::dry_run_add(ctx, more)?,
+        (None, Some(additions)) => bridge::dry_run_add(ctx, additions)?,
         (None, None) => Vec::new(),
     });
-    let gone = wanted.gone.iter();
-    all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
-    let mut repairs = wanted.repairs.dry_run_commands(ctx)?;
-    let is_changed = !all.is_empty() || !wanted.repairs.is_empty();
-    for request in &wanted.ports {
+    let vanished = task.gone.iter();
+    commands.extend(vanished.map(|nic| format!("netpipe bridge port del {name} {nic}")));
+
+    let mut follow_up_commands = task.repairs.dry_run_commands(ctx)?;
+    let is_changed = !commands.is_empty() || !task.repairs.is_empty();
+    for request in &task.ports {
         match port::dry_run_add(ctx, request) {
-            Ok(more) => repairs.extend(more),
-            // The preview fails because the bridge is not yet as it will be.
-            Err(_) if is_changed => repairs.push(format!(
+            Ok(port_commands) => follow_up_commands.extend(port_commands),
+            // The dry run fails because the bridge's other changes have not been applied, so show
+            // the equivalent command instead.
+            Err(_) if is_changed => follow_up_commands.push(format!(
                 "netpipe bridge port add {name} {}{}",
                 request.nic,
                 if request.take { " --take-address" } else { "" }
@@ -331,27 +371,31 @@ fn dry_run_commands(ctx: &Context, wanted: &BridgeTask) -> Result<Vec<String>> {
             Err(error) => return Err(error),
         }
     }
-    for command in repairs {
-        if !all.contains(&command) {
-            all.push(command);
+
+    for command in follow_up_commands {
+        if !commands.contains(&command) {
+            commands.push(command);
         }
     }
-    if let Some(later) = &wanted.later {
-        all.extend(steps_to_shell_commands(
-            &bridge::plan_addresses_and_link_up(later, &[], true),
+
+    if let Some(deferred) = &task.later {
+        commands.extend(steps_to_shell_commands(
+            &bridge::plan_addresses_and_link_up(deferred, &[], true),
             "",
         ));
     }
-    Ok(all)
+    Ok(commands)
 }
 
-pub(super) fn apply_planned_bridge_change(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
-    // These leave first: the bridge may have their MAC and MTU, and a new port may lead into the same LAN.
-    let mut pruned = wanted.pruned.iter();
-    let removed = pruned.try_for_each(|it| port::delete(ctx, &it.bridge, &it.nic).map(drop));
+pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> Result<()> {
+    // Remove pruned ports first: the bridge may have adopted their MAC and MTU, and a new port may
+    // lead into the same LAN.
+    let mut pruned_ports = task.pruned.iter();
+    let removed = pruned_ports
+        .try_for_each(|request| port::delete(ctx, &request.bridge, &request.nic).map(drop));
     removed
-        .and_then(|()| create_or_update_bridge(ctx, wanted))
-        .map_err(|error| restore_pruned_ports_on_error(ctx, &wanted.pruned, error))
+        .and_then(|()| create_or_update_bridge(ctx, task))
+        .map_err(|error| restore_pruned_ports_on_error(ctx, &task.pruned, error))
 }
 
 fn restore_pruned_ports_on_error(
@@ -361,9 +405,9 @@ fn restore_pruned_ports_on_error(
 ) -> Error {
     for request in ports {
         ctx.interrupt.clear_received_signal();
-        if let Err(why) = port::add(ctx, request) {
+        if let Err(restore_error) = port::add(ctx, request) {
             error = error.with_hint(format!(
-                "the port `{}` could not be restored: {why}",
+                "the port `{}` could not be restored: {restore_error}",
                 request.nic
             ));
         }
@@ -371,29 +415,30 @@ fn restore_pruned_ports_on_error(
     error
 }
 
-/// The record changes before the repair, which would else restore what is about to go.
-fn create_or_update_bridge(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
-    if let Some(more) = &wanted.more {
-        if wanted.exact.is_some() {
-            return change::create_or_reconfigure_bridge_then(ctx, more, || {
-                add_and_repair_nic_ports(ctx, wanted)
+/// Creates or updates the bridge and its ports. The record is changed before the repair, which
+/// would otherwise restore settings that are being removed.
+fn create_or_update_bridge(ctx: &Context, task: &BridgeTask) -> Result<()> {
+    if let Some(additions) = &task.more {
+        if task.exact.is_some() {
+            return change::create_or_reconfigure_bridge_then(ctx, additions, || {
+                add_and_repair_nic_ports(ctx, task)
             })
             .map(drop);
         }
-        bridge::add(ctx, more)?;
+        bridge::add(ctx, additions)?;
     }
-    for nic in &wanted.gone {
-        port::delete(ctx, &wanted.name, nic)?;
+
+    for nic in &task.gone {
+        port::delete(ctx, &task.name, nic)?;
     }
-    wanted
-        .repairs
+    task.repairs
         .repair_objects_of_kind(ctx, ObjectKind::Bridge)?;
-    add_and_repair_nic_ports(ctx, wanted)
+    add_and_repair_nic_ports(ctx, task)
 }
 
-fn add_and_repair_nic_ports(ctx: &Context, wanted: &BridgeTask) -> Result<()> {
-    for request in &wanted.ports {
+fn add_and_repair_nic_ports(ctx: &Context, task: &BridgeTask) -> Result<()> {
+    for request in &task.ports {
         port::add(ctx, request)?;
     }
-    wanted.repairs.repair_objects_of_kind(ctx, ObjectKind::Port)
+    task.repairs.repair_objects_of_kind(ctx, ObjectKind::Port)
 }

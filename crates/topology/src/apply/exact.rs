@@ -1,4 +1,5 @@
-//! `--exact`: applies one object as a topology of its own, and prunes only that object's settings.
+//! Implements `--exact`: applies a single object as a one-object topology, and prunes only that
+//! object's settings.
 
 use std::time::Duration;
 
@@ -21,25 +22,25 @@ const EXACT_APPLY_OPTIONS: ApplyOptions = ApplyOptions {
     wait: None,
 };
 
-/// One object, with all the settings that it is to have.
+/// A request to give one object exactly the specified settings.
 #[derive(Debug)]
 pub struct ExactObjectRequest {
     topology: ResolvedTopology,
-    /// For an attachment that exists, its record.
+    /// The existing record, if the object is an attachment that already exists.
     record: Option<AttachmentRecord>,
 }
 
-/// What `--exact` has done.
+/// The result of applying an object with `--exact`.
 #[derive(Debug)]
 pub struct ExactApplyOutcome {
-    /// None if the object was as requested already.
+    /// The kind of change that was made. `None` if the object already matched the request.
     pub action: Option<ChangeAction>,
     /// How the object differed from the request.
     pub differences: Vec<String>,
     pub attachment: Option<AttachOutcome>,
 }
 
-/// What `--exact` would do.
+/// The differences and commands that a dry run with `--exact` reports.
 #[derive(Debug, Default)]
 pub struct ExactDryRunReport {
     pub differences: Vec<String>,
@@ -77,8 +78,10 @@ impl ExactObjectRequest {
         mut request: AttachRequest,
         wait: Option<Duration>,
     ) -> Result<Self> {
-        let place = ctx.resolve_target(&request.target, wait)?;
-        let records = ctx.registry()?.attachments_of_target(&place.target)?;
+        let resolved_target = ctx.resolve_target(&request.target, wait)?;
+        let records = ctx
+            .registry()?
+            .attachments_of_target(&resolved_target.target)?;
         let record = select_attachment_to_change(&request, &records)?;
 
         if let Some(record) = record {
@@ -88,7 +91,8 @@ impl ExactObjectRequest {
                     error.with_hint("to add another interface, pass -i with a new name")
                 })?;
             request.ifname = Some(record.owner.ifname.clone());
-            // `attach` has no options for shaping, so omitting them cannot mean to remove it.
+            // Keep the existing shaping: `attach` has no options for shaping, so omitting them
+            // cannot mean "remove it".
             let shaped = compare::with_previous_shape_and_security(&request, record);
             request.shape = shaped.shape;
             request.peer = shaped.peer;
@@ -115,11 +119,12 @@ impl ExactObjectRequest {
         Ok(Self { topology, record })
     }
 
-    /// Creates or changes the object. Unlike `apply`, it fails with the error of the change itself.
+    /// Creates or changes the object. Unlike `apply::apply`, this returns the change's own error
+    /// instead of a report.
     pub fn apply(self, ctx: &Context) -> Result<ExactApplyOutcome> {
         let mut report = apply(ctx, &self.topology, &EXACT_APPLY_OPTIONS, &|_, _| {})?;
-        let Some((change, fate)) = report.changes.pop() else {
-            // A signal may have ended the comparison.
+        let Some((change, result)) = report.changes.pop() else {
+            // An empty report may also mean that a signal interrupted the comparison.
             ctx.interrupt.fail_if_interrupted()?;
             let unchanged =
                 |record| AttachOutcome::new(attach::AttachChangeKind::Unchanged, record);
@@ -130,7 +135,7 @@ impl ExactObjectRequest {
             });
         };
 
-        let attachment = match fate {
+        let attachment = match result {
             ChangeResult::Done => None,
             ChangeResult::Attached(outcome) => Some(*outcome),
             ChangeResult::Failed(error) => return Err(error),
@@ -139,6 +144,7 @@ impl ExactObjectRequest {
                 return Err(report.signal.map_or_else(not_started, Error::interrupted));
             }
         };
+
         if self.record.is_some_and(|record| record.at_start.is_some()) {
             ctx.warn(
                 "the container's device or label defines this interface, and applies again at \
@@ -146,6 +152,7 @@ impl ExactObjectRequest {
                     .to_owned(),
             );
         }
+
         Ok(ExactApplyOutcome {
             action: Some(change.action),
             differences: change.reasons,
@@ -154,19 +161,20 @@ impl ExactObjectRequest {
     }
 
     pub fn dry_run(&self, ctx: &Context) -> Result<ExactDryRunReport> {
-        let mut preview = ExactDryRunReport::default();
+        let mut report = ExactDryRunReport::default();
         for (ResourceChange { reasons, .. }, commands) in
             plan(ctx, &self.topology, &EXACT_APPLY_OPTIONS)?.changes
         {
-            preview.differences.extend(reasons);
-            preview.commands.extend(commands?);
+            report.differences.extend(reasons);
+            report.commands.extend(commands?);
         }
-        Ok(preview)
+        Ok(report)
     }
 }
 
-/// The attachment that a request changes: the named one, the target's only one, or its only one on the
-/// requested link. None means a new attachment.
+/// Selects the attachment that a request changes: the named interface, the target's only attachment
+/// on the requested link, or the target's only attachment. Returns `None` if the request needs a
+/// new attachment.
 fn select_attachment_to_change<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
@@ -180,8 +188,8 @@ fn select_attachment_to_change<'r>(
             .iter()
             .filter(|record| is_on_requested_link(request, record)),
     );
-    let all = Vec::from_iter(records);
-    match (on_link.as_slice(), all.as_slice()) {
+    let all_records = Vec::from_iter(records);
+    match (on_link.as_slice(), all_records.as_slice()) {
         ([only], _) | ([], [only]) => Ok(Some(only)),
         ([], []) => Ok(None),
         ([], several) | (several, _) => {
@@ -189,11 +197,11 @@ fn select_attachment_to_change<'r>(
                 .iter()
                 .map(|record| format!("{} in {}", record.owner.ifname, record.link_label()));
             let target = &request.target;
-            let why = format!(
+            let message = format!(
                 "`{target}` has several attachments: {}",
                 join_with_commas(names)
             );
-            Err(Error::usage(why)
+            Err(Error::usage(message)
                 .with_hint("pass -i with the name of the interface to change or add"))
         }
     }

@@ -18,84 +18,90 @@ pub(super) enum HostObjectTask {
     Vlan(Box<PortVlanItem>),
 }
 
-/// The sections in order. Each is assessed after the previous ones were applied.
+/// The planners of the file's sections. Each section is planned only after the previous sections
+/// have been applied.
 pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
     5] = [
-    |survey| plan_networks(survey, false),
+    |host_records| plan_networks(host_records, false),
     plan_bridges,
     plan_vlans,
     plan_tunnels,
-    |survey| plan_networks(survey, true),
+    |host_records| plan_networks(host_records, true),
 ];
 
-/// What bridges get after the attachments, each with the place of its change in the report.
+/// The addresses that bridges get after the attachments have been applied, each with the index of
+/// the bridge's change in the report.
 pub(super) struct DeferredBridgeAddresses(Vec<(usize, DesiredBridgeConfig)>);
 
 impl DeferredBridgeAddresses {
     pub fn add_to_bridges(self, ctx: &Context, report: &mut ApplyReport) {
-        for (at, more) in self.0 {
-            if let Err(error) = ctx.run_unless_interrupted(|| bridge::add(ctx, &more))
-                && let Some((_, fate)) = report.changes.get_mut(at)
+        for (index, config) in self.0 {
+            if let Err(error) = ctx.run_unless_interrupted(|| bridge::add(ctx, &config))
+                && let Some((_, result)) = report.changes.get_mut(index)
             {
-                *fate = ChangeResult::Failed(error.with_hint("the bridge has its other changes"));
+                *result = ChangeResult::Failed(error.with_hint("the bridge has its other changes"));
             }
         }
     }
 }
 
-/// Applies the sections in order, and reports each change.
+/// Applies the file's networks, VLANs, bridges and tunnels in order, and reports each change.
 pub(super) fn apply_network_and_link_sections(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) -> DeferredBridgeAddresses {
     let ctx = host_records.ctx;
-    let mut later = Vec::new();
-    // VLANs are recorded before their ports join, which could otherwise close a loop in the default VLAN.
-    let [networks, bridges, vlans, tunnels, served] = SECTION_PLANNERS;
-    for section in [networks, vlans, bridges, tunnels, served] {
-        let (tasks, same) = section(host_records);
-        report.unchanged += same;
+    let mut deferred = Vec::new();
+
+    // Record VLANs before their ports join a bridge, because a port in the default VLAN could form
+    // a loop.
+    let [networks, bridges, vlans, tunnels, managed_networks] = SECTION_PLANNERS;
+    for plan_section in [networks, vlans, bridges, tunnels, managed_networks] {
+        let (tasks, unchanged_count) = plan_section(host_records);
+        report.unchanged += unchanged_count;
         for (change, task) in tasks {
             if report.signal.is_some() {
                 report.changes.push((change, ChangeResult::NotBegun));
                 continue;
             }
-            let more = match &task {
-                Ok(HostObjectTask::Bridge(wanted)) => wanted.later.clone(),
+
+            let deferred_addresses = match &task {
+                Ok(HostObjectTask::Bridge(bridge_task)) => bridge_task.later.clone(),
                 _ => None,
             };
-            let done = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));
-            later.extend(
-                more.filter(|_| done.is_ok())
-                    .map(|more| (report.changes.len(), more)),
-            );
-            report.add_result(change, done);
+            let result = ctx.run_unless_interrupted(|| apply_network_or_link_change(ctx, &task?));
+            if result.is_ok()
+                && let Some(addresses) = deferred_addresses
+            {
+                deferred.push((report.changes.len(), addresses));
+            }
+            report.add_result(change, result);
         }
     }
-    DeferredBridgeAddresses(later)
+
+    DeferredBridgeAddresses(deferred)
 }
 
 fn plan_networks(
     host_records: &HostRecordsSnapshot<'_>,
     late: bool,
 ) -> SectionPlan<HostObjectTask> {
-    let (all, same) = networks::plan_changes(host_records, late);
-    let task = |(change, wanted): (_, Result<_>)| {
-        (change, wanted.map(Box::new).map(HostObjectTask::Network))
-    };
-    (all.into_iter().map(task).collect(), same)
+    let (changes, unchanged_count) = networks::plan_changes(host_records, late);
+    let to_task =
+        |(change, task): (_, Result<_>)| (change, task.map(Box::new).map(HostObjectTask::Network));
+    (changes.into_iter().map(to_task).collect(), unchanged_count)
 }
 
 fn plan_bridges(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = host_records.topology.bridges.iter();
-    let assessed = items.map(|item| bridges::plan_creation_or_change(host_records, item));
-    collect_section_plan(assessed, HostObjectTask::Bridge)
+    let planned = items.map(|item| bridges::plan_creation_or_change(host_records, item));
+    collect_section_plan(planned, HostObjectTask::Bridge)
 }
 
 fn plan_tunnels(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
     let items = host_records.topology.tunnels.iter();
-    let assessed = items.map(|item| tunnels::plan_change(host_records, item));
-    collect_section_plan(assessed, HostObjectTask::Tunnel)
+    let planned = items.map(|item| tunnels::plan_change(host_records, item));
+    collect_section_plan(planned, HostObjectTask::Tunnel)
 }
 
 fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask> {
@@ -107,23 +113,23 @@ fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectT
 }
 
 fn collect_section_plan<T>(
-    assessed: impl ExactSizeIterator<Item = Option<(ResourceChange, Result<T>)>>,
-    task: fn(Box<T>) -> HostObjectTask,
+    planned: impl ExactSizeIterator<Item = Option<(ResourceChange, Result<T>)>>,
+    to_task: fn(Box<T>) -> HostObjectTask,
 ) -> SectionPlan<HostObjectTask> {
-    let total = assessed.len();
-    let with_task = |(change, wanted): (_, Result<T>)| (change, wanted.map(Box::new).map(task));
-    let tasks: Vec<_> = assessed.flatten().map(with_task).collect();
-    let same = total - tasks.len();
-    (tasks, same)
+    let total = planned.len();
+    let with_task = |(change, task): (_, Result<T>)| (change, task.map(Box::new).map(to_task));
+    let tasks: Vec<_> = planned.flatten().map(with_task).collect();
+    let unchanged_count = total - tasks.len();
+    (tasks, unchanged_count)
 }
 
 fn apply_network_or_link_change(ctx: &Context, task: &HostObjectTask) -> Result<()> {
     match task {
-        HostObjectTask::Network(wanted) => networks::apply_planned_network_change(ctx, wanted),
-        HostObjectTask::Bridge(wanted) => bridges::apply_planned_bridge_change(ctx, wanted),
-        HostObjectTask::Tunnel(wanted) => tunnels::apply_planned_tunnel_change(ctx, wanted),
-        HostObjectTask::Vlan(it) => {
-            vlan::replace_port_vlans(ctx, &it.bridge, &it.port, &it.edits, false).map(drop)
+        HostObjectTask::Network(task) => networks::apply_planned_network_change(ctx, task),
+        HostObjectTask::Bridge(task) => bridges::apply_planned_bridge_change(ctx, task),
+        HostObjectTask::Tunnel(task) => tunnels::apply_planned_tunnel_change(ctx, task),
+        HostObjectTask::Vlan(item) => {
+            vlan::replace_port_vlans(ctx, &item.bridge, &item.port, &item.edits, false).map(drop)
         }
     }
 }
@@ -133,9 +139,9 @@ pub(super) fn dry_run_commands(
     task: &HostObjectTask,
 ) -> Result<Vec<String>> {
     match task {
-        HostObjectTask::Network(wanted) => networks::dry_run_commands(host_records.ctx, wanted),
-        HostObjectTask::Bridge(wanted) => Ok(wanted.commands.clone()),
-        HostObjectTask::Tunnel(wanted) => tunnels::dry_run_commands(host_records, wanted),
+        HostObjectTask::Network(task) => networks::dry_run_commands(host_records.ctx, task),
+        HostObjectTask::Bridge(task) => Ok(task.commands.clone()),
+        HostObjectTask::Tunnel(task) => tunnels::dry_run_commands(host_records, task),
         HostObjectTask::Vlan(item) => vlans::dry_run_commands(host_records, item),
     }
 }

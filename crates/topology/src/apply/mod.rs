@@ -1,9 +1,11 @@
-//! Applies a topology file: networks, bridges, VLANs, tunnels, then attachments. Each change runs the same
-//! operation as the single command. This module compares the file with the records, and adds the
-//! order; how the host differs from a record, and its repair, are the reconciler's.
+//! Applies a topology file, in the order networks, bridges, VLANs, tunnels, attachments. Each
+//! change runs the same operation as the matching command. This module compares the file with the
+//! records and orders the changes. Comparing the host with a record, and repairing it, is left to
+//! the reconciler.
 //!
-//! Pruning comes first for objects whose names or addresses a new one may need (attachments,
-//! tunnels, served networks without members), and last for those that an old one may still use (bridges, networks).
+//! Objects whose names or addresses a new object may need are pruned first: attachments, tunnels,
+//! and managed networks without members. Objects that an old object may still use are pruned last:
+//! bridges and other networks.
 
 mod attachment_apply;
 mod attachment_plan;
@@ -33,21 +35,23 @@ use netpipe_spec::Topology;
 pub use preflight::{ResolvedTopology, resolve_and_validate};
 use snapshot::HostRecordsSnapshot;
 
-/// The treatment of objects that are not in the file.
+/// What happens to objects that are not in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PruneMode {
     #[default]
     No,
-    /// Keep them, but remove the settings that the listed objects omit, whoever owns those objects.
+    /// Keep unlisted objects, but remove from the listed objects any settings that the file omits,
+    /// whoever owns those objects.
     Settings,
-    /// Remove those that belong to the file's topology.
+    /// Remove the unlisted objects that belong to the file's topology.
     Own,
-    /// Remove all that netpipe created on this host, also by single commands.
+    /// Remove all unlisted objects that netpipe created on this host, including through single
+    /// commands.
     All,
 }
 
 impl PruneMode {
-    /// Whether objects that the topology does not list may be removed.
+    /// Returns whether objects that the topology does not list may be removed.
     fn removes_objects(self) -> bool {
         matches!(self, Self::Own | Self::All)
     }
@@ -56,7 +60,8 @@ impl PruneMode {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ApplyOptions {
     pub prune: PruneMode,
-    /// Whether differing objects are recreated even if they belong to another topology or to none.
+    /// Whether objects that differ from the file are recreated even if they belong to another
+    /// topology or to no topology.
     pub replace: bool,
     /// How long to wait for containers that are not running.
     pub wait: Option<Duration>,
@@ -108,6 +113,7 @@ pub struct ResourceChange {
     #[serde(rename = "kind")]
     pub sort: ResourceKind,
     pub name: String,
+    /// A description of the object or the change, for the user.
     pub what: String,
     /// For an existing object, the reasons for the change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -115,43 +121,49 @@ pub struct ResourceChange {
 }
 
 impl ResourceChange {
-    fn new(action: ChangeAction, sort: ResourceKind, name: &dyn ToString, what: String) -> Self {
+    fn new(
+        action: ChangeAction,
+        kind: ResourceKind,
+        name: &dyn ToString,
+        description: String,
+    ) -> Self {
         Self {
             action,
-            sort,
+            sort: kind,
             name: name.to_string(),
-            what,
+            what: description,
             reasons: Vec::new(),
         }
     }
 }
 
-/// The work to do, and the number of unchanged objects.
+/// The plan for one section of the file: each change with its work or its error, and the number of
+/// unchanged objects.
 type SectionPlan<T> = (Vec<(ResourceChange, Result<T>)>, usize);
 
-/// A change with its equivalent commands.
+/// A planned change, with the commands that are equivalent to it.
 type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
 
-/// The planned changes.
+/// The result of a dry run: the changes that `apply` would make.
 #[derive(Debug, Default)]
 pub struct ApplyPlan {
-    /// The changes in order.
+    /// The changes, in the order in which they would run.
     pub changes: Vec<ChangeWithCommands>,
     pub unchanged: usize,
-    /// The further objects that `--prune` would remove.
+    /// The additional objects that `--prune` would remove.
     pub kept: Vec<String>,
 }
 
-/// The result of a change.
+/// The outcome of one change.
 #[derive(Debug)]
 pub enum ChangeResult {
     Done,
     Attached(Box<AttachOutcome>),
-    /// It failed and was rolled back.
+    /// The change failed and was rolled back.
     Failed(Error),
-    /// It was rolled back because another change of its target failed.
+    /// The change was rolled back because another change of the same target failed.
     TakenBack,
-    /// It was not started because a signal arrived.
+    /// The change was not started because a signal arrived.
     NotBegun,
 }
 
@@ -168,30 +180,33 @@ impl ChangeResult {
 
 #[derive(Debug, Default)]
 pub struct ApplyReport {
-    /// The result of each change, in the order in which they ran.
+    /// Each change with its result, in the order in which the changes ran.
     pub changes: Vec<(ResourceChange, ChangeResult)>,
     pub unchanged: usize,
     pub signal: Option<i32>,
 }
 
 impl ApplyReport {
-    fn add_result(&mut self, change: ResourceChange, done: Result<()>) {
-        self.signal = done
+    fn add_result(&mut self, change: ResourceChange, result: Result<()>) {
+        self.signal = result
             .as_ref()
             .err()
             .and_then(error_to_signal)
             .or(self.signal);
-        let fate = done.map_or_else(ChangeResult::Failed, |()| ChangeResult::Done);
-        self.changes.push((change, fate));
+        let change_result = result.map_or_else(ChangeResult::Failed, |()| ChangeResult::Done);
+        self.changes.push((change, change_result));
     }
 
-    /// The number of changes with a matching result.
-    pub fn count_matching(&self, is: impl Fn(&ChangeResult) -> bool) -> usize {
-        self.changes.iter().filter(|(_, fate)| is(fate)).count()
+    /// Returns the number of changes whose result satisfies `predicate`.
+    pub fn count_matching(&self, predicate: impl Fn(&ChangeResult) -> bool) -> usize {
+        self.changes
+            .iter()
+            .filter(|(_, result)| predicate(result))
+            .count()
     }
 }
 
-/// The context in which new records belong to the topology, if it has a name.
+/// Returns a context in which new records belong to the topology, if the topology has a name.
 fn context_with_topology_as_owner(ctx: &Context, topology: &Topology) -> Context {
     match &topology.name {
         Some(name) => ctx.for_origin(RequestOrigin::Topology(name.clone())),
@@ -199,11 +214,12 @@ fn context_with_topology_as_owner(ctx: &Context, topology: &Topology) -> Context
     }
 }
 
-/// Applies a topology. A target gets all its attachments or none. A failure goes into the report
-/// and the rest continues. A signal rolls back the current change and starts no more.
+/// Applies a topology. Each target gets all of its attachments or none. A failed change is added to
+/// the report, and the other changes continue. A signal rolls back the current change and prevents
+/// further changes.
 ///
 /// # Errors
-/// If store or kernel do not answer before anything has been changed.
+/// Fails if the store or the kernel cannot be read before anything has been changed.
 pub fn apply(
     ctx: &Context,
     ResolvedTopology(topology): &ResolvedTopology,
@@ -212,35 +228,42 @@ pub fn apply(
 ) -> Result<ApplyReport> {
     let ctx = &context_with_topology_as_owner(ctx, topology);
     let mut report = ApplyReport::default();
-    let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
-    let leaving = prune::select_objects_to_prune(&survey)?;
-    if leaving.has_early_removals() {
-        leaving.remove_before_apply(ctx, &mut report);
-        survey = HostRecordsSnapshot::read(ctx, topology, options)?;
+
+    let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    let to_prune = prune::select_objects_to_prune(&host_records)?;
+    if to_prune.has_early_removals() {
+        to_prune.remove_before_apply(ctx, &mut report);
+        host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
     }
-    survey.leaving.clone_from(&leaving.networks);
-    let later = host_objects::apply_network_and_link_sections(&survey, &mut report);
-    ownership::claim_shared_objects_in_file(&survey, &mut report);
+    host_records.leaving.clone_from(&to_prune.networks);
+
+    let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
+    ownership::claim_shared_objects_in_file(&host_records, &mut report);
+
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
-        // Attachments may have followed their networks, bridges and tunnels.
+        // Read the records again: changing a network, bridge or tunnel may have updated its
+        // attachments.
         let current = HostRecordsSnapshot::read(ctx, topology, options)?;
-        survey.networks = current.networks;
-        survey.attachments = current.attachments;
+        host_records.networks = current.networks;
+        host_records.attachments = current.attachments;
     }
-    survey.are_networks_made = true;
-    let mut plans = attachment_plan::plan_attachments(&survey, &mut report);
+    host_records.are_networks_made = true;
+
+    let mut plans = attachment_plan::plan_attachments(&host_records, &mut report);
     attachment_apply::unpublish_reassigned_ports(ctx, &mut plans);
     attachment_apply::apply_plans(ctx, plans, options, &mut report, progress);
-    services::prune_services_left_by_backends(&survey, &report);
-    later.add_to_bridges(ctx, &mut report);
-    leaving.remove_after_apply(ctx, &mut report);
+
+    services::prune_services_left_by_backends(&host_records, &report);
+    deferred_ports.add_to_bridges(ctx, &mut report);
+    to_prune.remove_after_apply(ctx, &mut report);
+
     if options.prune != PruneMode::Settings || !topology.bridges.is_empty() {
         netpipe_tenants::sync_nat_with_host_routing(ctx);
     }
     Ok(report)
 }
 
-/// The changes that [`apply`] would make, as commands. Nothing is changed.
+/// Returns the changes that [`apply`] would make, as commands, without changing anything.
 pub fn plan(
     ctx: &Context,
     ResolvedTopology(topology): &ResolvedTopology,

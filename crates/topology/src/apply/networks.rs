@@ -1,4 +1,4 @@
-//! Compares and applies a file's networks, with the routers and the NAT of the served ones.
+//! Compares and applies a file's networks, including the routers and NAT of managed networks.
 
 use std::collections::BTreeSet;
 
@@ -22,12 +22,12 @@ use netpipe_tenants::ipam::network_update::{
 };
 use netpipe_tenants::{ConvergeComponentId, lookup};
 
-/// The work for one network.
+/// The planned change to one network.
 #[derive(Debug)]
 pub(super) enum NetworkTask {
     Add(NetworkName, Box<NetworkSpec>),
     Change(NetworkName, Box<NetworkEdit>),
-    /// The record is as wanted, but its gateway or its members are not.
+    /// The network's record matches the file, but its gateway or its attachments need repair.
     Repair(NetworkName, PendingRepairs),
 }
 
@@ -35,28 +35,32 @@ pub(super) enum NetworkTask {
 pub(super) struct NetworkEdit {
     before: NetworkRecord,
     after: NetworkRecord,
+    /// The attachments that the file itself moves, and that therefore do not follow this change.
     moving: Vec<AttachmentId>,
 }
 
-/// Whether a network is served or has been. It then needs its bridge as the file has it, and comes after that.
+/// Returns whether a network is managed, now or in the file. A managed network needs its bridge to
+/// be as the file defines it, and so is applied after the bridges.
 pub(super) fn is_applied_after_bridges(
     host_records: &HostRecordsSnapshot<'_>,
     item: &NetworkItem,
 ) -> bool {
-    let known = host_records.find_network(&item.name);
-    item.request.spec.is_managed() || known.is_some_and(|known| known.spec.is_managed())
+    let record = host_records.find_network(&item.name);
+    item.request.spec.is_managed() || record.is_some_and(|record| record.spec.is_managed())
 }
 
-/// Assesses the networks that are late, or the others.
+/// Plans the networks that are applied after the bridges (if `after_bridges`), or else all other
+/// networks.
 pub(super) fn plan_changes(
     host_records: &HostRecordsSnapshot<'_>,
-    late: bool,
+    after_bridges: bool,
 ) -> SectionPlan<NetworkTask> {
     let mut tasks = Vec::new();
-    let mut same = 0;
-    let mut compared = BTreeSet::new();
+    let mut unchanged_count = 0;
+    let mut compared_objects = BTreeSet::new();
+
     let items = host_records.topology.networks.iter();
-    for item in items.filter(|item| is_applied_after_bridges(host_records, item) == late) {
+    for item in items.filter(|item| is_applied_after_bridges(host_records, item) == after_bridges) {
         let name = &item.name;
         let spec = &with_kept_access_lists_and_excludes(
             host_records,
@@ -69,78 +73,87 @@ pub(super) fn plan_changes(
             name,
             join_with_commas(&spec.subnets),
         );
-        let wanted = match host_records.find_network(name) {
+
+        let task = match host_records.find_network(name) {
             None => {
                 change.action = ChangeAction::Add;
                 Ok(NetworkTask::Add(name.clone(), Box::new(spec.clone())))
             }
-            Some(known) if specs_match(host_records.ctx, &known.spec, spec) => {
-                let found = plan_router_and_nat_repairs(host_records, spec, &mut compared)
-                    .and_then(|repairs| {
-                        change.reasons = describe_member_updates(host_records.ctx, name, known)?;
-                        change.reasons.extend_from_slice(&repairs.reasons);
-                        Ok(repairs)
-                    });
-                if change.reasons.is_empty() && found.as_ref().is_ok_and(PendingRepairs::is_empty) {
-                    same += 1;
+            Some(record) if specs_match(host_records.ctx, &record.spec, spec) => {
+                let repairs_result =
+                    plan_router_and_nat_repairs(host_records, spec, &mut compared_objects)
+                        .and_then(|repairs| {
+                            change.reasons =
+                                describe_member_updates(host_records.ctx, name, record)?;
+                            change.reasons.extend_from_slice(&repairs.reasons);
+                            Ok(repairs)
+                        });
+                if change.reasons.is_empty()
+                    && repairs_result.as_ref().is_ok_and(PendingRepairs::is_empty)
+                {
+                    unchanged_count += 1;
                     continue;
                 }
-                found.map(|repairs| NetworkTask::Repair(name.clone(), repairs))
+                repairs_result.map(|repairs| NetworkTask::Repair(name.clone(), repairs))
             }
-            Some(known) => {
-                change.reasons = known.spec.describe_differences(spec);
-                plan_existing_network_edit(host_records, name, known, spec, &mut change.reasons)
+            Some(record) => {
+                change.reasons = record.spec.describe_differences(spec);
+                plan_existing_network_edit(host_records, name, record, spec, &mut change.reasons)
             }
         };
-        tasks.push((change, wanted));
+        tasks.push((change, task));
     }
-    (tasks, same)
+    (tasks, unchanged_count)
 }
 
-/// Plans the change of a registered network, and adds its effects on this host's members to `reasons`.
+/// Plans the change of a registered network, and adds the change's effects on this host's
+/// attachments to `reasons`.
 fn plan_existing_network_edit(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
-    known: &NetworkRecord,
+    record: &NetworkRecord,
     spec: &NetworkSpec,
     reasons: &mut Vec<String>,
 ) -> Result<NetworkTask> {
-    check_ownership_allows_change(host_records, name, known, spec)?;
+    check_ownership_allows_change(host_records, name, record, spec)?;
 
-    let mut after = known.clone();
+    let mut after = record.clone();
     after.spec.clone_from(spec);
-    if !known.spec.eq_ignoring_access_and_exit(spec)
+    if !record.spec.eq_ignoring_access_and_exit(spec)
         && host_records.options.prune != PruneMode::Settings
     {
         after.topology = host_records.ctx.origin.topology_name().cloned();
     }
 
-    after.original = network_baseline_for_legacy_members(host_records.ctx, name, known, spec)?;
+    after.original = network_baseline_for_legacy_members(host_records.ctx, name, record, spec)?;
     reasons.extend(describe_member_updates(host_records.ctx, name, &after)?);
 
     let edit = NetworkEdit {
-        before: known.clone(),
+        before: record.clone(),
         after,
-        moving: list_members_given_new_link_or_route(host_records, &known.spec, spec),
+        moving: list_members_given_new_link_or_route(host_records, &record.spec, spec),
     };
     Ok(NetworkTask::Change(name.clone(), Box::new(edit)))
 }
 
-/// The attachments that need not follow a network, because the file itself gives them another link or default route.
+/// Returns the attachments that need not follow a network's change, because the file itself gives
+/// them another link or removes their default route.
 pub(super) fn list_members_given_new_link_or_route(
     host_records: &HostRecordsSnapshot<'_>,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Vec<AttachmentId> {
-    let mut moving = Vec::new();
+    let mut moved = Vec::new();
     if old.is_managed() || new.is_managed() || !change_affects_attachments(old, new) {
-        return moving;
+        return moved;
     }
 
     let keeps_segment = old.bridge == new.bridge && old.vlan == new.vlan;
     for (target, items) in group_by_target(host_records.topology) {
-        let place = host_records.ctx.resolve_target(&target, None).ok();
-        let Some(records) = place.and_then(|it| host_records.attachments.get(&it.target)) else {
+        let resolved_target = host_records.ctx.resolve_target(&target, None).ok();
+        let Some(records) =
+            resolved_target.and_then(|index| host_records.attachments.get(&index.target))
+        else {
             continue;
         };
         let requests = Vec::from_iter(
@@ -148,50 +161,53 @@ pub(super) fn list_members_given_new_link_or_route(
                 .iter()
                 .map(|item| file_item_to_attach_request(host_records, item)),
         );
+
         for (request, index) in
             requests
                 .iter()
                 .zip(match_requests_to_records(host_records, &requests, records))
         {
-            let (Ok(request), Some(record)) = (request, index.and_then(|it| records.get(it)))
+            let (Ok(request), Some(record)) = (request, index.and_then(|index| records.get(index)))
             else {
                 continue;
             };
-            let is_own = host_records.is_owned_by_topology(record.topology.as_ref());
-            let may_replace = is_own || host_records.options.replace || request.replace;
+
+            let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+            let may_replace = is_owned || host_records.options.replace || request.replace;
             let changes_link =
                 request.link.name != record.link || request.vlan != record.access_vlan();
             let drops_route = record.default_route
                 && !request.default_route
-                && host_records.should_prune_settings(is_own);
+                && host_records.should_prune_settings(is_owned);
             if may_replace && (changes_link || keeps_segment && drops_route) {
-                moving.push(record.owner.clone());
+                moved.push(record.owner.clone());
             }
         }
     }
-    moving
+    moved
 }
 
-/// The network as the file wants it. Access lists that the file lacks stay until they are pruned, and so do the
-/// addresses that Docker's networks have excluded, for as long as those exist.
+/// Returns the network as the file defines it, plus recorded settings that must stay. Access lists
+/// that the file omits stay unless they are pruned. Addresses excluded for Docker's networks stay
+/// as long as those networks exist.
 pub(super) fn with_kept_access_lists_and_excludes(
     host_records: &HostRecordsSnapshot<'_>,
-    known: Option<&NetworkRecord>,
+    record: Option<&NetworkRecord>,
     spec: &NetworkSpec,
 ) -> NetworkSpec {
     let mut spec = spec.clone();
-    let Some(known) = known else {
+    let Some(record) = record else {
         return spec;
     };
 
-    for ip in known.kept_off.iter().map(|it| it.ip) {
+    for ip in record.kept_off.iter().map(|exclusion| exclusion.ip) {
         let is_excluded =
-            spec.gateways.contains(&ip) || spec.exclude.iter().any(|it| it.contains(ip));
-        let subnet = spec.subnets.iter().find(|it| it.contains(ip));
+            spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
+        let subnet = spec.subnets.iter().find(|subnet| subnet.contains(ip));
         let Some(subnet) = subnet.filter(|_| !is_excluded) else {
             continue;
         };
-        if known.spec.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {
+        if record.spec.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {
             spec.gateways.push(ip);
         } else {
             spec.exclude.push(ip.into());
@@ -199,25 +215,26 @@ pub(super) fn with_kept_access_lists_and_excludes(
     }
 
     if host_records
-        .should_prune_settings(host_records.is_owned_by_topology(known.topology.as_ref()))
+        .should_prune_settings(host_records.is_owned_by_topology(record.topology.as_ref()))
     {
         return spec;
     }
     spec.with_access_lists(
         spec.default_access_lists()
-            .with_defaults(known.spec.default_access_lists()),
+            .with_defaults(record.spec.default_access_lists()),
     )
 }
 
-/// Networks share NAT and routers, so each is compared for the first that has it.
+/// Plans the repairs of a network's router and NAT. Networks share these objects, so each is
+/// compared only for the first network that uses it.
 fn plan_router_and_nat_repairs(
     host_records: &HostRecordsSnapshot<'_>,
     spec: &NetworkSpec,
-    compared: &mut BTreeSet<ObjectId>,
+    compared_objects: &mut BTreeSet<ObjectId>,
 ) -> Result<PendingRepairs> {
     let ctx = host_records.ctx;
     let mut ids = Vec::new();
-    if compared.is_empty() && host_records.options.prune != PruneMode::No {
+    if compared_objects.is_empty() && host_records.options.prune != PruneMode::No {
         ids = list_unused_routers_and_nat(host_records)?;
     }
     if spec.is_managed() {
@@ -226,7 +243,7 @@ fn plan_router_and_nat_repairs(
 
     let mut repairs = PendingRepairs::default();
     for id in ids {
-        if compared.insert(id.clone())
+        if compared_objects.insert(id.clone())
             && let Some(object) = id.load_object(ctx)?
         {
             repairs.add_if_drifted(ctx, id.kind, &*object)?;
@@ -235,16 +252,19 @@ fn plan_router_and_nat_repairs(
     Ok(repairs)
 }
 
-/// The routers and the NAT that a killed change has left, after it took their last network away.
+/// Returns the routers and NAT that an interrupted change left behind after removing their last
+/// network.
 fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result<Vec<ObjectId>> {
     let ctx = host_records.ctx;
     let specs = || host_records.networks.iter().map(|(_, record)| &record.spec);
     let mut ids = Vec::new();
+
     for tenant in lookup::list_tenants_with_router(ctx)? {
         if specs().any(|spec| spec.tenant.as_ref() == Some(&tenant)) {
             continue;
         }
-        // A router that still has containers cannot be removed.
+
+        // A router that still has containers cannot be removed, and its removal plan is then empty.
         let removal = netpipe_tenants::plan_component_convergence(
             ctx,
             &ConvergeComponentId::Router(tenant.clone()),
@@ -260,38 +280,43 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     Ok(ids)
 }
 
-/// Refuses to change a network that does not belong to this topology.
+/// Rejects a change to a network that this topology does not own, unless `--replace` is given or
+/// only access lists or the exit change.
 pub(super) fn check_ownership_allows_change(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,
-    known: &NetworkRecord,
-    wanted: &NetworkSpec,
+    record: &NetworkRecord,
+    desired: &NetworkSpec,
 ) -> Result<()> {
-    if host_records.is_owned_by_topology(known.topology.as_ref()) || host_records.options.replace {
+    if host_records.is_owned_by_topology(record.topology.as_ref()) || host_records.options.replace {
         return Ok(());
     }
-    // A repeated `network add` changes access lists and the exit too.
-    if known.topology.is_none() && known.spec.eq_ignoring_access_and_exit(wanted) {
+
+    // Allow changing the access lists and exit of a network without a topology, as a repeated
+    // `network add` does.
+    if record.topology.is_none() && record.spec.eq_ignoring_access_and_exit(desired) {
         return Ok(());
     }
-    if known.spec.tenant.is_some() && known.spec.tenant != wanted.tenant {
-        return Err(network::owned_by_other_tenant_error(name, &known.spec));
+
+    if record.spec.tenant.is_some() && record.spec.tenant != desired.tenant {
+        return Err(network::owned_by_other_tenant_error(name, &record.spec));
     }
     Err(Error::conflict(format!(
         "network `{name}` is registered already, and {}",
-        known.spec.describe_differences(wanted).join("; ")
+        record.spec.describe_differences(desired).join("; ")
     ))
     .with_hint("pass --replace to change it"))
 }
 
-/// An earlier release may have recorded the bridge under an alternative name.
-pub(super) fn specs_match(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSpec) -> bool {
-    let named = || network::resolve_bridge_altname(ctx, known.clone());
-    known == wanted || named().is_ok_and(|known| known == *wanted)
+/// Returns whether a recorded network equals the desired network. An earlier release may have
+/// recorded the bridge under an alternative name, so that name is resolved.
+pub(super) fn specs_match(ctx: &Context, recorded: &NetworkSpec, desired: &NetworkSpec) -> bool {
+    let with_primary_name = || network::resolve_bridge_altname(ctx, recorded.clone());
+    recorded == desired || with_primary_name().is_ok_and(|resolved| resolved == *desired)
 }
 
-pub(super) fn apply_planned_network_change(ctx: &Context, wanted: &NetworkTask) -> Result<()> {
-    match wanted {
+pub(super) fn apply_planned_network_change(ctx: &Context, task: &NetworkTask) -> Result<()> {
+    match task {
         NetworkTask::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
         NetworkTask::Change(name, edit) => {
             update_network_and_members(ctx, name, &edit.before, &edit.after, &edit.moving)
@@ -305,8 +330,8 @@ pub(super) fn apply_planned_network_change(ctx: &Context, wanted: &NetworkTask) 
     }
 }
 
-pub(super) fn dry_run_commands(ctx: &Context, wanted: &NetworkTask) -> Result<Vec<String>> {
-    match wanted {
+pub(super) fn dry_run_commands(ctx: &Context, task: &NetworkTask) -> Result<Vec<String>> {
+    match task {
         NetworkTask::Add(name, spec) => Ok(vec![spec.format_add_command(name)]),
         NetworkTask::Change(name, edit) => {
             Ok(vec![edit.after.spec.format_add_command(name) + " --exact"])

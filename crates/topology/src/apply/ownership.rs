@@ -1,4 +1,4 @@
-//! A topology as one of several users of its networks, bridges and tunnels.
+//! Tracks a topology's claims on networks, bridges and tunnels that it shares with other users.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
@@ -9,7 +9,7 @@ use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
 };
 
-/// The objects that a file defines.
+/// Returns the networks, bridges and tunnels that a file defines.
 fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     let networks = topology
         .networks
@@ -26,7 +26,8 @@ fn list_objects_in_file(topology: &Topology) -> Vec<NetworkBridgeOrTunnelName> {
     networks.chain(bridges).chain(tunnels).collect()
 }
 
-/// The objects that the survey has found, each with its owner and its other users.
+/// Returns the recorded tunnels, bridges and networks, each with its owning topology and its other
+/// users.
 fn list_objects_with_owners<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
 ) -> impl Iterator<
@@ -66,37 +67,49 @@ fn list_objects_with_owners<'s>(
 
 fn build_report_entry_for_object(
     object: &NetworkBridgeOrTunnelName,
-    what: String,
+    description: String,
 ) -> ResourceChange {
     match object {
-        NetworkBridgeOrTunnelName::Network(name) => {
-            ResourceChange::new(ChangeAction::Change, ResourceKind::Network, name, what)
-        }
-        NetworkBridgeOrTunnelName::Bridge(name) => {
-            ResourceChange::new(ChangeAction::Change, ResourceKind::Bridge, name, what)
-        }
-        NetworkBridgeOrTunnelName::Tunnel(name) => {
-            ResourceChange::new(ChangeAction::Change, ResourceKind::Tunnel, name, what)
-        }
+        NetworkBridgeOrTunnelName::Network(name) => ResourceChange::new(
+            ChangeAction::Change,
+            ResourceKind::Network,
+            name,
+            description,
+        ),
+        NetworkBridgeOrTunnelName::Bridge(name) => ResourceChange::new(
+            ChangeAction::Change,
+            ResourceKind::Bridge,
+            name,
+            description,
+        ),
+        NetworkBridgeOrTunnelName::Tunnel(name) => ResourceChange::new(
+            ChangeAction::Change,
+            ResourceKind::Tunnel,
+            name,
+            description,
+        ),
     }
 }
 
-/// Keeps their creators from removing the file's objects, except those whose change has failed. A file without a
-/// name counts as a command.
+/// Claims the file's objects that somebody else created, so that their creators no longer remove
+/// them. Objects whose change failed are skipped. A file without a name claims objects as a command
+/// would.
 pub(super) fn claim_shared_objects_in_file(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
 ) {
     let defined = list_objects_in_file(host_records.topology);
     let has_failed = |object: &NetworkBridgeOrTunnelName| {
-        let ResourceChange { sort, name, .. } =
-            build_report_entry_for_object(object, String::new());
-        let mut changes = report.changes.iter();
-        changes.any(|(change, fate)| {
-            !matches!(fate, ChangeResult::Done) && change.sort == sort && change.name == name
+        let ResourceChange {
+            sort: kind, name, ..
+        } = build_report_entry_for_object(object, String::new());
+        report.changes.iter().any(|(change, result)| {
+            !matches!(result, ChangeResult::Done) && change.sort == kind && change.name == name
         })
     };
-    // An export has no name, and applying it must leave each topology its objects.
+
+    // An exported file has no name, and applying it must not claim objects that belong to a
+    // topology.
     let claims_from_topologies = host_records.ctx.origin.topology_name().is_some()
         || host_records.options.prune == PruneMode::Settings;
     let objects: Vec<_> = list_objects_with_owners(host_records)
@@ -119,11 +132,12 @@ pub(super) fn claim_shared_objects_in_file(
     }
 }
 
-/// The objects that a topology has used, and that its file no longer needs.
+/// The objects that a topology has used, but that its file no longer defines.
 #[derive(Debug, Default)]
 pub(super) struct ObjectsDroppedFromFile {
     pub unused: Vec<NetworkBridgeOrTunnelName>,
-    /// Those that stay for other users, each with the line that says so.
+    /// The objects that stay because they have other users, each with the report entry that says
+    /// so.
     pub shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
 }
 
@@ -134,6 +148,7 @@ pub(super) fn find_objects_dropped_from_file(
     let undefined =
         list_objects_with_owners(host_records).filter(|(object, ..)| !defined.contains(object));
     let mut dropped = ObjectsDroppedFromFile::default();
+
     if host_records.options.prune == PruneMode::All {
         dropped.unused.extend(undefined.map(|(object, ..)| object));
         return Ok(dropped);
@@ -150,7 +165,8 @@ pub(super) fn find_objects_dropped_from_file(
             .clone()
             .map(NetworkBridgeOrTunnelName::Bridge)
     }));
-    let mut query = ObjectUsageReader::new(host_records.ctx);
+
+    let mut usage_reader = ObjectUsageReader::new(host_records.ctx);
     for (object, owner, sharing) in undefined {
         let is_owner = owner == Some(name);
         let is_claimed_with_tunnel = !sharing.is_empty() && bridges_of_tunnels.contains(&object);
@@ -158,17 +174,18 @@ pub(super) fn find_objects_dropped_from_file(
             continue;
         }
 
-        let usage = query.read_usage(&object)?;
+        let usage = usage_reader.read_usage(&object)?;
         if usage.is_removed_when_released_by(&user, is_owner) {
             dropped.unused.push(object);
         } else {
-            let what = match usage.users_besides(&user).as_slice() {
+            let description = match usage.users_besides(&user).as_slice() {
                 [] => "stays for its creator".into(),
                 others => format!("stays for {}", join_with_commas(others)),
             };
-            dropped
-                .shared
-                .push((object.clone(), build_report_entry_for_object(&object, what)));
+            dropped.shared.push((
+                object.clone(),
+                build_report_entry_for_object(&object, description),
+            ));
         }
     }
     Ok(dropped)

@@ -1,5 +1,5 @@
-//! Previews an apply as commands. Each attachment of a target is planned against the state that the
-//! previous ones would leave.
+//! Plans a dry run of `apply` as equivalent commands. Each attachment of a target is planned
+//! against the state that the target's earlier attachments would leave.
 
 use std::collections::HashMap;
 
@@ -32,44 +32,52 @@ pub(super) fn build_plan(
     topology: &Topology,
     options: &ApplyOptions,
 ) -> Result<ApplyPlan> {
-    let mut survey = HostRecordsSnapshot::read(ctx, topology, options)?;
-    let leaving = prune::select_objects_to_prune(&survey)?;
-    survey.leaving.clone_from(&leaving.networks);
-    let (early, late) = leaving.dry_run_commands(ctx);
+    let mut host_records = HostRecordsSnapshot::read(ctx, topology, options)?;
+    let to_prune = prune::select_objects_to_prune(&host_records)?;
+    host_records.leaving.clone_from(&to_prune.networks);
+    let (early_removals, late_removals) = to_prune.dry_run_commands(ctx);
     let mut plan = ApplyPlan {
-        changes: early,
+        changes: early_removals,
         ..ApplyPlan::default()
     };
-    for section in host_objects::SECTION_PLANNERS {
-        let (tasks, same) = section(&survey);
-        plan.unchanged += same;
+
+    for plan_section in host_objects::SECTION_PLANNERS {
+        let (tasks, unchanged_count) = plan_section(&host_records);
+        plan.unchanged += unchanged_count;
         plan.changes.extend(tasks.into_iter().map(|(change, task)| {
-            let commands = task.and_then(|task| host_objects::dry_run_commands(&survey, &task));
+            let commands =
+                task.and_then(|task| host_objects::dry_run_commands(&host_records, &task));
             (change, commands)
         }));
     }
+
     let mut report = ApplyReport::default();
-    let coming = predict_new_bridge_links(&survey)?;
-    survey.simulate_detach(|owner| leaving.will_detach(owner));
-    let plans = attachment_plan::plan_attachments(&survey, &mut report);
+    let new_bridges = predict_new_bridge_links(&host_records)?;
+    host_records.simulate_detach(|owner| to_prune.will_detach(owner));
+    let plans = attachment_plan::plan_attachments(&host_records, &mut report);
     plan.unchanged += report.unchanged;
     ctx.interrupt.fail_if_interrupted()?;
-    for target in plans {
+
+    for target_plan in plans {
         ctx.interrupt.fail_if_interrupted()?;
-        plan.changes
-            .extend(dry_run_target_changes(&survey, &coming, target));
+        plan.changes.extend(dry_run_target_changes(
+            &host_records,
+            &new_bridges,
+            target_plan,
+        ));
     }
-    plan.changes.extend(late);
+
+    plan.changes.extend(late_removals);
     Ok(plan)
 }
 
-/// The Linux bridges that the file's bridges and served networks will make, as they will be.
+/// Predicts the Linux bridges that the file's bridges and managed networks will create.
 fn predict_new_bridge_links(
     host_records: &HostRecordsSnapshot<'_>,
 ) -> Result<HashMap<IfName, Link>> {
     let ctx = host_records.ctx;
     let topology = host_records.topology;
-    let bridge = |name: &IfName| Link {
+    let new_bridge_link = |name: &IfName| Link {
         name: name.to_string(),
         kind: Some("bridge".into()),
         mtu: 1500,
@@ -79,64 +87,71 @@ fn predict_new_bridge_links(
         default_pvid: VlanId::new(1),
         ..Link::default()
     };
-    let mut all = HashMap::new();
+
+    let mut bridges = HashMap::new();
     for item in topology
         .bridges
         .iter()
         .filter(|item| !item.ovs && host_records.is_bridge_to_be_created(&item.name))
     {
-        let mut link = bridge(&item.name);
+        let mut link = new_bridge_link(&item.name);
         link.mtu = item.mtu.map_or(link.mtu, |mtu| mtu.0);
         link.vlan_filtering = item.vlans.is_some();
-        all.insert(item.name.clone(), link);
+        bridges.insert(item.name.clone(), link);
     }
+
     let specs = topology.networks.iter().map(|item| &item.request.spec);
     for spec in specs.filter(|spec| spec.is_managed()) {
         let Some(name) = &spec.bridge else { continue };
         let is_missing = !host_records.is_bridge_to_be_created(name)
             && links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         if is_missing && !ovs_bridge::name_refers_to_ovs(ctx, name)? {
-            all.entry(name.clone()).or_insert_with(|| bridge(name));
+            bridges
+                .entry(name.clone())
+                .or_insert_with(|| new_bridge_link(name));
         }
-        if let Some(link) = all.get_mut(name) {
+        if let Some(link) = bridges.get_mut(name) {
             link.vlan_filtering |= spec.vlan.is_some();
         }
     }
-    Ok(all)
+    Ok(bridges)
 }
 
 fn dry_run_target_changes(
     host_records: &HostRecordsSnapshot<'_>,
-    coming: &HashMap<IfName, Link>,
+    new_bridges: &HashMap<IfName, Link>,
     plan: TargetChangePlan,
 ) -> Vec<ChangeWithCommands> {
-    let place = match plan.place {
-        Ok(place) => place,
+    let resolved_target = match plan.place {
+        Ok(resolved_target) => resolved_target,
         Err(error) => {
             let mut error = Some(error);
-            let changes = plan.items.into_iter().map(|item| {
-                let told = error.take().map_or(Ok(Vec::new()), Err);
-                (item.change, told)
+            let changes = plan.items.into_iter().map(|task| {
+                let commands = error.take().map_or(Ok(Vec::new()), Err);
+                (task.change, commands)
             });
             return changes.collect();
         }
     };
-    let asked: Vec<_> = plan.items.iter().map(|item| &item.request).collect();
-    let mut scene = SimulatedTarget::new(host_records, &place, &asked);
-    let changes = plan.items.into_iter().map(|item| {
-        if let AttachmentAction::Refused(error) = item.verdict {
-            return (item.change, Err(error));
+
+    let requests: Vec<_> = plan.items.iter().map(|task| &task.request).collect();
+    let mut simulated_target = SimulatedTarget::new(host_records, &resolved_target, &requests);
+    let changes = plan.items.into_iter().map(|task| {
+        if let AttachmentAction::Refused(error) = task.verdict {
+            return (task.change, Err(error));
         }
-        let commands = match &mut scene {
-            Ok(scene) => scene.simulate_task_commands(host_records, coming, &item),
+        let commands = match &mut simulated_target {
+            Ok(simulated_target) => {
+                simulated_target.simulate_task_commands(host_records, new_bridges, &task)
+            }
             Err(error) => Err(Error::failed(error.to_string())),
         };
-        (item.change, commands)
+        (task.change, commands)
     });
     changes.collect()
 }
 
-/// A target's predicted state.
+/// A target's predicted state, updated as each attachment is simulated.
 struct SimulatedTarget<'a> {
     site: OpenTarget<'a>,
     records: Vec<AttachmentRecord>,
@@ -147,7 +162,7 @@ impl<'a> SimulatedTarget<'a> {
     fn new(
         host_records: &HostRecordsSnapshot<'_>,
         resolved_target: &'a ResolvedTarget,
-        asked: &[&AttachRequest],
+        requests: &[&AttachRequest],
     ) -> Result<Self> {
         let records = host_records
             .attachments
@@ -156,16 +171,18 @@ impl<'a> SimulatedTarget<'a> {
         let records = records.unwrap_or_default();
         let veths = host_records.veths.get(&resolved_target.target).cloned();
         let veths = veths.unwrap_or_default();
-        let mut site = open_target_with_known_peer_ends(
+
+        let mut open_target = open_target_with_known_peer_ends(
             host_records.ctx,
             resolved_target,
-            asked,
+            requests,
             &records,
             veths,
         )?;
-        host_records.hide_detached_links(&resolved_target.target, &mut site.inside);
+
+        host_records.hide_detached_links(&resolved_target.target, &mut open_target.inside);
         Ok(Self {
-            site,
+            site: open_target,
             records,
             common: HostLinksAndNetworks::from_networks(host_records.networks_after_apply()),
         })
@@ -174,32 +191,36 @@ impl<'a> SimulatedTarget<'a> {
     fn simulate_task_commands(
         &mut self,
         host_records: &HostRecordsSnapshot<'_>,
-        coming: &HashMap<IfName, Link>,
-        item: &AttachmentTask,
+        new_bridges: &HashMap<IfName, Link>,
+        task: &AttachmentTask,
     ) -> Result<Vec<String>> {
         let ctx = host_records.ctx;
-        let mut request = item.request.clone();
-        if let Some(record) = &item.record {
+        let mut request = task.request.clone();
+        if let Some(record) = &task.record {
             request.ifname = Some(record.owner.ifname.clone());
         }
-        match item.verdict {
+
+        match task.verdict {
             AttachmentAction::New if !request.needs_peer_nic_or_lease() => {}
             AttachmentAction::Replace => {
                 request.replace = true;
-                let mut common =
+                let mut host_snapshot =
                     HostLinksAndNetworks::from_networks(host_records.networks_after_apply());
-                if let Some(segment) =
-                    predict_planned_bridge_or_router(ctx, coming, &common, &request)?
+                if let Some(attach_point) =
+                    predict_planned_bridge_or_router(ctx, new_bridges, &host_snapshot, &request)?
                 {
-                    common.insert_planned_link(&request, segment);
+                    host_snapshot.insert_planned_link(&request, attach_point);
                 }
-                return attach::dry_run_exact_attach(ctx, &request, common, |held| {
-                    host_records.may_free_address(held)
-                });
+                return attach::dry_run_exact_attach(
+                    ctx,
+                    &request,
+                    host_snapshot,
+                    |address_record| host_records.may_free_address(address_record),
+                );
             }
             AttachmentAction::Repair | AttachmentAction::Update => return Ok(Vec::new()),
             AttachmentAction::Reshape => {
-                let Some(record) = &item.record else {
+                let Some(record) = &task.record else {
                     return Ok(Vec::new());
                 };
                 let owner = &record.owner;
@@ -207,42 +228,61 @@ impl<'a> SimulatedTarget<'a> {
             }
             _ => return attach::dry_run_attach(ctx, &request, None),
         }
-        let place = self.site.place;
-        let segment = match predict_planned_bridge_or_router(ctx, coming, &self.common, &request)? {
-            Some(segment) => segment,
-            None => self
-                .common
-                .resolve_link_cached(ctx, &mut self.site.host, &request)?,
-        };
-        let site = &mut self.site;
-        let draft =
-            AttachmentDraft::new(ctx, site, &request, &self.records, segment, &self.common)?;
-        let planned = draft.choose_addresses_and_plan(ctx, site, &request)?;
+
+        let resolved_target = self.site.place;
+        let attach_point =
+            match predict_planned_bridge_or_router(ctx, new_bridges, &self.common, &request)? {
+                Some(attach_point) => attach_point,
+                None => self
+                    .common
+                    .resolve_link_cached(ctx, &mut self.site.host, &request)?,
+            };
+
+        let open_target = &mut self.site;
+        let draft = AttachmentDraft::new(
+            ctx,
+            open_target,
+            &request,
+            &self.records,
+            attach_point,
+            &self.common,
+        )?;
+        let planned = draft.choose_addresses_and_plan(ctx, open_target, &request)?;
         address::check_attachment_ips_for_dry_run(
             ctx,
             &planned.record,
             &self.common.networks,
-            |held| host_records.may_free_address(held),
+            |address_record| host_records.may_free_address(address_record),
         )?;
-        group::add_planned_link_to_snapshot(&mut site.inside, &planned.record, &planned.steps);
+
+        group::add_planned_link_to_snapshot(
+            &mut open_target.inside,
+            &planned.record,
+            &planned.steps,
+        );
         self.records.push(planned.record);
-        let enter = place.nsenter_command();
-        let steps = planned.steps.iter();
-        let shown = steps.filter(|step| !is_duplicate_bridge_step(step, &request.link.name, self));
-        Ok(shown.map(|step| step.to_shell_command(&enter)).collect())
+
+        let nsenter_command = resolved_target.nsenter_command();
+        Ok(planned
+            .steps
+            .iter()
+            .filter(|step| !is_duplicate_bridge_step(step, &request.link.name, self))
+            .map(|step| step.to_shell_command(&nsenter_command))
+            .collect())
     }
 }
 
-/// The segment of a request whose bridge or router may not exist yet.
+/// Predicts the attach point of a request whose bridge or router may not exist yet. Returns `None`
+/// for any other link.
 fn predict_planned_bridge_or_router(
     ctx: &Context,
-    coming: &HashMap<IfName, Link>,
+    new_bridges: &HashMap<IfName, Link>,
     host_snapshot: &HostLinksAndNetworks,
     request: &AttachRequest,
 ) -> Result<Option<AttachPointAndMissingRules>> {
     let attach_point = match request.link.kind {
         None | Some(LinkKind::Bridge) => {
-            let link = coming.get(&request.link.name).cloned();
+            let link = new_bridges.get(&request.link.name).cloned();
             link.map(|link| AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
         Some(LinkKind::Routed) => {
@@ -264,36 +304,50 @@ fn predict_planned_bridge_or_router(
     Ok(attach_point.map(AttachPointAndMissingRules::without_firewall_rules))
 }
 
-/// Whether the step creates a bridge that an earlier attachment of the same target already creates.
-fn is_duplicate_bridge_step(step: &Step, bridge: &IfName, scene: &SimulatedTarget<'_>) -> bool {
-    let again = matches!(step, Step::AddBridge { name, .. } if name == bridge);
-    let users = scene.records.iter().filter(|record| record.link == *bridge);
-    again && users.count() > 1
+/// Returns whether the step creates a bridge that an earlier attachment of the same target already
+/// creates.
+fn is_duplicate_bridge_step(
+    step: &Step,
+    bridge: &IfName,
+    simulated_target: &SimulatedTarget<'_>,
+) -> bool {
+    let creates_bridge = matches!(step, Step::AddBridge { name, .. } if name == bridge);
+    let users = simulated_target
+        .records
+        .iter()
+        .filter(|record| record.link == *bridge);
+    creates_bridge && users.count() > 1
 }
 
-/// The further objects that `--prune` would remove. The list is empty if the plan has an error, or
-/// if the file has no name and so owns no objects.
+/// Returns the additional objects that `--prune` would remove. The list is empty if the plan has an
+/// error, or if the file has no name and so owns no objects.
 pub(super) fn list_prunable_objects(
     ctx: &Context,
     topology: &Topology,
     options: &ApplyOptions,
     plan: &ApplyPlan,
 ) -> Vec<String> {
-    let is_whole = plan.changes.iter().all(|(_, commands)| commands.is_ok());
-    if options.prune != PruneMode::No || topology.name.is_none() || !is_whole {
+    let has_no_errors = plan.changes.iter().all(|(_, commands)| commands.is_ok());
+    if options.prune != PruneMode::No || topology.name.is_none() || !has_no_errors {
         return Vec::new();
     }
-    let pruning = ApplyOptions {
+
+    let prune_options = ApplyOptions {
         prune: PruneMode::Own,
         ..*options
     };
-    // Discard the second plan's warnings, which repeat the first one's.
+
+    // Discard the second plan's warnings, because they repeat the first plan's.
     let warnings = ctx.take_warnings();
-    let more = self::build_plan(ctx, topology, &pruning);
+    let prune_plan = self::build_plan(ctx, topology, &prune_options);
     let _ = ctx.take_warnings();
-    warnings.into_iter().for_each(|warning| ctx.warn(warning));
-    let more = more.map_or_else(|_| Vec::new(), |more| more.changes);
-    more.iter()
+    for warning in warnings {
+        ctx.warn(warning);
+    }
+
+    let prune_changes = prune_plan.map_or_else(|_| Vec::new(), |plan| plan.changes);
+    prune_changes
+        .iter()
         .flat_map(|change| describe_prune_only_changes(change, &plan.changes))
         .collect()
 }
@@ -307,21 +361,28 @@ fn describe_prune_only_changes(
         let text = format!("{word} {} {}", change.name, change.what);
         return vec![text.trim_end().to_owned()];
     }
-    let same =
-        |(one, _): &&ChangeWithCommands| (one.sort, &one.name) == (change.sort, &change.name);
-    let known = planned.iter().find(same);
-    let is_told = |reason: &String| known.is_some_and(|(one, _)| one.reasons.contains(reason));
-    let mut more: Vec<&String> = change.reasons.iter().collect();
-    more.retain(|reason| !is_told(reason));
+
+    let is_same_object =
+        |(other, _): &&ChangeWithCommands| (other.sort, &other.name) == (change.sort, &change.name);
+    let planned_change = planned.iter().find(is_same_object);
+    let is_planned =
+        |reason: &String| planned_change.is_some_and(|(other, _)| other.reasons.contains(reason));
+    let mut details: Vec<&String> = change.reasons.iter().collect();
+    details.retain(|reason| !is_planned(reason));
+
     if change.sort == ResourceKind::Bridge || change.reasons.is_empty() {
-        // A bridge's reasons are only its drift, so compare its commands.
-        let known = known.and_then(|(_, commands)| commands.as_ref().ok());
+        // A bridge's reasons describe only its drift, so compare its commands instead.
+        let planned_change = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
         let commands = commands.iter().flatten();
-        more = commands
-            .filter(|command| known.is_none_or(|known| !known.contains(command)))
+        details = commands
+            .filter(|command| {
+                planned_change.is_none_or(|planned_change| !planned_change.contains(command))
+            })
             .collect();
     }
-    let more = more.into_iter();
-    more.map(|what| format!("{word} {}: {what}", change.name))
+
+    details
+        .into_iter()
+        .map(|what| format!("{word} {}: {what}", change.name))
         .collect()
 }

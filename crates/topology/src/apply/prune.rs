@@ -25,32 +25,38 @@ use netpipe_tenants::object_claims::{
 pub(super) struct PruneSet {
     attachments: Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)>,
     tunnels: Vec<IfName>,
-    /// The bridges and ports whose recorded VLANs go.
+    /// The bridge and port of each recorded VLAN setting to remove.
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
     pub networks: Vec<NetworkName>,
-    /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
-    /// and have links in their bridges.
+    /// The managed networks among `networks`, each with whether it will have no attachments.
+    /// Managed networks occupy subnets and VLANs, and have links in their bridges, so unused
+    /// networks are removed early.
     served: Vec<(NetworkName, bool)>,
-    /// The objects that stay for other users.
+    /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
-    /// The topology that releases the objects. None if they are removed whoever uses them.
+    /// The topology that releases the objects. `None` if the objects are removed regardless of
+    /// their users.
     user: Option<TopologyName>,
 }
 
 impl PruneSet {
-    /// Adds the bridges that are marked as netpipe's and have no record.
+    /// Adds all bridges that carry netpipe's owner mark, including bridges without a record.
     fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
-        let all = links::list(&mut host_records.ctx.open_host_netlink()?)?;
-        let kept = all.iter().filter(|link| link.is_bridge());
-        let kept = kept.filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK));
-        let kept = kept.filter_map(|link| link.name.parse().ok());
-        self.bridges.extend(kept);
+        let links = links::list(&mut host_records.ctx.open_host_netlink()?)?;
+        let linux_bridges = links
+            .iter()
+            .filter(|link| link.is_bridge())
+            .filter(|link| link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK))
+            .filter_map(|link| link.name.parse().ok());
+        self.bridges.extend(linux_bridges);
+
         if host_records.ctx.has_ovs() {
-            let own = ovs_bridge::list(host_records.ctx)?.into_iter();
-            let own = own.filter(|found| ovs_port_owner::is_netpipe_bridge(&found.bridge));
-            let own = own.filter_map(|found| found.bridge.name.parse().ok());
-            self.bridges.extend(own);
+            let ovs_bridges = ovs_bridge::list(host_records.ctx)?
+                .into_iter()
+                .filter(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge))
+                .filter_map(|state| state.bridge.name.parse().ok());
+            self.bridges.extend(ovs_bridges);
         }
         Ok(())
     }
@@ -64,138 +70,177 @@ pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) ->
     ) {
         return Ok(PruneSet::default());
     }
-    let all = host_records.options.prune == PruneMode::All;
-    let is_meant = |of: Option<&TopologyName>| all || host_records.is_owned_by_topology(of);
+
+    let prunes_all = host_records.options.prune == PruneMode::All;
+    let is_prunable = |topology_name: Option<&TopologyName>| {
+        prunes_all || host_records.is_owned_by_topology(topology_name)
+    };
     let dropped = ownership::find_objects_dropped_from_file(host_records)?;
-    let mut leaving = PruneSet {
+    let mut to_prune = PruneSet {
         shared: dropped.shared,
         user: host_records
             .ctx
             .origin
             .topology_name()
-            .filter(|_| !all)
+            .filter(|_| !prunes_all)
             .cloned(),
-        attachments: select_attachments_to_prune(host_records, &is_meant),
+        attachments: select_attachments_to_prune(host_records, &is_prunable),
         ..PruneSet::default()
     };
-    let is_named = |name: &IfName| {
-        topology.bridges.iter().any(|one| one.name == *name)
-            || topology.tunnels.iter().any(|one| one.spec.name == *name)
+
+    let is_in_file = |name: &IfName| {
+        topology
+            .bridges
+            .iter()
+            .any(|port_vlans| port_vlans.name == *name)
+            || topology
+                .tunnels
+                .iter()
+                .any(|port_vlans| port_vlans.spec.name == *name)
     };
+
     for object in dropped.unused {
         match object {
-            NetworkBridgeOrTunnelName::Tunnel(name) => leaving.tunnels.push(name),
-            NetworkBridgeOrTunnelName::Bridge(name) => leaving.bridges.push(name),
-            NetworkBridgeOrTunnelName::Network(name) => leaving.networks.push(name),
+            NetworkBridgeOrTunnelName::Tunnel(name) => to_prune.tunnels.push(name),
+            NetworkBridgeOrTunnelName::Bridge(name) => to_prune.bridges.push(name),
+            NetworkBridgeOrTunnelName::Network(name) => to_prune.networks.push(name),
         }
     }
-    if all {
-        leaving.include_unrecorded_bridges(host_records)?;
+    if prunes_all {
+        to_prune.include_unrecorded_bridges(host_records)?;
     }
-    // Earlier releases noted the topology of an Open vSwitch tunnel in a bridge record.
-    leaving
+
+    // Earlier releases recorded the topology of an Open vSwitch tunnel in a bridge record, so do
+    // not also prune such a tunnel as a bridge.
+    to_prune
         .bridges
-        .retain(|name| !leaving.tunnels.contains(name));
+        .retain(|name| !to_prune.tunnels.contains(name));
+
     for bridge in &host_records.bridges {
-        for one in bridge
+        for port_vlans in bridge
             .port_vlans
             .iter()
-            .filter(|one| is_meant(one.topology.as_ref()))
+            .filter(|port_vlans| is_prunable(port_vlans.topology.as_ref()))
         {
             if !topology
                 .vlans
                 .iter()
-                .any(|it| it.bridge == bridge.name && it.port == one.port)
+                .any(|item| item.bridge == bridge.name && item.port == port_vlans.port)
             {
-                leaving.vlans.push((bridge.name.clone(), one.port.clone()));
+                to_prune
+                    .vlans
+                    .push((bridge.name.clone(), port_vlans.port.clone()));
             }
         }
     }
-    for names in [&mut leaving.tunnels, &mut leaving.bridges] {
-        names.retain(|name| !is_named(name));
+
+    for names in [&mut to_prune.tunnels, &mut to_prune.bridges] {
+        names.retain(|name| !is_in_file(name));
         names.sort();
         names.dedup();
     }
-    let is_served = |name: &&NetworkName| {
+
+    let is_managed = |name: &&NetworkName| {
         host_records
             .find_network(name)
-            .is_some_and(|it| it.spec.is_managed())
+            .is_some_and(|item| item.spec.is_managed())
     };
-    let served = leaving.networks.iter().filter(is_served);
-    leaving.served = served
+    let managed = to_prune.networks.iter().filter(is_managed);
+    to_prune.served = managed
         .map(|name| {
             (
                 name.clone(),
-                will_network_be_unused(host_records, &leaving, name),
+                will_network_be_unused(host_records, &to_prune, name),
             )
         })
         .collect();
-    Ok(leaving)
+    Ok(to_prune)
 }
 
-/// Whether a network has no attachment that stays for now, and gets none.
+/// Returns whether a network will have no attachments: all of its current attachments are pruned,
+/// and the file adds none.
 fn will_network_be_unused(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
+    to_prune: &PruneSet,
     name: &NetworkName,
 ) -> bool {
     let mut records = host_records.attachments.values().flatten();
     let mut items = host_records.topology.attachments.iter();
-    !records.any(|one| one.network.as_ref() == Some(name) && !leaving.will_detach(&one.owner))
+    !records
+        .any(|record| record.network.as_ref() == Some(name) && !to_prune.will_detach(&record.owner))
         && !items.any(|item| item.request.network.as_ref() == Some(name))
 }
 
 fn select_attachments_to_prune(
     host_records: &HostRecordsSnapshot<'_>,
-    is_meant: &dyn Fn(Option<&TopologyName>) -> bool,
+    is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
 ) -> Vec<(Target, InterfaceSelector, Vec<AttachmentRecord>)> {
-    let mut named: Vec<(Target, Vec<usize>)> = Vec::new();
+    let mut kept_by_target: Vec<(Target, Vec<usize>)> = Vec::new();
     for (target, items) in group_by_target(host_records.topology) {
-        let place = host_records.ctx.resolve_target(&target, None);
-        let name = place.map_or_else(|_| target.clone(), |place| place.target);
+        let resolved_target = host_records.ctx.resolve_target(&target, None);
+        let name = resolved_target
+            .map_or_else(|_| target.clone(), |resolved_target| resolved_target.target);
         let requests: Vec<_> = items
             .iter()
             .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
+
         let records = host_records.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
         let kept = if requests.iter().all(Result::is_ok) {
-            let paired = match_requests_to_records(host_records, &requests, records);
-            paired.into_iter().flatten().collect()
+            let record_indexes = match_requests_to_records(host_records, &requests, records);
+            record_indexes.into_iter().flatten().collect()
         } else {
-            // An invalid request must not cause a removal.
+            // Keep all of the target's attachments: an invalid request must not cause a removal.
             (0..records.len()).collect()
         };
-        named.push((name, kept));
+        kept_by_target.push((name, kept));
     }
-    let mut leaving = Vec::new();
+
+    let mut to_prune = Vec::new();
     for (target, records) in &host_records.attachments {
-        // A container may be named by its name and by its id.
-        let kept = named.iter().filter(|(name, _)| name == target);
-        let kept: Vec<usize> = kept.flat_map(|(_, kept)| kept).copied().collect();
-        let mut gone: Vec<_> = records.iter().enumerate().collect();
-        gone.retain(|(at, record)| !kept.contains(at) && is_meant(record.topology.as_ref()));
-        if gone.len() == records.len() && gone.len() > 1 {
-            let gone = gone.into_iter().map(|(_, record)| record.clone()).collect();
-            leaving.push((target.clone(), InterfaceSelector::All, gone));
+        // Combine all matches, because the file may refer to one container by both its name and its
+        // ID.
+        let kept_indexes: Vec<usize> = kept_by_target
+            .iter()
+            .filter(|(name, _)| name == target)
+            .flat_map(|(_, kept)| kept)
+            .copied()
+            .collect();
+        let mut pruned: Vec<_> = records.iter().enumerate().collect();
+        pruned.retain(|(index, record)| {
+            !kept_indexes.contains(index) && is_prunable(record.topology.as_ref())
+        });
+
+        if pruned.len() == records.len() && pruned.len() > 1 {
+            let pruned = pruned
+                .into_iter()
+                .map(|(_, record)| record.clone())
+                .collect();
+            to_prune.push((target.clone(), InterfaceSelector::All, pruned));
             continue;
         }
-        leaving.extend(gone.into_iter().rev().map(|(_, record)| {
-            let which = InterfaceSelector::Named(record.owner.ifname.clone());
-            (target.clone(), which, vec![record.clone()])
+        to_prune.extend(pruned.into_iter().rev().map(|(_, record)| {
+            let selector = InterfaceSelector::Named(record.owner.ifname.clone());
+            (target.clone(), selector, vec![record.clone()])
         }));
     }
-    leaving
+    to_prune
 }
 
-fn build_removal_report_entry(sort: ResourceKind, name: &dyn ToString) -> ResourceChange {
-    ResourceChange::new(ChangeAction::Remove, sort, name, String::new())
+fn build_removal_report_entry(kind: ResourceKind, name: &dyn ToString) -> ResourceChange {
+    ResourceChange::new(ChangeAction::Remove, kind, name, String::new())
 }
 
 fn build_detach_report_entry(record: &AttachmentRecord) -> ResourceChange {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
-    let what = format!("from {}", record.link_label());
-    ResourceChange::new(ChangeAction::Remove, ResourceKind::Attachment, &name, what)
+    let description = format!("from {}", record.link_label());
+    ResourceChange::new(
+        ChangeAction::Remove,
+        ResourceKind::Attachment,
+        &name,
+        description,
+    )
 }
 
 impl PruneSet {
@@ -204,12 +249,13 @@ impl PruneSet {
     }
 
     pub fn will_detach(&self, owner: &AttachmentId) -> bool {
-        self.attachment_records().any(|one| one.owner == *owner)
+        self.attachment_records()
+            .any(|record| record.owner == *owner)
     }
 
     pub fn will_detach_from_network(&self, network: &NetworkName) -> bool {
         self.attachment_records()
-            .any(|one| one.network.as_ref() == Some(network))
+            .any(|record| record.network.as_ref() == Some(network))
     }
 
     pub fn is_network_removed_early(&self, network: &NetworkName) -> bool {
@@ -217,61 +263,79 @@ impl PruneSet {
     }
 
     fn managed_networks(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
-        let all = self
-            .served
+        self.served
             .iter()
-            .filter(move |(_, is_free)| *is_free == early);
-        all.map(|(name, _)| name)
+            .filter(move |(_, is_unused)| *is_unused == early)
+            .map(|(name, _)| name)
     }
 
     fn unmanaged_networks(&self) -> impl Iterator<Item = &NetworkName> {
-        let all = self.networks.iter();
-        all.filter(|name| self.served.iter().all(|(served, _)| served != *name))
+        self.networks
+            .iter()
+            .filter(|name| self.served.iter().all(|(managed, _)| managed != *name))
     }
 
-    /// Whether anything is removed before new objects are created.
+    /// Returns whether anything is removed before new objects are created.
     pub fn has_early_removals(&self) -> bool {
         !self.attachments.is_empty()
             || !self.tunnels.is_empty()
             || self.managed_networks(true).next().is_some()
     }
 
-    /// Removes attachments, tunnels, and the served networks that are free then.
+    /// Removes the pruned attachments and tunnels, and the managed networks that are unused
+    /// afterwards.
     pub fn remove_before_apply(&self, ctx: &Context, report: &mut ApplyReport) {
-        for (target, which, records) in &self.attachments {
-            let done = ctx
-                .run_unless_interrupted(|| detach::detach_interfaces(ctx, target, which).map(drop));
-            add_same_result_to_report(records.iter().map(build_detach_report_entry), done, report);
+        for (target, selector, records) in &self.attachments {
+            let result = ctx.run_unless_interrupted(|| {
+                detach::detach_interfaces(ctx, target, selector).map(drop)
+            });
+            add_same_result_to_report(
+                records.iter().map(build_detach_report_entry),
+                result,
+                report,
+            );
         }
+
         for name in &self.tunnels {
-            let done = ctx.run_unless_interrupted(|| {
+            let result = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Tunnel(name.clone()))
             });
-            report.add_result(build_removal_report_entry(ResourceKind::Tunnel, name), done);
+            report.add_result(
+                build_removal_report_entry(ResourceKind::Tunnel, name),
+                result,
+            );
         }
+
         self.remove_networks(ctx, self.managed_networks(true), report);
     }
 
-    /// Removes bridges and networks.
+    /// Removes the remaining pruned networks, port VLANs and bridges, and releases the claims on
+    /// shared objects.
     pub fn remove_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         if report.signal.is_some() {
             return;
         }
+
         self.remove_networks(ctx, self.managed_networks(false), report);
         for (bridge, port) in &self.vlans {
-            let done =
+            let result =
                 ctx.run_unless_interrupted(|| remove_recorded_port_vlans(ctx, bridge, port, false));
             report.add_result(
                 build_removal_report_entry(ResourceKind::Vlan, port),
-                done.map(drop),
+                result.map(drop),
             );
         }
+
         for name in &self.bridges {
-            let done = ctx.run_unless_interrupted(|| {
+            let result = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Bridge(name.clone()))
             });
-            report.add_result(build_removal_report_entry(ResourceKind::Bridge, name), done);
+            report.add_result(
+                build_removal_report_entry(ResourceKind::Bridge, name),
+                result,
+            );
         }
+
         self.remove_networks(ctx, self.unmanaged_networks(), report);
         for (object, change) in &self.shared {
             report.add_result(
@@ -280,7 +344,8 @@ impl PruneSet {
             );
         }
 
-        // A project that is down may have waited for a tunnel to leave its bridge.
+        // A stopped Compose project may have been waiting for a tunnel to leave its bridge, so
+        // retry its cleanup.
         if !(self.tunnels.is_empty() && self.shared.is_empty())
             && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
         {
@@ -295,12 +360,12 @@ impl PruneSet {
         report: &mut ApplyReport,
     ) {
         for name in names {
-            let done = ctx.run_unless_interrupted(|| {
+            let result = ctx.run_unless_interrupted(|| {
                 self.delete_host_object(ctx, &NetworkBridgeOrTunnelName::Network(name.clone()))
             });
             report.add_result(
                 build_removal_report_entry(ResourceKind::Network, name),
-                done,
+                result,
             );
         }
     }
@@ -314,7 +379,8 @@ impl PruneSet {
         )))
     }
 
-    /// Returns whether the topology was the object's last user.
+    /// Releases the topology's claim on an object, and deletes the object if the topology was its
+    /// last user. Returns whether it was deleted.
     fn release_object_claim(
         &self,
         ctx: &Context,
@@ -327,10 +393,12 @@ impl PruneSet {
 
         let _lock = object_claims::lock_all_claims_on_host(ctx)?;
         let usage = ObjectUsageReader::new(ctx).read_usage(object)?;
-        // The survey also knows the owners of tunnels that earlier releases did not record.
+        // Treat an object without recorded users as owned: the snapshot also knows the owners of
+        // tunnels that earlier releases did not record.
         let is_owner =
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
         let is_last = usage.is_removed_when_released_by(&user, is_owner);
+
         if is_last {
             check_net_strays_or_unplug_bridge_nics(ctx, object)?;
         }
@@ -338,37 +406,39 @@ impl PruneSet {
             .map(|_| is_last)
     }
 
-    /// The removals as commands: those before new objects are created, and those after.
+    /// Returns the removals as commands, in two lists: before and after new objects are created.
     pub fn dry_run_commands(
         &self,
         ctx: &Context,
     ) -> (Vec<ChangeWithCommands>, Vec<ChangeWithCommands>) {
         let mut early = Vec::new();
-        for (target, which, records) in &self.attachments {
-            let mut commands = Some(dry_run::plan_detach_commands(ctx, target, which));
+        for (target, selector, records) in &self.attachments {
+            let mut commands = Some(dry_run::plan_detach_commands(ctx, target, selector));
             early.extend(records.iter().map(|record| {
-                let own = commands.take().unwrap_or_else(|| Ok(Vec::new()));
-                (build_detach_report_entry(record), own)
+                let record_commands = commands.take().unwrap_or_else(|| Ok(Vec::new()));
+                (build_detach_report_entry(record), record_commands)
             }));
         }
+
         for name in &self.tunnels {
             early.push((
                 build_removal_report_entry(ResourceKind::Tunnel, name),
                 tunnels::dry_run_delete(ctx, name),
             ));
         }
-        let bridges = self.bridges.iter();
-        let bridges = bridges.map(|name| {
+
+        let bridges = self.bridges.iter().map(|name| {
             (
                 build_removal_report_entry(ResourceKind::Bridge, name),
                 dry_run_bridge_deletion(ctx, name),
             )
         });
-        let network = |name: &NetworkName| {
+        let network_removal = |name: &NetworkName| {
             let change = build_removal_report_entry(ResourceKind::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
-        early.extend(self.managed_networks(true).map(network));
+        early.extend(self.managed_networks(true).map(network_removal));
+
         let vlans = self.vlans.iter().map(|(bridge, port)| {
             (
                 build_removal_report_entry(ResourceKind::Vlan, port),
@@ -377,29 +447,30 @@ impl PruneSet {
         });
         let late = self
             .managed_networks(false)
-            .map(network)
+            .map(network_removal)
             .chain(vlans)
             .chain(bridges);
         let shared = self
             .shared
             .iter()
             .map(|(_, change)| (change.clone(), Ok(Vec::new())));
+
         (
             early,
-            late.chain(self.unmanaged_networks().map(network))
+            late.chain(self.unmanaged_networks().map(network_removal))
                 .chain(shared)
                 .collect(),
         )
     }
 }
 
-/// Reports one result for several changes; only the first carries the error.
+/// Reports one result for several changes. On failure, only the first change carries the error.
 fn add_same_result_to_report(
     changes: impl Iterator<Item = ResourceChange>,
-    done: Result<()>,
+    result: Result<()>,
     report: &mut ApplyReport,
 ) {
-    let mut error = done.err();
+    let mut error = result.err();
     let failed = error.is_some();
     for change in changes {
         match (failed, error.take()) {

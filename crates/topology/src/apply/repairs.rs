@@ -1,12 +1,12 @@
-//! The reconciler's part of an apply: how the host differs from the records of the things that a
-//! file names, and their repair.
+//! Uses the reconciler during an apply: finds how the host differs from the records of the objects
+//! in a file, and repairs those objects.
 
 use netpipe_attach::check::DriftChecker;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_reconcile::{ObjectId, ObjectKind, ReconciledObject};
 
-/// The recorded objects of one change that differ from the host.
+/// The recorded objects of one change whose state on the host differs from their records.
 #[derive(Debug, Default)]
 pub(super) struct PendingRepairs {
     objects: Vec<ObjectId>,
@@ -14,7 +14,7 @@ pub(super) struct PendingRepairs {
 }
 
 impl PendingRepairs {
-    /// Compares an object with the host, and keeps it if it differs.
+    /// Compares an object's record with the host, and queues the object for repair if they differ.
     pub fn add_if_drifted(
         &mut self,
         ctx: &Context,
@@ -47,26 +47,32 @@ impl PendingRepairs {
         Ok(commands)
     }
 
-    /// Repairs those of one kind.
+    /// Repairs the queued objects of one kind.
     pub fn repair_objects_of_kind(&self, ctx: &Context, kind: ObjectKind) -> Result<()> {
-        let mut objects = self.objects.iter().filter(|id| id.kind == kind);
-        objects.try_for_each(|id| reconcile_object_with_record(ctx, id).map(drop))
+        for id in self.objects.iter().filter(|id| id.kind == kind) {
+            reconcile_object_with_record(ctx, id)?;
+        }
+        Ok(())
     }
 }
 
-/// Brings an object to its record as that is now. Returns whether it differed.
+/// Repairs an object so that it matches its current record. Returns whether a repair was needed.
 pub(crate) fn reconcile_object_with_record(ctx: &Context, id: &ObjectId) -> Result<bool> {
     let Some(object) = id.load_object(ctx)? else {
         return Ok(false);
     };
-    let doing = format!("cannot repair {}", object.label());
-    let found = netpipe_reconcile::check_or_repair_object(
+
+    let error_prefix = format!("cannot repair {}", object.label());
+    let outcome = netpipe_reconcile::check_or_repair_object(
         ctx,
         &mut DriftChecker::new(ctx),
         id.kind,
         object,
         true,
     )?;
-    let done = found.repair.transpose();
-    Ok(done.map_err(|error| error.with_prefix(&doing))?.is_some())
+
+    let repair_result = outcome.repair.transpose();
+    Ok(repair_result
+        .map_err(|error| error.with_prefix(&error_prefix))?
+        .is_some())
 }

@@ -1,6 +1,7 @@
-//! Removes a service whose last backend no longer names it.
+//! Removes a service once the file takes its last backend out of the service.
 //!
-//! A backend that is only detached or stopped may come back, so its service keeps its address until `gc`.
+//! A backend that is only detached or stopped may come back, so in that case the service keeps its
+//! address until `gc`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use netpipe_context::Context;
 use netpipe_registry::service::ServiceId;
 use netpipe_tenants::services::allocate;
 
-/// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
+/// Removes the services that the changes in `report` left without backends. `host_records` holds
+/// the attachments from before those changes. The changes are already complete, so a failure here
 /// is only a warning.
 pub(super) fn prune_services_left_by_backends(
     host_records: &HostRecordsSnapshot<'_>,
@@ -34,8 +36,8 @@ fn list_services_left_by_backends(
     report: &ApplyReport,
 ) -> BTreeSet<ServiceId> {
     let mut dropped = BTreeSet::new();
-    for (_, fate) in &report.changes {
-        if let ChangeResult::Attached(outcome) = fate
+    for (_, result) in &report.changes {
+        if let ChangeResult::Attached(outcome) = result
             && let after = &outcome.record
             && let Some(records) = host_records.attachments.get(&after.owner.target)
             && let Some(before) = records.iter().find(|record| record.owner == after.owner)
@@ -48,7 +50,8 @@ fn list_services_left_by_backends(
 }
 
 fn remove_services_without_backends(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
-    // A store that was just restored may still lack the backends of other hosts.
+    // Skip the removal in a freshly restored store, which may still lack the backends of other
+    // hosts.
     if !ctx.records.is_awaiting_hosts_after_restore()? {
         allocate::remove_unused_services(ctx, |id| services.contains(id), &[])?;
     }

@@ -1,4 +1,4 @@
-//! The current state, read once for all objects that a file names.
+//! A snapshot of this host's records, read once for all objects in a file.
 
 use std::collections::BTreeMap;
 
@@ -13,74 +13,83 @@ use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
 
-/// The state with which a topology is compared: the records of this host.
+/// This host's records, against which a topology is compared, together with the topology and the
+/// options.
 pub(super) struct HostRecordsSnapshot<'a> {
     pub ctx: &'a Context,
     pub topology: &'a Topology,
     pub options: &'a ApplyOptions,
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
-    /// The far ends of veth pairs by target, each with the owner of the near end.
+    /// The peer ends of veth pairs by target, each with the attachment that owns the pair.
     pub veths: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
     pub networks: Vec<(NetworkName, NetworkRecord)>,
     pub numbers: UsedOrRetiredTenantNumbers,
     pub tunnels: Vec<TunnelRecord>,
     pub bridges: Vec<BridgeRecord>,
+    /// The networks that pruning removes.
     pub leaving: Vec<NetworkName>,
-    /// Whether the file's networks have been applied, so that one without a record has failed.
+    /// Whether the file's networks have been applied, so that a network without a record has
+    /// failed.
     pub are_networks_made: bool,
-    /// For a plan, the attachments that pruning will have removed.
+    /// In a dry run, the attachments that pruning would have removed.
     detached: Vec<AttachmentId>,
-    /// The file's bridges that do not exist.
+    /// The file's bridges that do not exist yet.
     coming: Vec<&'a IfName>,
 }
 
 impl<'a> HostRecordsSnapshot<'a> {
-    /// Reads the state, with a warning for each unreadable record.
+    /// Reads the snapshot, with a warning for each unreadable attachment record.
     pub fn read(
         ctx: &'a Context,
         topology: &'a Topology,
         options: &'a ApplyOptions,
     ) -> Result<Self> {
         let registry = ctx.registry()?;
-        let found = registry.attachments()?;
-        for broken in &found.broken {
-            ctx.warn(broken.to_string());
+        let list = registry.attachments()?;
+        for unreadable in &list.broken {
+            ctx.warn(unreadable.to_string());
         }
+
         let mut attachments: BTreeMap<Target, Vec<AttachmentRecord>> = BTreeMap::new();
-        let mut veths: BTreeMap<Target, Vec<_>> = BTreeMap::new();
-        for record in found.records {
+        let mut veth_peers: BTreeMap<Target, Vec<_>> = BTreeMap::new();
+        for record in list.records {
             if record.engine_network.is_some() {
-                // Its engine manages it.
+                // Skip links that a container engine manages.
                 continue;
             }
             if let Some(peer) = &record.peer {
-                let far = (peer.ifname.clone(), record.owner.clone());
-                veths.entry(peer.target.clone()).or_default().push(far);
+                let peer_end = (peer.ifname.clone(), record.owner.clone());
+                veth_peers
+                    .entry(peer.target.clone())
+                    .or_default()
+                    .push(peer_end);
             }
-            let of_target = attachments.entry(record.owner.target.clone());
-            of_target.or_default().push(record);
+            let target_records = attachments.entry(record.owner.target.clone());
+            target_records.or_default().push(record);
         }
+
         let bridges =
             registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
         let mut netlink = ctx.open_host_netlink()?;
-        let mut coming = Vec::new();
+        let mut missing_bridges = Vec::new();
         for item in &topology.bridges {
             if links::find(&mut netlink, &item.name)?.is_none() {
-                coming.push(&item.name);
+                missing_bridges.push(&item.name);
             }
         }
+
         Ok(Self {
             ctx,
             topology,
             options,
             attachments,
-            veths,
+            veths: veth_peers,
             networks: registry.network_records()?,
             numbers: match ctx.fabric_overlay() {
                 Some(_) => registry.used_tenant_numbers()?,
                 None => UsedOrRetiredTenantNumbers::default(),
             },
-            // Open vSwitch may hang, so it is asked only if its tunnels matter.
+            // Open vSwitch may hang, so query it only if its tunnels matter.
             tunnels: if topology.tunnels.is_empty() && !options.prune.removes_objects() {
                 registry.tunnels()?
             } else {
@@ -90,73 +99,78 @@ impl<'a> HostRecordsSnapshot<'a> {
             leaving: Vec::new(),
             are_networks_made: false,
             detached: Vec::new(),
-            coming,
+            coming: missing_bridges,
         })
     }
 
-    /// Whether the file defines this bridge, and it does not exist yet.
+    /// Returns whether the file defines this bridge and the bridge does not exist yet.
     pub fn is_bridge_to_be_created(&self, bridge: &IfName) -> bool {
         self.coming.contains(&bridge)
     }
 
-    /// Plans as if these attachments were gone.
-    pub fn simulate_detach(&mut self, goes: impl Fn(&AttachmentId) -> bool) {
+    /// Removes the attachments for which `is_detached` holds from the snapshot, so that a dry run
+    /// plans without them.
+    pub fn simulate_detach(&mut self, is_detached: impl Fn(&AttachmentId) -> bool) {
         for records in self.attachments.values_mut() {
-            let gone = records.extract_if(.., |record| goes(&record.owner));
-            self.detached.extend(gone.map(|record| record.owner));
+            let removed = records.extract_if(.., |record| is_detached(&record.owner));
+            self.detached.extend(removed.map(|record| record.owner));
         }
     }
 
-    /// Takes their links from what was read in a target.
+    /// Removes the links of the simulated detaches from a snapshot of the target's namespace.
     pub fn hide_detached_links(&self, target: &Target, netns_state: &mut NetnsSnapshot) {
-        for owner in self.detached.iter().filter(|one| one.target == *target) {
+        for owner in self.detached.iter().filter(|owner| owner.target == *target) {
             netns_state.remove_link(&owner.ifname);
         }
     }
 
     pub fn find_network(&self, name: &NetworkName) -> Option<&NetworkRecord> {
-        let found = self.networks.iter().find(|(known, _)| known == name);
-        found.map(|(_, record)| record)
+        self.networks
+            .iter()
+            .find(|(network, _)| network == name)
+            .map(|(_, record)| record)
     }
 
-    /// The networks once the file's have been applied.
+    /// Returns the networks as they will be once the file's networks have been applied.
     pub fn networks_after_apply(&self) -> Vec<(NetworkName, NetworkSpec)> {
-        let mut all: BTreeMap<_, _> = self.network_specs().into_iter().collect();
-        let own = self.topology.networks.iter();
-        all.extend(own.map(|item| (item.name.clone(), item.request.spec.clone())));
-        all.into_iter().collect()
+        let mut networks: BTreeMap<_, _> = self.network_specs().into_iter().collect();
+        let declared = self.topology.networks.iter();
+        networks.extend(declared.map(|item| (item.name.clone(), item.request.spec.clone())));
+        networks.into_iter().collect()
     }
 
     pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {
-        let all = self.networks.iter();
-        all.map(|(name, record)| (name.clone(), record.spec.clone()))
+        self.networks
+            .iter()
+            .map(|(name, record)| (name.clone(), record.spec.clone()))
             .collect()
     }
 
-    /// Whether applying the file may take an address from its holder.
-    pub fn may_free_address(&self, held: &AddressRecord) -> bool {
-        let Some(owner) = &held.owner else {
-            return held.holder.is_some() && self.options.prune.removes_objects();
+    /// Returns whether applying the file may free an address that currently has an owner.
+    pub fn may_free_address(&self, record: &AddressRecord) -> bool {
+        let Some(owner) = &record.owner else {
+            return record.holder.is_some() && self.options.prune.removes_objects();
         };
         if self.detached.contains(owner) {
             return true;
         }
-        let mut named = self.topology.attachments.iter();
-        owner.host == self.ctx.host && named.any(|item| item.request.target == owner.target)
+
+        let mut items = self.topology.attachments.iter();
+        owner.host == self.ctx.host && items.any(|item| item.request.target == owner.target)
     }
 
-    /// Whether an object's extra properties are pruned. `own` means that it belongs to this
-    /// topology.
-    pub fn should_prune_settings(&self, own: bool) -> bool {
+    /// Returns whether the settings that the file omits are removed from an object. `is_owned` says
+    /// whether the object belongs to this topology.
+    pub fn should_prune_settings(&self, is_owned: bool) -> bool {
         match self.options.prune {
             PruneMode::No => false,
-            PruneMode::Own => own,
+            PruneMode::Own => is_owned,
             PruneMode::Settings | PruneMode::All => true,
         }
     }
 
-    /// Whether an object belongs to the topology being applied.
-    pub fn is_owned_by_topology(&self, made_for: Option<&TopologyName>) -> bool {
-        made_for.is_some() && made_for == self.ctx.origin.topology_name()
+    /// Returns whether an object recorded for `owner` belongs to the topology being applied.
+    pub fn is_owned_by_topology(&self, owner: Option<&TopologyName>) -> bool {
+        owner.is_some() && owner == self.ctx.origin.topology_name()
     }
 }

@@ -14,13 +14,14 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::TunnelItem;
 use netpipe_spec::{TunnelSpec, VlanEdits, join_with_commas};
 
-/// A tunnel as the file defines it.
+/// The planned change to one tunnel.
 #[derive(Debug)]
 pub(super) struct TunnelTask {
     spec: TunnelSpec,
-    /// Whether the recorded tunnel loses the settings that `spec` lacks.
+    /// Whether the recorded tunnel loses the settings that `spec` omits.
     is_exact: bool,
-    /// Set if it is recorded as the file defines it, so that it is repaired before it is extended.
+    /// The repairs to run before the tunnel is extended. Set only if the record agrees with the
+    /// file.
     repairs: Option<PendingRepairs>,
 }
 
@@ -33,7 +34,7 @@ fn describe_tunnel(spec: &TunnelSpec) -> String {
     )
 }
 
-/// The change that a tunnel needs, if any.
+/// Plans the change that a tunnel needs. Returns `None` if the tunnel is unchanged.
 pub(super) fn plan_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
@@ -45,141 +46,157 @@ pub(super) fn plan_change(
         name,
         describe_tunnel(&item.spec),
     );
-    let wanted = TunnelTask {
+    let task = TunnelTask {
         spec: item.spec.clone(),
         is_exact: false,
         repairs: None,
     };
+
     let Some(record) = host_records
         .tunnels
         .iter()
         .find(|record| record.name == *name)
     else {
-        return Some((change, Ok(wanted)));
+        return Some((change, Ok(task)));
     };
     change.action = ChangeAction::Change;
-    plan_existing_tunnel_change(host_records, item, record, wanted, change)
+    plan_existing_tunnel_change(host_records, item, record, task, change)
 }
 
-/// The change that a recorded tunnel needs.
+/// Plans the change for a tunnel that has a record. Returns `None` if the tunnel is unchanged.
 fn plan_existing_tunnel_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &TunnelItem,
     record: &TunnelRecord,
-    mut wanted: TunnelTask,
+    mut task: TunnelTask,
     mut change: ResourceChange,
 ) -> Option<(ResourceChange, Result<TunnelTask>)> {
-    let own = host_records.is_owned_by_topology(record.topology.as_ref());
-    let doing = format!("cannot change tunnel `{}`", item.spec.name);
-    let difference = tunnels::find_request_mismatch(record, &wanted.spec);
+    let is_owned = host_records.is_owned_by_topology(record.topology.as_ref());
+    let error_prefix = format!("cannot change tunnel `{}`", item.spec.name);
+    let difference = tunnels::find_request_mismatch(record, &task.spec);
     let contradicts = difference.is_some();
     change
         .reasons
         .extend(difference.iter().map(ToString::to_string));
-    if let Some(difference) = difference.filter(|_| !own && !host_records.options.replace) {
+
+    if !is_owned
+        && !host_records.options.replace
+        && let Some(difference) = difference
+    {
         let error = difference
-            .with_prefix(&doing)
+            .with_prefix(&error_prefix)
             .with_hint("this topology does not own it, so `apply` also needs --replace");
         return Some((change, Err(error)));
     }
-    if contradicts && !host_records.should_prune_settings(own) {
-        wanted.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
+    if contradicts && !host_records.should_prune_settings(is_owned) {
+        task.spec = with_existing_peers_and_vlans(host_records.ctx, record, &item.spec);
     }
 
-    if contradicts || host_records.should_prune_settings(own) {
-        match exact::build_new_record_if_options_differ(host_records.ctx, record, &wanted.spec) {
+    if contradicts || host_records.should_prune_settings(is_owned) {
+        match exact::build_new_record_if_options_differ(host_records.ctx, record, &task.spec) {
             Ok(planned) => {
                 change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
             }
-            // Its new bridge may be still to come. Any other error returns with the commands, or with the change.
+            // Ignore the error for now: the tunnel's new bridge may not exist yet. Any other error
+            // recurs when the commands are planned or the change is applied.
             Err(_) if contradicts => {}
-            Err(error) => return Some((change, Err(error.with_prefix(&doing)))),
+            Err(error) => return Some((change, Err(error.with_prefix(&error_prefix)))),
         }
         if !change.reasons.is_empty() {
-            wanted.is_exact = true;
-            return Some((change, Ok(wanted)));
+            task.is_exact = true;
+            return Some((change, Ok(task)));
         }
     }
 
-    let after = amend::with_requested_peers_and_vlans(record, &wanted.spec);
-    let new = after.peers.iter().filter(|ip| !record.peers.contains(ip));
+    let after = amend::with_requested_peers_and_vlans(record, &task.spec);
+    let new_peers = after.peers.iter().filter(|ip| !record.peers.contains(ip));
     change
         .reasons
-        .extend(new.map(|ip| format!("it has no peer {ip}")));
+        .extend(new_peers.map(|ip| format!("it has no peer {ip}")));
     if after.vlans != record.vlans {
         change
             .reasons
             .push(format!("its VLANs are {}", record.vlans.added));
     }
+
     let mut repairs = PendingRepairs::default();
     if let Err(error) = repairs.add_if_drifted(host_records.ctx, ObjectKind::Tunnel, record) {
         return Some((change, Err(error)));
     }
     change.reasons.extend(repairs.reasons.iter().cloned());
     if record.is_unfinished() {
-        // A repair might roll it back; adding it recovers the record, and then makes it.
+        // Do not repair an unfinished tunnel, because a repair might roll it back. Adding the
+        // tunnel recovers the record and then creates it.
         change
             .reasons
-            .push(format!("it is {}", record.state_label()))
+            .push(format!("it is {}", record.state_label()));
     } else {
-        wanted.repairs = Some(repairs)
+        task.repairs = Some(repairs);
     }
-    (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
+
+    (!change.reasons.is_empty()).then_some((change, Ok(task)))
 }
 
-/// The request with the peers and tagged VLANs that only pruning removes, if it can have them.
+/// Adds the tunnel's existing peers and tagged VLANs to the request, because only pruning removes
+/// them. Returns the unchanged request if the result would be invalid or the bridge changes.
 fn with_existing_peers_and_vlans(
     ctx: &Context,
     record: &TunnelRecord,
     spec: &TunnelSpec,
 ) -> TunnelSpec {
     let extended = amend::with_requested_peers_and_vlans(record, spec);
-    let mut kept = spec.clone();
-    kept.peers.extend(extended.peers);
-    if kept.vlans.is_empty() {
-        kept.vlans = extended.vlans;
+    let mut merged = spec.clone();
+    merged.peers.extend(extended.peers);
+    if merged.vlans.is_empty() {
+        merged.vlans = extended.vlans;
     } else {
-        kept.vlans.added.tagged = extended.vlans.added.tagged;
+        merged.vlans.added.tagged = extended.vlans.added.tagged;
     }
 
     let unrecorded = vlan::list_unrecorded_port_vlans(ctx)
         .unwrap_or_default()
         .into_iter();
     for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
-        kept.vlans.added.add(&vlans.tagged, false);
+        merged.vlans.added.add(&vlans.tagged, false);
     }
-    let kept = kept
+
+    let merged = merged
         .validated()
         .ok()
-        .filter(|kept| kept.bridge == record.bridge);
-    kept.unwrap_or_else(|| spec.clone())
+        .filter(|merged| merged.bridge == record.bridge);
+    merged.unwrap_or_else(|| spec.clone())
 }
 
-pub(super) fn apply_planned_tunnel_change(ctx: &Context, wanted: &TunnelTask) -> Result<()> {
-    if wanted.is_exact {
-        return netpipe_tenants::guarded_host_tunnel::apply_exact_options(ctx, &wanted.spec)
+pub(super) fn apply_planned_tunnel_change(ctx: &Context, task: &TunnelTask) -> Result<()> {
+    if task.is_exact {
+        return netpipe_tenants::guarded_host_tunnel::apply_exact_options(ctx, &task.spec)
             .map(drop);
     }
-    if let Some(repairs) = &wanted.repairs {
+    if let Some(repairs) = &task.repairs {
         repairs.repair_objects_of_kind(ctx, ObjectKind::Tunnel)?;
     }
-    netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &wanted.spec).map(drop)
+    netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &task.spec).map(drop)
 }
 
-/// The commands for a tunnel whose bridge is still to be created.
-fn dry_run_with_future_bridge(ctx: &Context, wanted: &TunnelTask) -> Result<Vec<String>> {
-    let TunnelSpec { name, .. } = &wanted.spec;
-    let alone = TunnelSpec {
+/// Returns the dry-run commands for a tunnel whose bridge has yet to be created.
+fn dry_run_with_future_bridge(ctx: &Context, task: &TunnelTask) -> Result<Vec<String>> {
+    let TunnelSpec { name, .. } = &task.spec;
+    let without_bridge = TunnelSpec {
         bridge: None,
         vlan: None,
         vlans: VlanEdits::default(),
         peers: Vec::new(),
-        ..wanted.spec.clone()
+        ..task.spec.clone()
     };
-    let mut commands = tunnels::dry_run_add(ctx, &alone, wanted.is_exact)?;
-    let bridge = wanted.spec.bridge.as_ref();
+    let mut commands = tunnels::dry_run_add(
+        ctx,
+        &without_bridge,
+        tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
+    )?;
+
+    let bridge = task.spec.bridge.as_ref();
     commands.extend(bridge.map(|bridge| format!("ip link set {name} master {bridge}")));
-    let vlan = wanted.spec.vlan;
+    let vlan = task.spec.vlan;
     commands
         .extend(vlan.map(|vlan| format!("bridge vlan add dev {name} vid {vlan} pvid untagged")));
     Ok(commands)
@@ -187,19 +204,25 @@ fn dry_run_with_future_bridge(ctx: &Context, wanted: &TunnelTask) -> Result<Vec<
 
 pub(super) fn dry_run_commands(
     host_records: &HostRecordsSnapshot<'_>,
-    wanted: &TunnelTask,
+    task: &TunnelTask,
 ) -> Result<Vec<String>> {
     let ctx = host_records.ctx;
-    let name = &wanted.spec.name;
+    let name = &task.spec.name;
     let mut commands = Vec::new();
-    let spec = &wanted.spec;
+    let spec = &task.spec;
+
     let mut bridges = host_records.topology.bridges.iter();
-    let coming = bridges.find(|it| {
-        Some(&it.name) == spec.bridge.as_ref() && host_records.is_bridge_to_be_created(&it.name)
+    let new_bridge = bridges.find(|bridge| {
+        Some(&bridge.name) == spec.bridge.as_ref()
+            && host_records.is_bridge_to_be_created(&bridge.name)
     });
-    let known = host_records.tunnels.iter().find(|one| one.name == *name);
-    if let Some(record) = known.filter(|_| wanted.is_exact) {
-        if coming.is_none() {
+    let existing = host_records
+        .tunnels
+        .iter()
+        .find(|record| record.name == *name);
+
+    if let Some(record) = existing.filter(|_| task.is_exact) {
+        if new_bridge.is_none() {
             return messages::with_error_context(&format!("cannot change tunnel `{name}`"), || {
                 let planned = exact::build_new_record_if_options_differ(ctx, record, spec)?;
                 planned.map_or(Ok(Vec::new()), |planned| {
@@ -210,7 +233,7 @@ pub(super) fn dry_run_commands(
         commands.extend(tunnels::dry_run_delete(ctx, name)?);
     }
 
-    match (known.filter(|_| wanted.repairs.is_some()), coming) {
+    match (existing.filter(|_| task.repairs.is_some()), new_bridge) {
         (Some(record), _) => {
             let steps = PeerAndVlanChange::new(
                 ctx,
@@ -220,7 +243,11 @@ pub(super) fn dry_run_commands(
             .plan_steps(ctx)?;
             commands.extend(messages::steps_to_shell_commands(&steps, ""));
         }
-        (None, None) => commands.extend(tunnels::dry_run_add(ctx, spec, wanted.is_exact)?),
+        (None, None) => commands.extend(tunnels::dry_run_add(
+            ctx,
+            spec,
+            tunnels::ExistingTunnelPolicy::ignore_if(task.is_exact),
+        )?),
         (None, Some(bridge)) => {
             commands.extend(if bridge.ovs {
                 vec![format!(
@@ -228,7 +255,7 @@ pub(super) fn dry_run_commands(
                     bridge.name, spec.kind
                 )]
             } else {
-                dry_run_with_future_bridge(ctx, wanted)?
+                dry_run_with_future_bridge(ctx, task)?
             });
             commands.extend(super::vlans::dry_run_for_new_port(name, false, &spec.vlans));
             commands.extend(

@@ -8,13 +8,19 @@ use netpipe_plan::VlanStep;
 use netpipe_spec::topology::PortVlanItem;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
 
-/// The change that a port needs, if any, with all edits that it has afterwards.
+/// Plans the change that a port's VLANs need, with the complete edits that the port will have.
+/// Returns `None` if the port is unchanged.
 pub(super) fn plan_change(
     host_records: &HostRecordsSnapshot<'_>,
     item: &PortVlanItem,
 ) -> Option<(ResourceChange, Result<PortVlanItem>)> {
-    let what = format!("in {}: {}", item.bridge, item.edits.added);
-    let mut change = ResourceChange::new(ChangeAction::Add, ResourceKind::Vlan, &item.port, what);
+    let description = format!("in {}: {}", item.bridge, item.edits.added);
+    let mut change = ResourceChange::new(
+        ChangeAction::Add,
+        ResourceKind::Vlan,
+        &item.port,
+        description,
+    );
     let recorded =
         match vlan::read_recorded_edits_of_port(host_records.ctx, &item.bridge, &item.port) {
             Ok(recorded) => recorded,
@@ -23,22 +29,25 @@ pub(super) fn plan_change(
     if !recorded.is_empty() {
         change.action = ChangeAction::Change;
     }
+
     let record = host_records
         .bridges
         .iter()
-        .find(|one| one.name == item.bridge);
-    let topology = record.and_then(|one| one.vlans_of_port(&item.port)?.topology.as_ref());
-    let mut wanted = item.clone();
+        .find(|record| record.name == item.bridge);
+    let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
+    let mut desired = item.clone();
     if !host_records.should_prune_settings(host_records.is_owned_by_topology(topology)) {
-        // A new PVID replaces the old one, whose tenant's frames would still leave the port.
+        // If the file sets a PVID, drop the old PVID's VLAN. Otherwise frames of that VLAN's tenant
+        // would still leave the port.
         let mut kept = recorded.clone();
-        let replaced = item.edits.added.pvid.and(recorded.added.pvid);
-        kept.added.remove(&replaced.into_iter().collect());
-        wanted.edits = kept.merged_with(&item.edits);
+        let replaced_pvid = item.edits.added.pvid.and(recorded.added.pvid);
+        kept.added.remove(&replaced_pvid.into_iter().collect());
+        desired.edits = kept.merged_with(&item.edits);
     }
-    let commands = dry_run_commands(host_records, &wanted);
-    let is_done = wanted.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
-    (!is_done).then(|| (change, commands.map(|_| wanted)))
+
+    let commands = dry_run_commands(host_records, &desired);
+    let is_unchanged = desired.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
+    (!is_unchanged).then(|| (change, commands.map(|_| desired)))
 }
 
 pub(super) fn dry_run_commands(
@@ -50,27 +59,38 @@ pub(super) fn dry_run_commands(
         port,
         edits,
     } = item;
-    let is_in_file = host_records.topology.bridges.iter().any(|one| {
-        one.name == *bridge && (port == bridge || one.ports.iter().any(|it| it.name == *port))
+    let is_in_file = host_records.topology.bridges.iter().any(|bridge_item| {
+        bridge_item.name == *bridge
+            && (port == bridge
+                || bridge_item
+                    .ports
+                    .iter()
+                    .any(|port_item| port_item.name == *port))
     });
+
     match vlan::require_editable_port(host_records.ctx, bridge, port) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_in_file => {
             Ok(dry_run_for_new_port(port, port == bridge, edits))
         }
-        found => found
+        result => result
             .and_then(|_| vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true)),
     }
 }
 
-/// The commands for a port that is still to be created.
-pub(super) fn dry_run_for_new_port(port: &IfName, own: bool, edits: &VlanEdits) -> Vec<String> {
+/// Returns the dry-run commands for a port that has yet to be created. `is_bridge_itself` means
+/// that the port is the bridge's own interface.
+pub(super) fn dry_run_for_new_port(
+    port: &IfName,
+    is_bridge_itself: bool,
+    edits: &VlanEdits,
+) -> Vec<String> {
     let port = port.clone();
     let before = PortVlans::for_access_port(VlanId::DEFAULT);
-    let wanted = edits.applied_to(before.clone(), before.pvid);
+    let desired = edits.applied_to(before.clone(), before.pvid);
     let step = VlanStep::SetPortVlans {
         port,
-        own,
-        wanted,
+        own: is_bridge_itself,
+        wanted: desired,
         before,
     };
     step.to_shell_command().lines().map(Into::into).collect()

@@ -1,4 +1,5 @@
-//! Applies an `attach` hook to one running target, in place of the outdated links that conflict with it.
+//! Applies an `attach` hook to one running target, replacing outdated links that conflict with the
+//! hook.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -21,30 +22,31 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::options::format_clap_error;
 use netpipe_spec::{AttachLinkArgs, AttachLinkOptions, AttachRequest, Target};
 
-/// How a request reaches its target.
+/// How a hook's request is applied to its target.
 enum AttachMode<'r> {
-    /// As the command does: it creates a link, or adds to this one.
+    /// Like a plain `attach`: creates a link, or adds to the given existing attachment.
     AsTyped(Option<&'r AttachmentRecord>),
-    /// As `--exact` does.
+    /// Like `attach --exact`: gives the existing attachment exactly the requested settings.
     Overwrite(&'r AttachmentRecord),
 }
 
 pub(super) fn parse_hook_args(hook: &AttachHook) -> Result<AttachLinkArgs> {
-    let grammar = clap::Command::new("attach")
+    let command = clap::Command::new("attach")
         .no_binary_name(true)
         .disable_help_flag(true);
-    let matches = AttachLinkArgs::augment_args(grammar).try_get_matches_from(&hook.words);
+    let matches = AttachLinkArgs::augment_args(command).try_get_matches_from(&hook.words);
     matches
-        .and_then(|found| AttachLinkArgs::from_arg_matches(&found))
+        .and_then(|matches| AttachLinkArgs::from_arg_matches(&matches))
         .map_err(|error| Error::usage(format_clap_error(&error)))
 }
 
-/// Neighbours that have inherited the link's MTU lose it too.
+/// Detaches an attachment, and updates the MTU of the neighbours that inherited its MTU.
 pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());
     };
-    let remove = || {
+
+    let run_detach = || {
         detach::detach_interfaces(
             ctx,
             &owner.target,
@@ -52,24 +54,26 @@ pub(super) fn detach_and_update_neighbour_mtus(ctx: &Context, owner: &Attachment
         )
         .map(drop)
     };
+
     match NeighbourMtuUpdate::plan_for_detach(ctx, &record)? {
-        Some(resize) => resize.apply_then_run(ctx, remove),
-        None => remove(),
+        Some(mtu_update) => mtu_update.apply_then_run(ctx, run_detach),
+        None => run_detach(),
     }
 }
 
-/// Whether `-i` has chosen the name of the interface.
+/// Returns whether the user chose the interface's name with `-i`, and the name is not of the
+/// default form `ethN` or `npN`.
 fn has_custom_ifname(record: &AttachmentRecord) -> bool {
     let stem = record
         .owner
         .ifname
         .as_str()
-        .trim_end_matches(|it: char| it.is_ascii_digit());
+        .trim_end_matches(|c: char| c.is_ascii_digit());
     record.named == Some(true) && !matches!(stem, "eth" | "np") && !record.is_host_target()
 }
 
-/// Copies the access lists and port security of another hook of the same link, so that the link is never open between
-/// the two.
+/// Copies the access lists and port security from another hook of the same link, so that the link
+/// is never unprotected between the two hooks.
 fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) {
     request.inbound = other.inbound.or(request.inbound.take());
     request.outbound = other.outbound.or(request.outbound.take());
@@ -79,8 +83,12 @@ fn copy_security_options(request: &mut AttachRequest, other: AttachLinkOptions) 
 impl LockedProjectHooks {
     pub fn build_request(&self, hook: &AttachHook, target: &Target) -> Result<AttachRequest> {
         let mut args = attach::resolve_link_arg_as_network(&self.ctx, parse_hook_args(hook)?)?;
-        // As on Docker's networks, a one-off job takes no traffic from its service.
-        if self.find_container(target).is_some_and(|it| it.is_one_off) {
+
+        // As on Docker's networks, a one-off container receives none of its service's traffic.
+        if self
+            .find_container(target)
+            .is_some_and(|container| container.is_one_off)
+        {
             args.options.publish.clear();
             args.options.aliases.clear();
             args.options.services.clear();
@@ -105,23 +113,25 @@ impl LockedProjectHooks {
     ) -> Result<AttachOutcome> {
         let ctx = &self.ctx.clone();
         let request = self.build_request(hook, &resolved_target.target)?;
-        let placed = AttachRequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
+        let request_with_network =
+            AttachRequestWithNetwork::new(request, &ctx.registry()?.readable_networks()?);
         let records = restore_links_of_recreated_container(ctx, resolved_target)?;
 
-        let mode = self.choose_attach_mode(position, &placed, &records);
+        let mode = self.choose_attach_mode(position, &request_with_network, &records);
         let reused = match mode {
             AttachMode::AsTyped(record) => record,
             AttachMode::Overwrite(record) => Some(record),
         };
-        self.remove_outdated_conflicts(position, &placed, reused)?;
+        self.remove_outdated_conflicts(position, &request_with_network, reused)?;
 
-        let mut request = placed.request.clone();
+        let mut request = request_with_network.request.clone();
         let mut outcome = match mode {
             AttachMode::AsTyped(_) if !hook.exact => attach::attach_target(ctx, &request, None)?,
             AttachMode::AsTyped(_) => attach_with_exact_options(ctx, request)?,
             AttachMode::Overwrite(record) => {
                 request.ifname = Some(record.owner.ifname.clone());
-                let additions = self.list_hooks_extending_link(position, &placed, record);
+                let additions =
+                    self.list_hooks_extending_link(position, &request_with_network, record);
                 for addition in &additions {
                     copy_security_options(&mut request, parse_hook_args(addition)?.options);
                 }
@@ -140,6 +150,7 @@ impl LockedProjectHooks {
         if outcome.change == AttachChangeKind::Attached {
             self.created.push(outcome.record.owner.clone());
         }
+
         if self.may_adopt_attachment(&outcome.record) {
             outcome.record.topology = Some(self.record.topology.clone());
             record_update::update_attachment_record_only(ctx, &outcome.record.owner, |record| {
@@ -149,19 +160,21 @@ impl LockedProjectHooks {
         Ok(outcome)
     }
 
-    /// The other hooks that add to a link which stays in its network. The link's first hook has created it, and is the
-    /// one that an edit replaces.
+    /// Returns the other hooks that add settings to a link that stays in its network. The link's
+    /// first hook is excluded, because it created the link and is the hook that an edit replaces.
     fn list_hooks_extending_link(
         &self,
         position: usize,
-        placed: &AttachRequestWithNetwork,
+        request_with_network: &AttachRequestWithNetwork,
         record: &AttachmentRecord,
     ) -> Vec<AttachHook> {
-        let own = &self.record.hooks[position];
-        let has_predecessor = own.find_requested_link(&record.owner).is_none();
-        // The predecessor has expired once the first replica is done.
-        let others = self.record.hooks.iter().filter(|hook| {
-            *hook != own
+        let current_hook = &self.record.hooks[position];
+        let has_predecessor = current_hook.find_requested_link(&record.owner).is_none();
+
+        // Include expired hooks here, because the replaced hook expires as soon as the first
+        // replica has been handled.
+        let other_hooks = self.record.hooks.iter().filter(|hook| {
+            *hook != current_hook
                 && hook.as_attach().is_some()
                 && hook
                     .links
@@ -169,16 +182,17 @@ impl LockedProjectHooks {
                     .any(|link| link.matches_attachment(&record.owner))
         });
 
-        let additions = others
+        let additions = other_hooks
             .skip(has_predecessor.into())
-            .filter(|hook| !hook.expired && placed.shares_segment(record));
+            .filter(|hook| !hook.expired && request_with_network.shares_segment(record));
         additions
             .filter_map(|hook| hook.as_attach().cloned())
             .collect()
     }
 
-    /// Keeps the address of a stopped container for its edited hook. The container starts with the old link, so that
-    /// link must be in the same network and have the same guards.
+    /// Assigns a stopped container's existing link to its edited hook, so that the container keeps
+    /// its address. The container starts with the old link, so that link must be in the same
+    /// network and have the same access lists and port security.
     pub fn keep_link_of_stopped_container(
         &mut self,
         position: usize,
@@ -186,21 +200,26 @@ impl LockedProjectHooks {
     ) -> Result<()> {
         let hook = &self.record.hooks[position];
         let has_link = hook.links.iter().any(|link| link.target == *target);
-        let Some(attach) = hook.as_attach().filter(|_| !has_link) else {
+        if has_link {
+            return Ok(());
+        }
+        let Some(attach) = hook.as_attach() else {
             return Ok(());
         };
 
         let registry = self.ctx.registry()?;
-        let placed = AttachRequestWithNetwork::new(
+        let request_with_network = AttachRequestWithNetwork::new(
             self.build_request(attach, target)?,
             &registry.readable_networks()?,
         );
         let records = registry.attachments_of_target(target)?;
-        if let AttachMode::Overwrite(record) = self.choose_attach_mode(position, &placed, &records)
-            && placed.shares_segment(record)
-            && placed.request.wants_auto_address()
-            && placed.request.access_lists() == record.own_access_lists()
-            && (record.has_port_security() || !placed.request.port_security)
+
+        if let AttachMode::Overwrite(record) =
+            self.choose_attach_mode(position, &request_with_network, &records)
+            && request_with_network.shares_segment(record)
+            && request_with_network.request.wants_auto_address()
+            && request_with_network.request.access_lists() == record.own_access_lists()
+            && (record.has_port_security() || !request_with_network.request.port_security)
         {
             self.record.hooks[position].links.push(HookedInterface {
                 target: target.clone(),
@@ -212,7 +231,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// The hooks of earlier releases did not mark their links.
+    /// Returns whether the project may adopt an unowned attachment of one of its containers. Hooks
+    /// of earlier releases did not mark their links.
     fn may_adopt_attachment(&self, record: &AttachmentRecord) -> bool {
         let has_owner = record.topology.is_some()
             || record.engine_network.is_some()
@@ -220,35 +240,36 @@ impl LockedProjectHooks {
         !has_owner && self.find_container(&record.owner.target).is_some()
     }
 
-    /// Whether only an outdated hook, or none, requests an attachment of the project.
+    /// Returns whether an attachment belongs to the project, but no current hook requests it.
     pub fn is_attachment_outdated(&self, position: usize, record: &AttachmentRecord) -> bool {
-        let mut valid = self
+        let mut current_hooks = self
             .list_other_current_hooks(position)
             .chain([&self.record.hooks[position]]);
         self.owns_attachment(record)
-            && valid.all(|hook| hook.find_requested_link(&record.owner).is_none())
+            && current_hooks.all(|hook| hook.find_requested_link(&record.owner).is_none())
     }
 
     fn choose_attach_mode<'r>(
         &self,
         position: usize,
-        placed: &AttachRequestWithNetwork,
+        request_with_network: &AttachRequestWithNetwork,
         records: &'r [AttachmentRecord],
     ) -> AttachMode<'r> {
-        let request = &placed.request;
+        let request = &request_with_network.request;
         let matching = find_matching_attachment(request, records)
-            .filter(|(_, found)| found.conflicts.is_empty());
-        let matching = matching.map(|(record, _)| record);
+            .filter(|(_, diff)| diff.conflicts.is_empty())
+            .map(|(record, _)| record);
         let hook = &self.record.hooks[position];
 
-        // A repeated hook only adds, because later hooks may have given its link access lists or more addresses.
+        // A repeated hook only adds settings, because later hooks may have given its link access
+        // lists or more addresses.
         let mut owned = records.iter().filter(|record| self.owns_attachment(record));
         if let Some((record, claim)) =
             owned.find_map(|record| Some((record, hook.find_requested_link(&record.owner)?)))
         {
             let mut other_claims = self
                 .list_other_current_hooks(position)
-                .filter_map(|it| it.find_requested_link(&record.owner));
+                .filter_map(|other_hook| other_hook.find_requested_link(&record.owner));
             let is_intact = !claim.stale && matching == Some(record);
             if is_intact || other_claims.any(|claim| !claim.stale) {
                 return AttachMode::AsTyped(Some(record));
@@ -259,27 +280,30 @@ impl LockedProjectHooks {
         if matching.is_some_and(|record| !self.is_attachment_outdated(position, record)) {
             return AttachMode::AsTyped(matching);
         }
+
         let fits_name = |record: &&AttachmentRecord| match &request.ifname {
             Some(name) => *name == record.owner.ifname,
             None => !has_custom_ifname(record),
         };
         let blocking = records.iter().filter(|record| {
-            placed.is_blocked_by(record)
+            request_with_network.is_blocked_by(record)
                 && (self.is_attachment_outdated(position, record)
                     || self.may_adopt_attachment(record))
         });
-        // If its hook is still to come, a link gets a static address back, but not always an automatic one.
+        // Do not reuse a link with an automatic address: its own hook may still be coming, and
+        // could get back a static address but not always an automatic address.
         let on_segment = records.iter().filter(|record| {
             !record.auto
-                && placed.shares_segment(record)
+                && request_with_network.shares_segment(record)
                 && self.is_attachment_outdated(position, record)
         });
+
         let replaced = matching
             .into_iter()
             .chain(
                 blocking
                     .clone()
-                    .filter(|record| placed.shares_segment(record)),
+                    .filter(|record| request_with_network.shares_segment(record)),
             )
             .chain(blocking)
             .chain(on_segment)
@@ -287,22 +311,23 @@ impl LockedProjectHooks {
         replaced.map_or(AttachMode::AsTyped(None), AttachMode::Overwrite)
     }
 
-    /// Takes from outdated attachments what the request needs, so that two services can swap addresses or ports.
+    /// Frees the addresses, names and ports that the request needs from outdated attachments, so
+    /// that two services can swap addresses or ports.
     fn remove_outdated_conflicts(
         &mut self,
         position: usize,
-        placed: &AttachRequestWithNetwork,
+        request_with_network: &AttachRequestWithNetwork,
         reused: Option<&AttachmentRecord>,
     ) -> Result<()> {
         for record in self.list_attachments()? {
-            if reused.is_some_and(|it| it.owner == record.owner)
+            if reused.is_some_and(|reused| reused.owner == record.owner)
                 || !self.is_attachment_outdated(position, &record)
             {
                 continue;
             }
 
-            let kept_ports = placed.list_nonconflicting_ports(&record);
-            if placed.is_blocked_by(&record) {
+            let kept_ports = request_with_network.list_nonconflicting_ports(&record);
+            if request_with_network.is_blocked_by(&record) {
                 self.detach_conflicting_link(position, record.owner)?;
             } else if kept_ports != record.publish {
                 publish::replace_published_ports(&self.ctx, &record, kept_ports)?;
@@ -312,7 +337,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Removes an outdated link that is in the way of the hook at `position`. It returns if that hook fails.
+    /// Detaches an outdated link that conflicts with the hook at `position`. The link is restored
+    /// if that hook fails.
     pub fn detach_conflicting_link(&mut self, position: usize, owner: AttachmentId) -> Result<()> {
         detach_and_update_neighbour_mtus(&self.ctx, &owner)?;
         self.expire_overwritten_hooks(position, &owner, &[]);
@@ -320,7 +346,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Keeps the outdated hooks of an interface from being applied to further containers.
+    /// Expires the superseded hooks of an interface, except the hooks in `kept`, so that they are
+    /// not applied to further containers.
     fn expire_overwritten_hooks(
         &mut self,
         position: usize,
@@ -329,7 +356,9 @@ impl LockedProjectHooks {
     ) {
         let run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
-            let is_kept = hook.as_attach().is_some_and(|it| kept.contains(it));
+            let is_kept = hook
+                .as_attach()
+                .is_some_and(|attach_hook| kept.contains(attach_hook));
             if !is_kept
                 && hook.find_requested_link(owner).is_some()
                 && does_run_supersede(&run, &hook.run, &self.containers)
@@ -341,7 +370,8 @@ impl LockedProjectHooks {
     }
 }
 
-/// Gives a recreated container the links of its predecessor, with their addresses. Returns its attachments.
+/// Restores on a recreated container the links of its predecessor, with their addresses. Returns
+/// the container's attachments.
 fn restore_links_of_recreated_container(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -369,7 +399,8 @@ fn restore_links_of_recreated_container(
             {
                 return Err(error);
             }
-            // The hook may correct the setting that cannot be restored. Its `attach` drops the old record.
+            // Continue anyway: the hook may correct the setting that cannot be restored, and its
+            // `attach` drops the old record.
             Err(error) => tracing::debug!(%error, "the predecessor's link cannot be restored"),
             Ok(_) => {}
         }

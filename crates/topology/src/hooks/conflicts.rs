@@ -1,4 +1,4 @@
-//! Decides whether an existing attachment is in the way of a hook's request. No I/O.
+//! Decides whether an existing attachment conflicts with a hook's request. Does no I/O.
 
 use ipnetwork::IpNetwork;
 
@@ -11,28 +11,33 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// A request, with the network that it will be in.
+/// An attach request, with the network that its addresses will be registered in.
 pub(super) struct AttachRequestWithNetwork {
     pub request: AttachRequest,
     network: Option<NetworkName>,
-    /// The subnets from which `auto` will choose, unless the request names its own.
+    /// The network's subnets from which `auto` will choose. Empty without `auto`, or if the request
+    /// names its own subnets.
     pools: Vec<IpNetwork>,
 }
 
 impl AttachRequestWithNetwork {
     pub fn new(request: AttachRequest, networks: &NamedNetworkSpecs) -> Self {
-        let of_link = || {
+        let network_of_link = || {
             network::choose_network_name_by_link_and_vlan(networks, &request, &request.link.name)
                 .ok()
         };
-        let network = request.network.clone().or_else(of_link);
-        let spec = networks
-            .iter()
-            .find(|(name, _)| Some(name) == network.as_ref());
-        let spec = spec.filter(|_| request.wants_auto_address() && request.subnets.is_empty());
-        let pools = spec
-            .map(|(_, spec)| spec.subnets.clone())
-            .unwrap_or_default();
+        let network = request.network.clone().or_else(network_of_link);
+
+        let pools = if request.wants_auto_address() && request.subnets.is_empty() {
+            networks
+                .iter()
+                .find(|(name, _)| Some(name) == network.as_ref())
+                .map(|(_, spec)| spec.subnets.clone())
+                .unwrap_or_default()
+        } else {
+            Vec::new()
+        };
+
         Self {
             request,
             network,
@@ -40,7 +45,8 @@ impl AttachRequestWithNetwork {
         }
     }
 
-    /// Whether both are in one network, or on one link and in one VLAN.
+    /// Returns whether the request and the attachment are in the same network, or on the same link
+    /// and VLAN.
     pub fn shares_segment(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         match record.kind {
@@ -54,7 +60,9 @@ impl AttachRequestWithNetwork {
         }
     }
 
-    /// A NIC serves one `phys:` link, one macvlan in mode `passthru`, other macvlans, or ipvlans of one mode.
+    /// Returns whether the request and the attachment cannot share their NIC. A NIC supports only
+    /// one of these at a time: one `phys:` link, one `passthru` macvlan, other macvlans, or ipvlans
+    /// of a single mode.
     fn competes_for_nic(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
         if request.link.name != record.link {
@@ -70,23 +78,27 @@ impl AttachRequestWithNetwork {
             .or(NicSubinterfaceMode::default_for_link_kind(kind))
             .zip(record.nic_mode());
         request.port_vlan() == record.vlan
-            && modes.is_some_and(|(wanted, held)| {
-                let is_shared = !wanted.shares_parent_mac() && !held.shares_parent_mac()
-                    || wanted == held && held.link_kind() == LinkKind::Ipvlan;
+            && modes.is_some_and(|(requested_mode, existing_mode)| {
+                let is_shared = !requested_mode.shares_parent_mac()
+                    && !existing_mode.shares_parent_mac()
+                    || requested_mode == existing_mode
+                        && existing_mode.link_kind() == LinkKind::Ipvlan;
                 !is_shared
             })
     }
 
-    /// Whether the request's link cannot exist beside this attachment, of whichever target.
+    /// Returns whether the request's link cannot coexist with this attachment, which may belong to
+    /// any target.
     pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
-        let held = record.static_and_leased_addresses();
+        let existing_addresses = record.static_and_leased_addresses();
         let has_address = request
             .static_ips_of_both_ends()
-            .any(|ip| held.iter().any(|own| own.ip() == ip));
+            .any(|ip| existing_addresses.iter().any(|address| address.ip() == ip));
         let has_mac = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
         let has_port_name =
             request.host_ifname.is_some() && request.host_ifname == record.host_ifname;
+
         if self.competes_for_nic(record)
             || has_port_name
             || (has_address || has_mac) && self.shares_segment(record)
@@ -95,19 +107,21 @@ impl AttachRequestWithNetwork {
         }
 
         let has_pool = !request.same_subnet
-            && self
-                .pools
-                .iter()
-                .any(|pool| held.iter().any(|own| subnets_overlap(*own, *pool)));
+            && self.pools.iter().any(|pool| {
+                existing_addresses
+                    .iter()
+                    .any(|address| subnets_overlap(*address, *pool))
+            });
         let has_name = request.ifname.as_ref() == Some(&record.owner.ifname);
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
-        let has_route = request.routes.iter().any(|wanted| {
+        let has_route = request.routes.iter().any(|requested_route| {
             record
                 .routes
                 .iter()
-                .any(|own| route_key(own) == route_key(wanted))
+                .any(|address| route_key(address) == route_key(requested_route))
         });
         let has_port = self.list_nonconflicting_ports(record) != record.publish;
+
         request.target == record.owner.target
             && (has_name
                 || has_pool
@@ -116,12 +130,14 @@ impl AttachRequestWithNetwork {
                 || subnet_overlaps_attachment(request, record))
     }
 
-    /// The attachment's published ports that the request does not need. Backends of one service share theirs.
+    /// Returns the attachment's published ports that do not conflict with the request. Backends of
+    /// the same service share their ports, so these never conflict.
     pub fn list_nonconflicting_ports(&self, record: &AttachmentRecord) -> Vec<PortMapping> {
         let service = self.request.services.first();
         let shares_ports = service.is_some()
             && service == record.published_ports_service()
             && self.network == record.network;
+
         let mut kept = record.publish.clone();
         kept.retain(|port| {
             shares_ports
@@ -129,19 +145,21 @@ impl AttachRequestWithNetwork {
                     .request
                     .publish
                     .iter()
-                    .all(|wanted| wanted.conflicting_host_port(port).is_none())
+                    .all(|requested| requested.conflicting_host_port(port).is_none())
         });
         kept
     }
 }
 
-/// Describes the part of a hook that only one container can have.
+/// Describes the hook's setting that only one container can have, such as a static address, or
+/// returns `None` if replicas can share the hook.
 pub(super) fn describe_single_container_option(args: &AttachLinkArgs) -> Option<String> {
     for address in &args.addresses {
         if let AddressSpec::Static(address) = address {
             return Some(format!("the static address {}", address.ip));
         }
     }
+
     match (&args.link, &args.options.mac, &args.options.host_ifname) {
         (LinkArg::Link(link), ..) if link.kind == Some(LinkKind::Phys) => {
             Some(format!("the interface `{}`", link.name))

@@ -1,4 +1,4 @@
-//! Applies a hook to the containers of its service.
+//! Applies a hook to the containers of its Compose service.
 
 use super::attach_hook::parse_hook_args;
 use super::conflicts::describe_single_container_option;
@@ -10,7 +10,7 @@ use netpipe_registry::compose_hooks::{HookCommand, HookTarget, HookedInterface, 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target};
 
-/// The result of a hook for one container.
+/// The result of applying a hook to one container.
 pub enum AttachOrShapeOutcome {
     Attached(Box<attach::AttachOutcome>),
     Shaped(Box<shape::ShapingOutcome>),
@@ -18,30 +18,33 @@ pub enum AttachOrShapeOutcome {
 
 #[derive(Default)]
 pub(super) struct HookTargets {
+    /// The targets that the hook applies to.
     pub served: Vec<Target>,
-    /// One error for each running container that the hook cannot serve.
+    /// One error for each running container that cannot get the hook.
     pub unserved: Vec<Error>,
 }
 
-/// The container that gets a hook which serves only one: the present holder, or else the first replica.
+/// Chooses the container for a hook that only one container can have: the container that has the
+/// hook now, or else the first replica.
 fn choose_replica_for_exclusive_hook<'c>(
-    members: &[&'c ProjectContainer],
-    holders: &[Target],
+    replicas: &[&'c ProjectContainer],
+    owners: &[Target],
 ) -> Option<&'c ProjectContainer> {
-    let candidates = members
+    let candidates = replicas
         .iter()
         .copied()
-        .filter(|it| it.is_running || !it.is_one_off);
-    candidates.min_by_key(|it| {
+        .filter(|container| container.is_running || !container.is_one_off);
+    candidates.min_by_key(|container| {
         (
-            it.is_one_off,
-            !holders.contains(&Target::Container(it.name.clone())),
+            container.is_one_off,
+            !owners.contains(&Target::Container(container.name.clone())),
         )
     })
 }
 
 impl LockedProjectHooks {
-    /// Finds a hook's targets, running or not.
+    /// Selects a hook's targets, running or not. For a hook that only one container can have, also
+    /// drops its recorded links to other containers.
     pub fn select_targets_and_trim_links(&mut self, position: usize) -> Result<HookTargets> {
         let hook = &self.record.hooks[position];
         let mut targets = HookTargets::default();
@@ -54,64 +57,70 @@ impl LockedProjectHooks {
             None => return Ok(targets),
         };
 
-        let mut members =
-            Vec::from_iter(self.containers.iter().filter(|it| it.service == *service));
-        members.dedup_by_key(|it| it.name.clone());
-        let (exclusive, holders) = self.find_exclusive_resource(position)?.unzip();
-        let holders = holders.unwrap_or_default();
-        let Some((part, holder)) =
-            exclusive.zip(choose_replica_for_exclusive_hook(&members, &holders))
+        let mut replicas = Vec::from_iter(
+            self.containers
+                .iter()
+                .filter(|container| container.service == *service),
+        );
+        replicas.dedup_by_key(|container| container.name.clone());
+
+        let (exclusive, owners) = self.find_exclusive_resource(position)?.unzip();
+        let owners = owners.unwrap_or_default();
+        let Some((resource, owner)) =
+            exclusive.zip(choose_replica_for_exclusive_hook(&replicas, &owners))
         else {
-            targets
-                .served
-                .extend(members.iter().map(|it| Target::Container(it.name.clone())));
+            targets.served.extend(
+                replicas
+                    .iter()
+                    .map(|container| Target::Container(container.name.clone())),
+            );
             return Ok(targets);
         };
 
-        for other in members
+        for other in replicas
             .iter()
-            .filter(|it| it.is_running && it.name != holder.name)
+            .filter(|container| container.is_running && container.name != owner.name)
         {
-            let why = format!(
-                "`{}` is not attached, because `{}` has {part} of service `{service}`",
-                other.name, holder.name
+            let message = format!(
+                "`{}` is not attached, because `{}` has {resource} of service `{service}`",
+                other.name, owner.name
             );
             targets.unserved.push(
-                Error::conflict(why)
+                Error::conflict(message)
                     .with_hint("for replicas, write `auto` or `net:NAME` in the hook"),
             );
         }
-        targets.served.push(Target::Container(holder.name.clone()));
+
+        targets.served.push(Target::Container(owner.name.clone()));
         self.record.hooks[position]
             .links
             .retain(|link| targets.served.contains(&link.target));
         Ok(targets)
     }
 
-    /// The part of a hook that only one container can have, and the containers that have it. A hook that adds to an
-    /// earlier hook's link shares that limit, or it would give the other replicas a link without the first one's guards.
+    /// Returns the hook's setting that only one container can have, and the containers that have it
+    /// now. A hook that adds to an earlier hook's link inherits that limit. Otherwise it would give
+    /// the other replicas a link without the first hook's access lists and port security.
     fn find_exclusive_resource(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
-        let own = &self.record.hooks[position];
-        let Some(own_args) = own.as_attach().map(parse_hook_args).transpose()? else {
+        let current_hook = &self.record.hooks[position];
+        let Some(current_args) = current_hook.as_attach().map(parse_hook_args).transpose()? else {
             return Ok(None);
         };
 
         for (index, hook) in self.record.hooks.iter().enumerate() {
-            // An edited hook is recorded behind the hooks that its run has yet to repeat.
-            let comes_first = hook.run.number > own.run.number
-                || hook.run.number == own.run.number && index <= position;
-            let is_sibling = comes_first && !hook.expired && hook.target() == own.target();
-            if let Some(args) = hook
-                .as_attach()
-                .filter(|_| is_sibling)
-                .map(parse_hook_args)
-                .transpose()?
-                && args.link == own_args.link
-                && args.options.vlan == own_args.options.vlan
-                && let Some(part) = describe_single_container_option(&args)
+            // Compare run numbers first: an edited hook is recorded after the hooks that its run
+            // has yet to repeat.
+            let comes_first = hook.run.number > current_hook.run.number
+                || hook.run.number == current_hook.run.number && index <= position;
+            let is_sibling = comes_first && !hook.expired && hook.target() == current_hook.target();
+            if is_sibling
+                && let Some(args) = hook.as_attach().map(parse_hook_args).transpose()?
+                && args.link == current_args.link
+                && args.options.vlan == current_args.options.vlan
+                && let Some(resource) = describe_single_container_option(&args)
             {
                 return Ok(Some((
-                    part,
+                    resource,
                     hook.links.iter().map(|link| link.target.clone()).collect(),
                 )));
             }
@@ -119,15 +128,17 @@ impl LockedProjectHooks {
         Ok(None)
     }
 
-    /// Whether a hook is yet to be applied to a target. After that, repairs restore the link at each start, and a
-    /// change by a command stays until the hook runs again.
+    /// Returns whether a hook has yet to be applied to a target. Once it has been applied, repairs
+    /// restore the link at each start, and a change made by a command stays until the hook runs
+    /// again.
     pub fn is_hook_pending_for(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
         links.any(|link| link.target == *target && link.stale)
             || self.is_container_new_to_hook(position, target)
     }
 
-    /// Whether the target is a container of the project that has never had the hook.
+    /// Returns whether the target is a container of the project that has never had the hook
+    /// applied.
     pub fn is_container_new_to_hook(&self, position: usize, target: &Target) -> bool {
         let mut links = self.record.hooks[position].links.iter();
         self.find_container(target).is_some_and(|container| {
@@ -137,32 +148,38 @@ impl LockedProjectHooks {
         })
     }
 
-    /// Returns none for a container of the project that is not running. `docker compose restart` may stop the
-    /// container while the hook runs.
+    /// Applies a hook to one target. Returns `None` for a container of the project that is not
+    /// running. Retries if the container's process has changed, because `docker compose restart`
+    /// may stop the container while the hook runs.
     pub fn apply_hook(
         &mut self,
         position: usize,
         target: &Target,
     ) -> Result<Option<AttachOrShapeOutcome>> {
-        let Some(id) = self.find_container(target).map(|it| it.id.clone()) else {
+        let Some(id) = self
+            .find_container(target)
+            .map(|container| container.id.clone())
+        else {
             return self.apply_hook_to_running_target(position, target);
         };
 
-        let mut process = self.find_container_pid(&id)?;
-        while process.is_some() {
+        let mut pid = self.find_container_pid(&id)?;
+        while pid.is_some() {
             let result = self.apply_hook_to_running_target(position, target);
             if result.is_ok() {
                 return result;
             }
-            let earlier = std::mem::replace(&mut process, self.find_container_pid(&id)?);
-            if process == earlier {
+
+            let previous_pid = std::mem::replace(&mut pid, self.find_container_pid(&id)?);
+            if pid == previous_pid {
                 return result;
             }
         }
         Ok(None)
     }
 
-    /// The engine learns of a process's end a moment after the kernel.
+    /// Returns the PID of a running container. Checks /proc too, because the engine learns of a
+    /// process's exit a moment after the kernel.
     fn find_container_pid(&self, id: &str) -> Result<Option<u32>> {
         let pid = match self
             .ctx
@@ -170,11 +187,12 @@ impl LockedProjectHooks {
             .find_container(id, &self.ctx.interrupt)
         {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
-            found => found?.pid,
+            container => container?.pid,
         };
+
         let has_ended = |pid: &u32| {
             std::fs::metadata(format!("/proc/{pid}/ns/net"))
-                .is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound)
+                .is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
         };
         Ok(pid.filter(|pid| !has_ended(pid)))
     }
@@ -184,39 +202,46 @@ impl LockedProjectHooks {
         position: usize,
         target: &Target,
     ) -> Result<Option<AttachOrShapeOutcome>> {
-        let mut place = self.ctx.resolve_target(target, None)?;
+        let mut resolved_target = self.ctx.resolve_target(target, None)?;
         let (ifname, effect) = match self.record.hooks[position].request.clone() {
             HookCommand::Attach(hook) => {
-                let outcome = self.attach_target(position, &hook, &place)?;
+                let outcome = self.attach_target(position, &hook, &resolved_target)?;
                 (
                     outcome.record.owner.ifname.clone(),
                     AttachOrShapeOutcome::Attached(Box::new(outcome)),
                 )
             }
             HookCommand::Shape(hook) => {
-                let Some(ifname) = self.select_shaped_interface(position, &hook, &place.target)?
+                let Some(ifname) =
+                    self.select_shaped_interface(position, &hook, &resolved_target.target)?
                 else {
                     return Ok(None);
                 };
-                let outcome =
-                    shape::set_or_clear_shaping(&self.ctx, &place.target, &ifname, hook.shape)?;
+                let outcome = shape::set_or_clear_shaping(
+                    &self.ctx,
+                    &resolved_target.target,
+                    &ifname,
+                    hook.shape,
+                )?;
                 (ifname, AttachOrShapeOutcome::Shaped(Box::new(outcome)))
             }
             HookCommand::Host { .. } => return Ok(None),
         };
 
         let links = &mut self.record.hooks[position].links;
-        links.retain(|link| link.target != place.target);
+        links.retain(|link| link.target != resolved_target.target);
         links.push(HookedInterface {
-            target: place.target.clone(),
+            target: resolved_target.target.clone(),
             ifname,
-            container: place.container.take(),
+            container: resolved_target.container.take(),
             stale: false,
         });
         Ok(Some(effect))
     }
 
-    /// An outdated link does not count as a second interface. None for a replica that a static address has left out.
+    /// Selects the interface that a `shape` hook applies to. An outdated link does not count as a
+    /// second interface. Returns `None` for a replica that has no link because another replica got
+    /// the static address.
     fn select_shaped_interface(
         &self,
         position: usize,
@@ -227,17 +252,21 @@ impl LockedProjectHooks {
             !self.owns_attachment(record)
                 || self
                     .list_other_current_hooks(position)
-                    .any(|it| it.find_requested_link(&record.owner).is_some())
+                    .any(|other_hook| other_hook.find_requested_link(&record.owner).is_some())
         };
         let mut interfaces = self.ctx.list_target_interfaces(target)?;
         interfaces.retain(|record| is_declared(record) || record.peer.is_some());
 
         let has_attach_hook = self.list_other_current_hooks(position).any(
-            |it| matches!(&it.request, HookCommand::Attach(attach) if attach.target == hook.target),
+            |other_hook| matches!(&other_hook.request, HookCommand::Attach(attach) if attach.target == hook.target),
         );
         match (&hook.ifname, interfaces.as_slice()) {
             (_, []) if has_attach_hook => Ok(None),
-            (Some(name), [first, ..]) if interfaces.iter().all(|it| it.owner.ifname != *name) => {
+            (Some(name), [first, ..])
+                if interfaces
+                    .iter()
+                    .all(|other_hook| other_hook.owner.ifname != *name) =>
+            {
                 Err(Error::not_found(format!(
                     "`{target}` has the interface `{}`, but no hook requests `{name}`",
                     first.owner.ifname
@@ -255,8 +284,9 @@ impl LockedProjectHooks {
 mod tests {
     use super::{ProjectContainer, Target, choose_replica_for_exclusive_hook};
 
-    /// A name with `run` is a one-off job's, and one with `off` a stopped container's.
-    fn chosen_owner_name(names: &[&str], holder: &str) -> Option<String> {
+    /// Returns the name of the chosen container. A name containing `run` is a one-off container,
+    /// and a name containing `off` is a stopped container.
+    fn chosen_owner_name(names: &[&str], owner: &str) -> Option<String> {
         let containers = Vec::from_iter(names.iter().map(|name| ProjectContainer {
             id: String::new(),
             name: (*name).into(),
@@ -266,9 +296,9 @@ mod tests {
         }));
         choose_replica_for_exclusive_hook(
             &Vec::from_iter(&containers),
-            &[Target::Container(holder.into())],
+            &[Target::Container(owner.into())],
         )
-        .map(|it| it.name.clone())
+        .map(|container| container.name.clone())
     }
 
     #[test]

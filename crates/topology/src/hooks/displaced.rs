@@ -1,4 +1,5 @@
-//! The objects of outdated hooks that must go before a new hook can run, and that return if it fails.
+//! Removes the host objects of outdated hooks that conflict with a new hook, and restores them if
+//! the new hook fails.
 
 use std::iter::once;
 
@@ -22,25 +23,26 @@ use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, Tunn
 use netpipe_tenants::ipam::network;
 
 pub(super) enum HostObjectReplacedByHook {
-    /// The hook's network under its former name.
+    /// The hook's network, still registered under its former name.
     Network(NetworkName, Box<NetworkSpec>),
-    /// The hook's tunnel under its former name.
+    /// The hook's tunnel, still existing under its former name.
     Tunnel(Box<TunnelRecord>),
-    /// The hook's NIC as a port of its former bridge.
+    /// The hook's NIC, still a port of its former bridge.
     Port(Box<NicPortRecord>),
-    /// A direct route cannot change in place.
+    /// The old direct route to the hook's subnet, which cannot be changed in place.
     Route(Box<DirectRouteRecord>),
 }
 
-/// Whether the kernel could not tell the packets of two tunnels apart.
+/// Returns whether the kernel could not distinguish the packets of the old tunnel and the requested
+/// tunnel.
 fn tunnels_conflict(old: &TunnelRecord, spec: &TunnelSpec) -> bool {
-    let wanted = spec.encap(None);
-    let has_same_ends =
+    let encap = spec.encap(None);
+    let has_same_endpoints =
         spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
-    has_same_ends
-        && old.encap.kind == wanted.kind
-        && old.encap.id == wanted.id
-        && old.encap.port == wanted.port
+    has_same_endpoints
+        && old.encap.kind == encap.kind
+        && old.encap.id == encap.id
+        && old.encap.port == encap.port
 }
 
 impl HostObjectReplacedByHook {
@@ -52,24 +54,30 @@ impl HostObjectReplacedByHook {
                     reject_subnet_or_vlan_conflict(&request.spec, once((old, spec)))
                         .is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict)
                 };
-                // A tenant's limit would go with its last network, and no hook would bring it back.
-                let mut all = registry.networks_with_revision()?.1.into_iter();
-                all.find(|(old, record)| {
-                    old != name && record.max_connections.is_none() && clashes(old, &record.spec)
-                })
-                .map(|(old, record)| Self::Network(old, record.spec.into()))
+                // Never displace a network that stores a connection limit. A tenant's limit is
+                // deleted with its last network, and no hook would restore it.
+                let mut networks = registry.networks_with_revision()?.1.into_iter();
+                networks
+                    .find(|(old, record)| {
+                        old != name
+                            && record.max_connections.is_none()
+                            && clashes(old, &record.spec)
+                    })
+                    .map(|(old, record)| Self::Network(old, record.spec.into()))
             }
             HostObjectRequest::Tunnel(spec) => {
-                let mut all = registry.tunnels()?.into_iter();
-                all.find(|old| old.name != spec.name && tunnels_conflict(old, spec))
+                let mut tunnels = registry.tunnels()?.into_iter();
+                tunnels
+                    .find(|old| old.name != spec.name && tunnels_conflict(old, spec))
                     .map(|old| Self::Tunnel(old.into()))
             }
             HostObjectRequest::Part(HookHostObjectId::Port { bridge, nic }) => {
                 Self::find_conflicting_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
             HostObjectRequest::DirectRoute(route) => {
-                let mut all = direct_route::list_readable_records(ctx)?.into_iter();
-                all.find(|old| old.subnet == route.subnet)
+                let mut routes = direct_route::list_readable_records(ctx)?.into_iter();
+                routes
+                    .find(|old| old.subnet == route.subnet)
                     .map(|old| Self::Route(old.into()))
             }
             _ => None,
@@ -78,15 +86,15 @@ impl HostObjectReplacedByHook {
 
     fn find_conflicting_port(
         ctx: &Context,
-        is_in_way: impl Fn(&NicPortRecord) -> bool,
+        conflicts: impl Fn(&NicPortRecord) -> bool,
     ) -> Result<Option<Self>> {
-        let all = ctx
+        let records = ctx
             .registry()?
             .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
-        Ok(all
+        Ok(records
             .into_iter()
             .flatten()
-            .find(is_in_way)
+            .find(conflicts)
             .map(|old| Self::Port(old.into())))
     }
 
@@ -141,23 +149,24 @@ impl HostObjectReplacedByHook {
     }
 }
 
-/// Brings back the object that a hook has displaced before its `error`.
+/// Restores the object that a hook displaced before failing with `error`. If restoring fails too,
+/// adds a hint to the error.
 pub(super) fn restore_host_object_after_hook_error(
     ctx: &Context,
     displaced: Option<HostObjectReplacedByHook>,
     error: Error,
 ) -> Error {
     match displaced.map(|object| object.restore(ctx)) {
-        Some(Err(why)) => error.with_hint(format!(
-            "the previous hook's object could not be restored: {why}"
+        Some(Err(restore_error)) => error.with_hint(format!(
+            "the previous hook's object could not be restored: {restore_error}"
         )),
         _ => error,
     }
 }
 
 impl LockedProjectHooks {
-    /// Removes the object and the links that are in the way of a request, if only outdated hooks of this project use
-    /// them. The caller holds [`acquire_hook_objects_file_lock`].
+    /// Removes the host object and the links that conflict with a request, if only outdated hooks
+    /// of this project use them. The caller must hold [`acquire_hook_objects_file_lock`].
     pub fn remove_conflicting_object(
         &mut self,
         position: usize,
@@ -165,9 +174,9 @@ impl LockedProjectHooks {
     ) -> Result<Option<HostObjectReplacedByHook>> {
         let new_ports = request.list_bridge_ports();
         for record in self.list_attachments()? {
-            let holds_nic = record.kind == LinkKind::Phys
+            let occupies_nic = record.kind == LinkKind::Phys
                 || record.nic_mode().is_some() && record.vlan.is_none();
-            if holds_nic
+            if occupies_nic
                 && new_ports.contains(&&record.link)
                 && self.is_attachment_outdated(position, &record)
             {
@@ -181,7 +190,7 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Takes the NIC of an `attach` hook out of the bridge in which an outdated hook has put it.
+    /// Removes the NIC of an `attach` hook from the bridge that an outdated hook added it to.
     pub fn remove_conflicting_bridge_port(
         &mut self,
         position: usize,
@@ -193,10 +202,13 @@ impl LockedProjectHooks {
         else {
             return Ok(None);
         };
-        // A port can carry a VLAN interface.
+
+        // A hook with a VLAN does not conflict, because a bridge port can still carry a VLAN
+        // interface.
         let (LinkArg::Link(link), None) = (&args.link, args.options.vlan) else {
             return Ok(None);
         };
+
         let Some(displaced) =
             HostObjectReplacedByHook::find_conflicting_port(&self.ctx, |old| old.nic == link.name)?
         else {

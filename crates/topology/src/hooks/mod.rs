@@ -1,7 +1,8 @@
-//! Compose hooks as declarations: a project's hooks are a topology that arrives one command at a time.
-//! docs/design/hooks.md has the design.
+//! Treats Compose hooks as declarations: a project's hooks form a topology that arrives one command
+//! at a time. docs/design/hooks.md explains the design.
 //!
-//! Start with `sidecar`, which runs and records a hook, and `sync`, which brings the host to the record.
+//! Start with `sidecar`, which runs and records a hook, and `sync`, which makes the host match the
+//! record.
 
 mod attach_hook;
 mod conflicts;

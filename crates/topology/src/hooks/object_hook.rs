@@ -1,4 +1,5 @@
-//! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
+//! Runs a hook that adds objects to the host. An edited hook first changes the object that its
+//! previous version created.
 
 use super::attach_hook::detach_and_update_neighbour_mtus;
 use super::displaced::restore_host_object_after_hook_error;
@@ -18,24 +19,28 @@ use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
 use netpipe_tenants::object_claims::{NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser};
 
 impl LockedProjectHooks {
-    /// Notes which of a hook's objects are the project's to release: those that the hook will create, and those that
-    /// it shares with another project's hooks.
-    pub fn track_objects_as_owned(&mut self, named: &[HookHostObjectId]) -> Result<()> {
+    /// Records which of a hook's objects the project must release later: the objects that the hook
+    /// will create, and the objects that it shares with another project's hooks.
+    pub fn track_objects_as_owned(&mut self, objects: &[HookHostObjectId]) -> Result<()> {
         let parts = Vec::from_iter(
-            named
+            objects
                 .iter()
-                .filter(|it| to_network_bridge_or_tunnel(it).is_none())
+                .filter(|object| to_network_bridge_or_tunnel(object).is_none())
                 .cloned(),
         );
-        let of_hooks = Vec::from_iter(
+        let hook_objects = Vec::from_iter(
             self.list_other_projects()?
                 .into_iter()
                 .flat_map(|record| record.objects),
         );
-        let of_commands = subtract_objects(&filter_existing_on_host(&self.ctx, &parts)?, &of_hooks);
+        let command_objects =
+            subtract_objects(&filter_existing_on_host(&self.ctx, &parts)?, &hook_objects);
 
-        let new = subtract_objects(&subtract_objects(named, &of_commands), &self.record.objects);
-        self.record.objects.extend(new);
+        let new_objects = subtract_objects(
+            &subtract_objects(objects, &command_objects),
+            &self.record.objects,
+        );
+        self.record.objects.extend(new_objects);
         Ok(())
     }
 
@@ -44,7 +49,8 @@ impl LockedProjectHooks {
         request: &HostObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
-        // A port in the project's name would be removed by each edit of its bridge.
+        // Add a port without the project as its owner, because each edit of the bridge would
+        // otherwise prune the port.
         if matches!(
             request,
             HostObjectRequest::Part(HookHostObjectId::Port { .. })
@@ -54,7 +60,7 @@ impl LockedProjectHooks {
         command(&self.ctx)
     }
 
-    /// Runs the command of a hook that is new or edited.
+    /// Runs the command of a new or edited hook, after removing any conflicting outdated object.
     pub fn run_new_or_edited_hook(
         &mut self,
         position: usize,
@@ -62,12 +68,13 @@ impl LockedProjectHooks {
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
         let displaced = self.remove_conflicting_object(position, request)?;
-        let edited = self.apply_edited_object_settings(position, request.clone());
-        let result = edited.and_then(|()| self.run_hook_command(request, command));
+        let edit_result = self.apply_edited_object_settings(position, request.clone());
+        let result = edit_result.and_then(|()| self.run_hook_command(request, command));
         result.map_err(|error| restore_host_object_after_hook_error(&self.ctx, displaced, error))
     }
 
-    /// Gives an object that only this project uses exactly the settings of the request.
+    /// Gives an existing object exactly the settings of the request, if only this project uses the
+    /// object.
     fn apply_edited_object_settings(
         &mut self,
         position: usize,
@@ -88,7 +95,8 @@ impl LockedProjectHooks {
         let replaced = self.expire_other_hooks_for_object(position, &subject);
         let object = match request {
             HostObjectRequest::Network(name, mut request) => {
-                // A second hook of the network sets its access lists, which must not lapse until that hook runs.
+                // If a second hook sets the network's access lists, keep the current lists, so that
+                // they do not lapse until that hook runs.
                 if let Some(current) = ctx
                     .registry()?
                     .network(&name)?
@@ -101,10 +109,10 @@ impl LockedProjectHooks {
             }
             HostObjectRequest::Bridge(item) => ExactObjectRequest::for_bridge(ctx, *item)?,
             HostObjectRequest::Tunnel(spec) => {
-                let unnamed =
+                let no_longer_named =
                     subtract_objects(&replaced, &list_objects_of_hooks(&self.record.hooks));
-                let dropped =
-                    self.filter_unshared(&intersect_objects(&unnamed, &self.record.objects))?;
+                let dropped = self
+                    .filter_unshared(&intersect_objects(&no_longer_named, &self.record.objects))?;
                 let current = ctx.registry()?.tunnel(&spec.name)?;
                 let extended = current
                     .and_then(|record| with_existing_peers_and_vlans(&spec, &record, &dropped));
@@ -115,8 +123,8 @@ impl LockedProjectHooks {
         object.apply(ctx).map(drop)
     }
 
-    /// If the network's containers cannot follow, and all have their links from outdated hooks, they are detached first.
-    /// The rest of the run attaches them again.
+    /// Changes a network to match the request. If its attachments cannot follow the change and all
+    /// come from outdated hooks, they are detached first. The rest of the run attaches them again.
     fn change_network(
         &mut self,
         position: usize,
@@ -124,19 +132,19 @@ impl LockedProjectHooks {
         request: &NetworkRequest,
     ) -> Result<()> {
         let ctx = &self.ctx.clone();
-        let change = || {
+        let apply_change = || {
             ExactObjectRequest::for_network(ctx, name.clone(), request.clone())?
                 .apply(ctx)
                 .map(drop)
         };
-        let refusal = match change() {
+        let conflict = match apply_change() {
             Err(error) if error.kind() == ErrorKind::Conflict => error,
             result => return result,
         };
 
         let members = self.list_outdated_members(position, name)?;
         let Some(members) = members.filter(|members| !members.is_empty()) else {
-            return Err(refusal);
+            return Err(conflict);
         };
 
         for member in members {
@@ -144,31 +152,33 @@ impl LockedProjectHooks {
             self.mark_link_stale(&member);
             self.touched.push(member);
         }
-        change()
+        apply_change()
     }
 
-    /// The attachments in a network; none unless all of them are from outdated hooks.
+    /// Returns the attachments in a network if all of them come from outdated hooks, and otherwise
+    /// `None`.
     pub fn list_outdated_members(
         &self,
         position: usize,
         name: &NetworkName,
     ) -> Result<Option<Vec<AttachmentId>>> {
         let mut records = self.list_attachments()?;
-        records.retain(|it| {
-            it.network.as_ref() == Some(name) && self.is_attachment_outdated(position, it)
+        records.retain(|record| {
+            record.network.as_ref() == Some(name) && self.is_attachment_outdated(position, record)
         });
         let members = Vec::from_iter(records.into_iter().map(|record| record.owner));
 
         let addresses = self.ctx.registry()?.used_addresses(Some(name))?;
         let mut owners = addresses
             .iter()
-            .filter_map(|(_, _, held)| held.owner.as_ref());
+            .filter_map(|(_, _, address_record)| address_record.owner.as_ref());
         Ok(owners
             .all(|owner| members.contains(owner))
             .then_some(members))
     }
 
-    /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.
+    /// Returns whether this project's hooks may change an object. A network is shared by all hosts,
+    /// so the same project on another host does not count as another user.
     fn may_change_object(&self, subject: &HookHostObjectId) -> Result<bool> {
         let HookHostObjectId::Network(name) = subject else {
             return self.is_only_user(subject);
@@ -181,24 +191,25 @@ impl LockedProjectHooks {
         Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
     }
 
-    /// Expires the other hooks that define an object, so that going back to one of them counts as an edit too.
-    /// Returns all objects that they name.
+    /// Expires the other hooks that define the object `subject`, so that reverting to one of them
+    /// counts as an edit too. Returns all objects that those hooks name.
     pub fn expire_other_hooks_for_object(
         &mut self,
         position: usize,
         subject: &HookHostObjectId,
     ) -> Vec<HookHostObjectId> {
-        let mut named = Vec::new();
-        for (other, hook) in self.record.hooks.iter_mut().enumerate() {
-            if other != position && hook.objects().first() == Some(subject) {
-                named.extend_from_slice(hook.objects());
+        let mut objects = Vec::new();
+        for (index, hook) in self.record.hooks.iter_mut().enumerate() {
+            if index != position && hook.objects().first() == Some(subject) {
+                objects.extend_from_slice(hook.objects());
                 hook.expired = true;
             }
         }
-        named
+        objects
     }
 
-    /// Removes the settings of a bridge that no hook defines any more, but that containers or tunnels still use.
+    /// Resets the settings of a bridge that no hook defines any more, but that containers or
+    /// tunnels still use.
     pub fn reset_bridge_settings(&self, name: &IfName) -> Result<()> {
         let settings = netpipe_host::bridge::bridge_record::find(&self.ctx, name)?
             .and_then(|record| record.made);
@@ -227,7 +238,8 @@ impl LockedProjectHooks {
     }
 }
 
-/// The request with the tunnel's peers and tagged VLANs, except the `dropped` ones; none if it cannot have them.
+/// Adds the tunnel's existing peers and tagged VLANs to the request, except the `dropped` objects.
+/// Returns `None` if the resulting request is invalid.
 fn with_existing_peers_and_vlans(
     spec: &TunnelSpec,
     record: &TunnelRecord,
@@ -239,7 +251,7 @@ fn with_existing_peers_and_vlans(
             tunnel: spec.name.clone(),
             address,
         };
-        if !dropped.contains(&peer) && spec.remotes().all(|named| named != address) {
+        if !dropped.contains(&peer) && spec.remotes().all(|remote| remote != address) {
             extended.peers.push(address);
         }
     }

@@ -1,4 +1,5 @@
-//! The objects that a command adds to the host, and arithmetic on lists of them. No I/O.
+//! The objects that a hook's command adds to the host, and set operations on lists of such objects.
+//! Does no I/O.
 
 use netpipe_host::direct_route;
 use netpipe_registry::compose_hooks::HookHostObjectId;
@@ -6,19 +7,19 @@ use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, Topology, TunnelSpec};
 use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
 
-/// A command that adds something to the host.
+/// A hook's command that adds an object to the host.
 #[derive(Clone)]
 pub enum HostObjectRequest {
     Network(NetworkName, Box<NetworkRequest>),
     Bridge(Box<BridgeItem>),
     Tunnel(Box<TunnelSpec>),
     DirectRoute(direct_route::DirectRouteRequest),
-    /// A tunnel's peer, a bridge's port, or a port's VLANs.
+    /// A part of another object: a tunnel's peer, a bridge's port, or a port's VLANs.
     Part(HookHostObjectId),
 }
 
 impl HostObjectRequest {
-    /// The command's subject, followed by the other objects that it needs.
+    /// Returns the command's main object, followed by the other objects that the command needs.
     pub fn list_objects(&self) -> Vec<HookHostObjectId> {
         match self {
             Self::Network(name, _) => vec![HookHostObjectId::Network(name.clone())],
@@ -29,7 +30,7 @@ impl HostObjectRequest {
         }
     }
 
-    /// The NICs that the command makes ports of a bridge.
+    /// Returns the NICs that the command adds to a bridge as ports.
     pub(super) fn list_bridge_ports(&self) -> Vec<&IfName> {
         match self {
             Self::Bridge(item) => item.ports.iter().map(|port| &port.name).collect(),
@@ -38,7 +39,8 @@ impl HostObjectRequest {
         }
     }
 
-    /// The peers, VLANs and ports in a topology file, with its tunnels.
+    /// Returns the tunnels of a topology file with their peers and bridges, and the file's VLANs
+    /// and bridge ports.
     pub fn list_objects_of_file(topology: &Topology) -> Vec<HookHostObjectId> {
         let mut objects = Vec::from_iter(
             topology
@@ -46,11 +48,13 @@ impl HostObjectRequest {
                 .iter()
                 .flat_map(|item| list_tunnel_peers_bridge_and_vlans(&item.spec)),
         );
+
         objects.extend(topology.vlans.iter().map(|item| HookHostObjectId::Vlans {
             bridge: item.bridge.clone(),
             port: item.port.clone(),
             ids: item.edits.added.all_vlans(),
         }));
+
         for item in &topology.bridges {
             objects.extend(item.ports.iter().map(|port| HookHostObjectId::Port {
                 bridge: item.name.clone(),
@@ -81,7 +85,8 @@ fn list_tunnel_peers_bridge_and_vlans(spec: &TunnelSpec) -> Vec<HookHostObjectId
     objects
 }
 
-/// None for an object whose own record does not list its users.
+/// Converts a network, bridge or tunnel ID. Returns `None` for other objects, whose records do not
+/// list their users.
 pub(super) fn to_network_bridge_or_tunnel(
     object: &HookHostObjectId,
 ) -> Option<NetworkBridgeOrTunnelName> {
@@ -93,7 +98,8 @@ pub(super) fn to_network_bridge_or_tunnel(
     }
 }
 
-/// An object is removed before those that it needs. A tunnel takes its peers and VLANs along.
+/// Returns an object's position in the removal order. An object is removed before the objects that
+/// it depends on. Removing a tunnel also removes its peers and VLANs.
 pub(super) fn removal_order_rank(object: &HookHostObjectId) -> u8 {
     match object {
         HookHostObjectId::DirectRoute(_) => 0,
@@ -121,8 +127,8 @@ pub(super) fn subtract_objects(
     objects: &[HookHostObjectId],
     removed: &[HookHostObjectId],
 ) -> Vec<HookHostObjectId> {
-    let mut rest = objects.to_vec();
-    rest.retain_mut(|object| {
+    let mut remaining = objects.to_vec();
+    remaining.retain_mut(|object| {
         let HookHostObjectId::Vlans { bridge, port, ids } = object else {
             return !removed.contains(object);
         };
@@ -140,7 +146,7 @@ pub(super) fn subtract_objects(
         }
         !ids.is_empty()
     });
-    rest
+    remaining
 }
 
 pub(super) fn intersect_objects(
@@ -162,7 +168,7 @@ mod tests {
             ids: ids.parse().unwrap(),
         };
         let tunnel = HookHostObjectId::Tunnel("wan".parse().unwrap());
-        let own = [vlans("wan", "10-12"), tunnel.clone()];
+        let objects = [vlans("wan", "10-12"), tunnel.clone()];
         let others = [
             vlans("wan", "10"),
             vlans("eth1", "11"),
@@ -170,11 +176,11 @@ mod tests {
             tunnel.clone(),
         ];
 
-        assert_eq!(subtract_objects(&own, &others), [vlans("wan", "11")]);
+        assert_eq!(subtract_objects(&objects, &others), [vlans("wan", "11")]);
         assert_eq!(
-            intersect_objects(&own, &others),
+            intersect_objects(&objects, &others),
             [vlans("wan", "10,12"), tunnel]
         );
-        assert_eq!(subtract_objects(&own, &own), []);
+        assert_eq!(subtract_objects(&objects, &objects), []);
     }
 }

@@ -1,4 +1,5 @@
-//! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes of hooks.
+//! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that hooks
+//! have added.
 
 use std::slice::from_ref;
 
@@ -16,7 +17,8 @@ use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
 };
 
-/// Keeps one project from removing a peer or a VLAN while another begins to use it.
+/// Takes the lock that prevents one project from removing a peer or a VLAN while another project
+/// starts using it.
 pub(super) fn acquire_hook_objects_file_lock(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(
         &ctx.state_dir,
@@ -37,7 +39,7 @@ pub(super) fn list_objects_of_hooks<'h>(
         .collect()
 }
 
-/// Those of the objects that the host has.
+/// Returns the objects that exist on the host. A set of VLANs is reduced to the VLANs that exist.
 pub(super) fn filter_existing_on_host(
     ctx: &Context,
     objects: &[HookHostObjectId],
@@ -49,34 +51,36 @@ pub(super) fn filter_existing_on_host(
         let exists = match &mut object {
             HookHostObjectId::DirectRoute(subnet) => direct_route::list_readable_records(ctx)?
                 .iter()
-                .any(|it| it.subnet == *subnet),
+                .any(|route| route.subnet == *subnet),
             HookHostObjectId::Tunnel(name) => registry.tunnel(name)?.is_some(),
             HookHostObjectId::Peer { tunnel, address } => registry
                 .tunnel(tunnel)?
-                .is_some_and(|it| it.has_remote(*address)),
+                .is_some_and(|record| record.has_remote(*address)),
             HookHostObjectId::Network(name) => registry.network(name)?.is_some(),
             HookHostObjectId::Bridge(name) => {
                 netpipe_host::bridge::bridge_record::find(ctx, name)?.is_some()
             }
             HookHostObjectId::Port { bridge, nic } => {
                 let netlink = &mut ctx.open_host_netlink()?;
-                let master = links::find(netlink, nic)?.and_then(|it| it.master);
-                links::find(netlink, bridge)?.is_some_and(|it| Some(it.index) == master)
+                let master = links::find(netlink, nic)?.and_then(|link| link.master);
+                links::find(netlink, bridge)?.is_some_and(|link| Some(link.index) == master)
                     || port::list_nic_port_records_of_bridge(ctx, bridge)?
                         .iter()
-                        .any(|it| it.nic == *nic)
+                        .any(|record| record.nic == *nic)
             }
             HookHostObjectId::Vlans { bridge, port, ids } => {
                 *ids = ids.without(&ids.without(&read_port_vlans(ctx, bridge, port)?));
                 !ids.is_empty()
             }
         };
-        existing.extend(exists.then_some(object));
+        if exists {
+            existing.push(object);
+        }
     }
     Ok(existing)
 }
 
-/// The VLANs in a port's record, and those that another program has given it.
+/// Returns a port's VLANs: the recorded VLANs, and any that another program has added.
 fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanSet> {
     let mut ids = vlan::read_recorded_edits_of_port(ctx, bridge, port)?
         .added
@@ -89,7 +93,8 @@ fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Vlan
     Ok(ids)
 }
 
-/// Keeps hooks from removing the peers, VLANs, ports and routes that a command or a topology file has also requested.
+/// Prevents hooks from removing the peers, VLANs, ports and routes that a command or a topology
+/// file has also requested.
 pub fn exempt_objects_from_hook_cleanup(
     ctx: &Context,
     requested: &[HookHostObjectId],
@@ -97,7 +102,7 @@ pub fn exempt_objects_from_hook_cleanup(
     let parts = Vec::from_iter(
         requested
             .iter()
-            .filter(|it| to_network_bridge_or_tunnel(it).is_none())
+            .filter(|object| to_network_bridge_or_tunnel(object).is_none())
             .cloned(),
     );
     if parts.is_empty() {
@@ -115,7 +120,8 @@ pub fn exempt_objects_from_hook_cleanup(
 }
 
 impl LockedProjectHooks {
-    /// Fails for an unreadable record, which may name any object.
+    /// Returns the hook records of the other projects. Fails if a record is unreadable, because it
+    /// may name any object.
     pub fn list_other_projects(&self) -> Result<Vec<ProjectHooksRecord>> {
         let mut records = self
             .ctx
@@ -127,7 +133,7 @@ impl LockedProjectHooks {
         Ok(records)
     }
 
-    /// Those of the objects that the hooks of no other project name.
+    /// Returns the objects that no other project's hooks name.
     pub fn filter_unshared(&self, objects: &[HookHostObjectId]) -> Result<Vec<HookHostObjectId>> {
         let others = self.list_other_projects()?;
         Ok(subtract_objects(
@@ -140,7 +146,7 @@ impl LockedProjectHooks {
         ObjectUser::Topology(self.record.topology.clone())
     }
 
-    /// Whether hooks have created the object, and only this project's use it.
+    /// Returns whether hooks created the object, and only this project's hooks use it.
     pub fn is_only_user(&self, object: &HookHostObjectId) -> Result<bool> {
         match to_network_bridge_or_tunnel(object) {
             Some(shared) => Ok(ObjectUsageReader::new(&self.ctx)
@@ -152,27 +158,29 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Forgets the objects that are gone or belong to a command, and the hooks that name only such objects.
+    /// Stops tracking objects that no longer exist or now belong to a command, and drops the hooks
+    /// that name only such objects.
     pub fn untrack_lost_objects(&mut self) -> Result<()> {
-        let mut query = ObjectUsageReader::new(&self.ctx);
-        let mut held = Vec::new();
+        let mut usage_reader = ObjectUsageReader::new(&self.ctx);
+        let mut still_used = Vec::new();
         for object in filter_existing_on_host(&self.ctx, &self.record.objects)? {
             let usage = to_network_bridge_or_tunnel(&object)
-                .map(|shared| query.read_usage(&shared))
+                .map(|shared| usage_reader.read_usage(&shared))
                 .transpose()?;
             if usage.is_none_or(|usage| usage.users().contains(&self.as_object_user())) {
-                held.push(object);
+                still_used.push(object);
             }
         }
 
         self.record.hooks.retain(|hook| {
-            hook.target().is_some() || !intersect_objects(hook.objects(), &held).is_empty()
+            hook.target().is_some() || !intersect_objects(hook.objects(), &still_used).is_empty()
         });
-        self.record.objects = held;
+        self.record.objects = still_used;
         Ok(())
     }
 
-    /// Ends the project's use of an object. Returns whether that has removed it. The caller holds [`acquire_hook_objects_file_lock`].
+    /// Ends the project's use of an object. Returns whether the object was removed as a result. The
+    /// caller must hold [`acquire_hook_objects_file_lock`].
     pub fn release_object(&self, object: &HookHostObjectId) -> Result<bool> {
         let ctx = &self.ctx;
         if let Some(shared) = to_network_bridge_or_tunnel(object) {
@@ -187,11 +195,10 @@ impl LockedProjectHooks {
             Some(HookHostObjectId::Peer { tunnel, address })
                 if !is_tunnel_used_by_engine(ctx, &tunnel)? =>
             {
-                let is_last = ctx
-                    .registry()?
-                    .tunnel(&tunnel)?
-                    .is_some_and(|it| it.encap.remote == Some(address) && it.peers.is_empty());
-                Ok(!is_last
+                let is_last_remote = ctx.registry()?.tunnel(&tunnel)?.is_some_and(|record| {
+                    record.encap.remote == Some(address) && record.peers.is_empty()
+                });
+                Ok(!is_last_remote
                     && netpipe_tenants::guarded_host_tunnel::delete_peer(ctx, &tunnel, address)?)
             }
             Some(HookHostObjectId::Vlans { bridge, port, ids })
@@ -221,7 +228,8 @@ impl LockedProjectHooks {
     }
 }
 
-/// The records of providers and of Docker's networks do not say which peers and VLANs of a tunnel they need.
+/// Returns whether a Compose provider or a Docker network uses the tunnel. Their records do not say
+/// which peers and VLANs they need, so none may be removed.
 fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
     let users = ObjectUsageReader::new(ctx)
         .read_usage(&NetworkBridgeOrTunnelName::Tunnel(tunnel.clone()))?
@@ -231,7 +239,8 @@ fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
         .any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
 }
 
-/// A port that loses its PVID gets the default one back, if it has never left that VLAN.
+/// Removes VLANs from a port. If the port loses its PVID and has never left the default VLAN, the
+/// default VLAN becomes its PVID again.
 fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
     let mut edits: VlanEdits = vlan::read_recorded_edits_of_port(ctx, bridge, port)?;
     let loses_pvid = edits.added.pvid.is_some_and(|id| ids.contains(id));

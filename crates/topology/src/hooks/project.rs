@@ -1,4 +1,5 @@
-//! A project's record of hooks under its lock, with the project's containers.
+//! A Compose project's hook record, held under the project's lock, together with the project's
+//! containers.
 
 use super::runs::does_run_supersede;
 use netpipe_base::Result;
@@ -11,19 +12,21 @@ use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
 use netpipe_sys::lock::{self, FileLock};
 
 pub(super) struct LockedProjectHooks {
-    /// Whatever is created with this context belongs to the project's hooks.
+    /// The context whose new objects belong to the project's hooks.
     pub ctx: Context,
     pub record: ProjectHooksRecord,
     pub containers: Vec<ProjectContainer>,
-    /// The attachments that have been created, changed or removed under the lock, for a rollback.
+    /// The attachments that have been created, changed or removed under the lock, kept for a
+    /// rollback.
     pub touched: Vec<AttachmentId>,
-    /// Those of them that are new.
+    /// The attachments in `touched` that were newly created.
     pub created: Vec<AttachmentId>,
     stored: Option<ProjectHooksRecord>,
     _lock: FileLock,
 }
 
-/// The part of a project's topology name that is the same on all hosts. A hash tells long names apart.
+/// Returns the part of a project's topology name that is the same on all hosts. A long project name
+/// is truncated, with a hash to keep it unique.
 fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
     let name = project.as_str();
     if name.len() <= 40 {
@@ -35,7 +38,8 @@ fn derive_topology_name_prefix(project: &ComposeName) -> Result<String> {
     ))
 }
 
-/// The hash tells the hosts of a shared network apart.
+/// Returns the topology name for a project's hooks on one host. The hash suffix distinguishes the
+/// hosts that share a network.
 fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
     let hash = IfName::with_hash_suffix("h", 4, &format!("{host} {project}"))?;
     format!("{}.{hash}", derive_topology_name_prefix(project)?).parse()
@@ -43,10 +47,10 @@ fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyNam
 
 fn is_topology_of_project(project: &ComposeName, topology: &TopologyName) -> bool {
     let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
-    derive_topology_name_prefix(project).is_ok_and(|own| stem == Some(&own))
+    derive_topology_name_prefix(project).is_ok_and(|prefix| stem == Some(&prefix))
 }
 
-/// The regular containers of each service.
+/// Returns the names of each service's containers, without one-off containers.
 pub(super) fn group_container_names_by_service(
     containers: &[ProjectContainer],
 ) -> ContainerNamesByService {
@@ -61,7 +65,7 @@ pub(super) fn group_container_names_by_service(
 }
 
 impl LockedProjectHooks {
-    /// Locks the project and reads its record, without asking the engine.
+    /// Locks the project and reads its record, without querying the container engine.
     pub fn lock_and_load(ctx: &Context, name: &ComposeName) -> Result<Self> {
         let lock = lock::acquire_exclusive(&ctx.state_dir, "hooks", name.as_str(), &ctx.interrupt)?;
         let stored = ctx.registry()?.find_hooks(name)?;
@@ -75,7 +79,8 @@ impl LockedProjectHooks {
             ),
         };
 
-        // From here on, targets are containers, even if a service has the same name.
+        // Clear the Compose services, so that targets name containers from here on, even if a
+        // service has the same name.
         let ctx = ctx.with_compose_services(ContainerNamesByService::new());
         Ok(Self {
             ctx: ctx.for_origin(RequestOrigin::Topology(record.topology.clone())),
@@ -100,30 +105,30 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Writes the record if it has changed, and deletes it if nothing is left.
+    /// Writes the record if it has changed, or deletes it if it has no hooks and no objects.
     pub fn save(&mut self) -> Result<()> {
         let is_empty = self.record.hooks.is_empty() && self.record.objects.is_empty();
-        let wanted = (!is_empty).then(|| self.record.clone());
-        if wanted == self.stored {
+        let new_record = (!is_empty).then(|| self.record.clone());
+        if new_record == self.stored {
             return Ok(());
         }
 
         let registry = self.ctx.registry()?;
-        match &wanted {
+        match &new_record {
             Some(record) => registry.upsert_record(self.stored.as_ref(), record)?,
             None => registry.delete_record(&self.record)?,
         }
-        self.stored = wanted;
+        self.stored = new_record;
         Ok(())
     }
 
     pub fn find_container(&self, target: &Target) -> Option<&ProjectContainer> {
         self.containers
             .iter()
-            .find(|it| matches!(target, Target::Container(name) if *name == it.name))
+            .find(|container| matches!(target, Target::Container(name) if *name == container.name))
     }
 
-    /// Whether a topology stands for this project, on any host.
+    /// Returns whether `topology` is the topology name of this project, on any host.
     pub fn is_same_project(&self, topology: &TopologyName) -> bool {
         is_topology_of_project(&self.record.project, topology)
     }
@@ -132,28 +137,26 @@ impl LockedProjectHooks {
         attachment.topology.as_ref() == Some(&self.record.topology)
     }
 
-    /// The attachments that belong to the project's hooks.
+    /// Returns the attachments that belong to the project's hooks.
     pub fn list_attachments(&self) -> Result<Vec<AttachmentRecord>> {
         let mut attachments = self.ctx.registry()?.attachments()?.records;
         attachments.retain(|attachment| self.owns_attachment(attachment));
         Ok(attachments)
     }
 
-    /// The other hooks whose effects the hook at `position` must leave alone.
+    /// Returns the other current hooks, whose effects the hook at `position` must not undo.
     pub fn list_other_current_hooks(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
         let run = &self.record.hooks[position].run;
-        let others = self
-            .record
+        self.record
             .hooks
             .iter()
             .enumerate()
-            .filter(move |(other, _)| *other != position);
-        others
+            .filter(move |(index, _)| *index != position)
             .map(|(_, hook)| hook)
             .filter(|hook| !hook.expired && !does_run_supersede(run, &hook.run, &self.containers))
     }
 
-    /// Has all hooks of an interface applied to it again.
+    /// Marks an interface as stale, so that all of its hooks are applied to it again.
     pub fn mark_link_stale(&mut self, owner: &AttachmentId) {
         for link in self
             .record
@@ -173,12 +176,15 @@ mod tests {
     #[test]
     fn a_topology_names_its_project_at_any_length() {
         for length in [1, 39, 40, 63] {
-            let [own, other]: [ComposeName; 2] =
-                ["1", "2"].map(|end| ("a".repeat(length) + end).parse().unwrap());
-            let topology = derive_topology_name("h1", &own).unwrap();
+            let [project, other_project]: [ComposeName; 2] =
+                ["1", "2"].map(|suffix| ("a".repeat(length) + suffix).parse().unwrap());
+            let topology = derive_topology_name("h1", &project).unwrap();
 
-            assert!(is_topology_of_project(&own, &topology), "{topology}");
-            assert!(!is_topology_of_project(&other, &topology), "{topology}");
+            assert!(is_topology_of_project(&project, &topology), "{topology}");
+            assert!(
+                !is_topology_of_project(&other_project, &topology),
+                "{topology}"
+            );
         }
     }
 }

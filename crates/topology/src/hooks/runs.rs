@@ -1,23 +1,25 @@
-//! Decides which hooks a sidecar's run replaces. No I/O.
+//! Decides which recorded hooks a new run of a sidecar replaces. Does no I/O.
 
 use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
-/// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
+/// Returns the sidecar's current run if an earlier hook has recorded it, and otherwise a new run
+/// with the next number.
 pub(super) fn current_or_next_sidecar_run(
     hooks: &[RecordedHook],
     sidecar: &OwnSidecarContainer,
 ) -> SidecarRun {
     let runs = || hooks.iter().map(|hook| &hook.run);
-    // `docker compose run` may end before its last hook, so it only adds to the latest run.
-    let is_same = |run: &&SidecarRun| {
+    // A `docker compose run` container may exit before its last hook, so it only adds to its
+    // service's latest run.
+    let is_current = |run: &&SidecarRun| {
         run.container == sidecar.id && run.started == sidecar.started
             || sidecar.is_one_off && run.service == sidecar.service
     };
 
     runs()
-        .filter(is_same)
+        .filter(is_current)
         .max_by_key(|run| run.number)
         .cloned()
         .unwrap_or_else(|| SidecarRun {
@@ -29,19 +31,23 @@ pub(super) fn current_or_next_sidecar_run(
         })
 }
 
-/// Whether a hook of `run` wins a conflict with a hook of `earlier`. A service without containers may be the
+/// Returns whether a hook of `run` wins a conflict with a hook of `earlier`. An earlier run of
+/// another service loses only if that service has no containers, because it may then be the
 /// sidecar's former name.
 pub(super) fn does_run_supersede(
     run: &SidecarRun,
     earlier: &SidecarRun,
     containers: &[ProjectContainer],
 ) -> bool {
-    let is_other_sidecar =
-        earlier.service != run.service && containers.iter().any(|it| it.service == earlier.service);
+    let is_other_sidecar = earlier.service != run.service
+        && containers
+            .iter()
+            .any(|container| container.service == earlier.service);
     earlier.number < run.number && !is_other_sidecar
 }
 
-/// Enters a hook into the list. Returns its position, and whether an equal hook was in effect.
+/// Adds a hook to the list, or updates the equal hook that the list already has. Returns the hook's
+/// position, and whether an equal hook was in effect.
 pub(super) fn upsert_hook_in_list(
     hooks: &mut Vec<RecordedHook>,
     run: &SidecarRun,
@@ -58,7 +64,8 @@ pub(super) fn upsert_hook_in_list(
         return (hooks.len() - 1, false);
     };
 
-    // The order decides the names of a new container's interfaces, so it changes only if the file's order has.
+    // The order of hooks determines the interface names of a new container, so move the hook only
+    // if the Compose file's order has changed.
     let last_of_run = hooks.iter().rposition(|hook| hook.run == *run).unwrap_or(0);
     let mut hook = hooks.remove(position);
     let position = if hook.run == *run {
@@ -66,15 +73,17 @@ pub(super) fn upsert_hook_in_list(
     } else {
         position.max(last_of_run)
     };
+
     hook.run = run.clone();
-    // Another hook may have overwritten the effects of an expired one.
+    // An expired hook is not a repeat, because another hook may have overwritten its effects.
     let is_repeat = !std::mem::take(&mut hook.expired);
     hooks.insert(position, hook);
     (position, is_repeat)
 }
 
-/// The services under which a sidecar has run before it was renamed. They have no container, as a second sidecar has
-/// after a prune, but their hooks are about the same targets or objects.
+/// Returns the service names under which the sidecar ran before it was renamed. Like a second
+/// sidecar after a prune, such a service has no container, but unlike it has hooks for the same
+/// targets or objects as this run.
 fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,
@@ -87,13 +96,14 @@ fn old_service_names_of_renamed_sidecar(
         })
     };
 
-    let replaced = hooks
+    hooks
         .iter()
-        .filter(|hook| does_run_supersede(run, &hook.run, containers) && has_successor(hook));
-    replaced.map(|hook| hook.run.service.clone()).collect()
+        .filter(|hook| does_run_supersede(run, &hook.run, containers) && has_successor(hook))
+        .map(|hook| hook.run.service.clone())
+        .collect()
 }
 
-/// Marks the hooks that a complete `run` has not repeated.
+/// Marks as expired the sidecar's earlier hooks that the completed `run` has not repeated.
 pub(super) fn mark_unrepeated_hooks_expired(
     hooks: &mut [RecordedHook],
     run: &SidecarRun,
@@ -106,13 +116,14 @@ pub(super) fn mark_unrepeated_hooks_expired(
         (hook.run.service == run.service || services.contains(&hook.run.service))
             && hook.run != *run
     }) {
-        let is_of_replica = hook.run.container != run.container
+        let is_from_running_replica = hook.run.container != run.container
             && containers
                 .iter()
-                .any(|it| it.id == hook.run.container && it.is_running);
-        // Other tools than Compose recreate a container with the same definition, and run no hooks.
+                .any(|container| container.id == hook.run.container && container.is_running);
+        // A run without hooks counts as an edit only if the definition changed: tools other than
+        // Compose recreate a container without running its hooks.
         let is_edited = has_hooks || hook.run.config_hash != run.config_hash;
-        hook.expired |= is_edited && !is_of_replica;
+        hook.expired |= is_edited && !is_from_running_replica;
     }
 }
 
@@ -135,7 +146,8 @@ mod tests {
         }
     }
 
-    /// Runs a hook for each letter, and returns the list with the expired hooks in capitals.
+    /// Runs one hook per letter, and returns the letters of the resulting list, with expired hooks
+    /// in upper case.
     fn run_hooks(hooks: &mut Vec<RecordedHook>, run: &SidecarRun, letters: &str) -> String {
         for letter in letters.chars() {
             upsert_hook_in_list(
@@ -152,8 +164,8 @@ mod tests {
         mark_unrepeated_hooks_expired(hooks, run, &[]);
 
         let describe = |hook: &RecordedHook| match &hook.request {
-            HookCommand::Host { words, .. } if hook.expired => words[0].to_uppercase(),
-            HookCommand::Host { words, .. } => words[0].clone(),
+            HookCommand::Host { words: args, .. } if hook.expired => args[0].to_uppercase(),
+            HookCommand::Host { words: args, .. } => args[0].clone(),
             _ => String::new(),
         };
         hooks.iter().map(describe).collect()

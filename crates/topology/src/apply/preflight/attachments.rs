@@ -1,4 +1,5 @@
-//! Checks a file's attachments against their served networks, and their ports against all others.
+//! Checks a file's attachments against their managed networks, and their published ports against
+//! all other ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,52 +21,61 @@ use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, Topology};
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
 
-/// An attachment of the file, and its record.
+/// An attachment from the file, with its request and its existing record, if any.
 struct RequestedAttachment<'s> {
     item: &'s AttachmentItem,
     request: AttachRequest,
     record: Option<&'s AttachmentRecord>,
-    /// The service that its ports belong to.
+    /// The service that the attachment's published ports belong to, if any.
     service: Option<ServiceId>,
 }
 
 pub(super) fn check_networks_and_ports(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
+    to_prune: &PruneSet,
     problems: &mut FileProblems,
 ) -> Result<()> {
-    let all = list_requested_attachments(host_records, problems);
-    let holders = list_remaining_port_owners(host_records, leaving, &all)?;
+    let requested = list_requested_attachments(host_records, problems);
+    let port_owners = list_remaining_port_owners(host_records, to_prune, &requested)?;
     let networks = host_records.networks_after_apply();
-    let coming = collect_bridge_tunnel_and_nat_ips(host_records.topology);
-    let mut earlier: Vec<&RequestedAttachment<'_>> = Vec::new();
-    for one in &all {
-        let checked = check_request_fits_network(host_records.ctx, &one.request, &networks)
-            .and_then(|()| reject_duplicate_ports(one, &earlier))
-            .and_then(|()| reject_ports_in_use(host_records, one, &holders, &coming));
-        problems.ok_or_add(one.item.spot, &one.item.path, checked);
-        earlier.extend((!one.request.publish.is_empty()).then_some(one));
+    let future_host_ips = collect_bridge_tunnel_and_nat_ips(host_records.topology);
+
+    let mut earlier_publishers: Vec<&RequestedAttachment<'_>> = Vec::new();
+    for attachment in &requested {
+        let result = check_request_fits_network(host_records.ctx, &attachment.request, &networks)
+            .and_then(|()| reject_duplicate_ports(attachment, &earlier_publishers))
+            .and_then(|()| {
+                reject_ports_in_use(host_records, attachment, &port_owners, &future_host_ips)
+            });
+        problems.ok_or_add(attachment.item.spot, &attachment.item.path, result);
+        if !attachment.request.publish.is_empty() {
+            earlier_publishers.push(attachment);
+        }
     }
     Ok(())
 }
 
-/// In the order of the file. One whose link is missing fails with its target, and is left out here.
+/// Returns the file's attachments in file order, and adds their usage errors to `problems`. An
+/// attachment whose link is missing is skipped here, because it fails later together with its
+/// target.
 fn list_requested_attachments<'s>(
     host_records: &'s HostRecordsSnapshot<'_>,
     problems: &mut FileProblems,
 ) -> Vec<RequestedAttachment<'s>> {
-    let mut all = Vec::new();
+    let mut requested = Vec::new();
     let networks = host_records.networks_after_apply();
     let tenant_of = |request: &AttachRequest| {
-        let mut all = networks.iter();
-        let (_, spec) = all.find(|(name, _)| Some(name) == request.network.as_ref())?;
+        let (_, spec) = networks
+            .iter()
+            .find(|(name, _)| Some(name) == request.network.as_ref())?;
         spec.tenant.clone()
     };
+
     for (target, items) in group_by_target(host_records.topology) {
         let name = host_records
             .ctx
             .resolve_target(&target, None)
-            .map_or(target, |place| place.target);
+            .map_or(target, |resolved_target| resolved_target.target);
         let records = host_records
             .attachments
             .get(&name)
@@ -74,16 +84,17 @@ fn list_requested_attachments<'s>(
             .iter()
             .map(|item| file_item_to_attach_request(host_records, item))
             .collect();
-        let pairs = match_requests_to_records(host_records, &requests, records);
-        for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
-            let record = at.and_then(|at| records.get(at));
+        let record_indexes = match_requests_to_records(host_records, &requests, records);
+
+        for ((request, index), item) in requests.into_iter().zip(record_indexes).zip(items) {
+            let record = index.and_then(|index| records.get(index));
             match request {
                 Ok(mut request) => {
                     if let Some(record) = record {
                         request.config.services =
                             attachment_plan::desired_services(host_records, &request, record);
                     }
-                    all.push(RequestedAttachment {
+                    requested.push(RequestedAttachment {
                         item,
                         service: publish::choose_service_owning_ports(
                             &request,
@@ -101,55 +112,71 @@ fn list_requested_attachments<'s>(
             }
         }
     }
-    all.sort_by_key(|one| one.item.spot);
-    all
+
+    requested.sort_by_key(|attachment| attachment.item.spot);
+    requested
 }
 
-/// The attachments that keep their ports. One that the file makes anew has only those of the file.
+/// Returns the existing attachments that keep their published ports. An attachment that the file
+/// replaces is omitted, because it will have only the file's ports.
 fn list_remaining_port_owners(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
-    all: &[RequestedAttachment<'_>],
+    to_prune: &PruneSet,
+    requested: &[RequestedAttachment<'_>],
 ) -> Result<Vec<AttachmentRecord>> {
-    let is_remade = |one: &&RequestedAttachment<'_>| {
-        one.record.is_some_and(|it| {
-            attachment_plan::will_overwrite_conflicting_settings(host_records, &one.request, it)
+    let is_replaced = |attachment: &&RequestedAttachment<'_>| {
+        attachment.record.is_some_and(|record| {
+            attachment_plan::will_overwrite_conflicting_settings(
+                host_records,
+                &attachment.request,
+                record,
+            )
         })
     };
-    let remade: Vec<_> = all
+    let replaced: Vec<_> = requested
         .iter()
-        .filter(is_remade)
-        .filter_map(|one| one.record)
+        .filter(is_replaced)
+        .filter_map(|attachment| attachment.record)
         .collect();
-    let mut holders = Vec::new();
+
+    let mut port_owners = Vec::new();
     for record in host_records
         .ctx
         .registry()?
         .attachments_publishing_ports()?
     {
-        let goes = leaving.will_detach(&record.owner)
-            || remade.iter().any(|one| one.owner == record.owner);
-        // An attach frees what a crash or a removed container has left.
-        if !goes
+        let loses_ports = to_prune.will_detach(&record.owner)
+            || replaced
+                .iter()
+                .any(|attachment| attachment.owner == record.owner);
+        // Also skip ports left by a crash or by a removed container, because an attach frees those
+        // ports.
+        if !loses_ports
             && !record.is_unfinished()
             && !address::is_owner_gone(host_records.ctx, &record.owner)?
         {
-            holders.push(record);
+            port_owners.push(record);
         }
     }
-    Ok(holders)
+    Ok(port_owners)
 }
 
-/// The addresses that the file gives the host.
+/// Returns the addresses that the file's bridges, tunnels and NAT gateways give the host.
 fn collect_bridge_tunnel_and_nat_ips(topology: &Topology) -> BTreeSet<IpAddr> {
-    let bridges = topology.bridges.iter().flat_map(|one| &one.addresses);
-    let tunnels = topology.tunnels.iter().flat_map(|one| &one.spec.addresses);
+    let bridges = topology.bridges.iter().flat_map(|item| &item.addresses);
+    let tunnels = topology
+        .tunnels
+        .iter()
+        .flat_map(|item| &item.spec.addresses);
     let links = bridges.copied().chain(tunnels.map(|address| address.ip));
-    let specs = topology.networks.iter().map(|one| &one.request.spec);
+    let specs = topology.networks.iter().map(|item| &item.request.spec);
     let gateways = specs
         .filter(|spec| spec.nat)
         .flat_map(|spec| &spec.gateways);
-    links.map(|own| own.ip()).chain(gateways.copied()).collect()
+    links
+        .map(|address| address.ip())
+        .chain(gateways.copied())
+        .collect()
 }
 
 fn check_request_fits_network(
@@ -165,39 +192,48 @@ fn check_request_fits_network(
                 .ok()
         }
     };
+
     match networks
         .iter()
-        .find(|(known, _)| Some(known) == name.as_ref())
+        .find(|(network_name, _)| Some(network_name) == name.as_ref())
     {
-        // It has a mistake of its own.
+        // Skip a managed network that could not be completed: its own error has already been
+        // reported.
         Some((_, spec)) if spec.is_managed() && spec.gateways.is_empty() => Ok(()),
-        found => {
-            let network = found.map(|(name, spec)| (name, spec));
+        entry => {
+            let network = entry.map(|(name, spec)| (name, spec));
             managed_network::check_request_fits_network(request, network)?;
             access::validate::validate_access_lists(ctx, &request.access_lists(), network)?;
-            let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
+            let static_ips = Vec::from_iter(request.static_addresses().map(|address| address.ip));
             services::allocate::check_services_can_be_allocated(
                 ctx,
                 &request.services,
                 network,
-                &own,
+                &static_ips,
             )
         }
     }
 }
 
 fn reject_duplicate_ports(
-    asked: &RequestedAttachment<'_>,
+    attachment: &RequestedAttachment<'_>,
     earlier: &[&RequestedAttachment<'_>],
 ) -> Result<()> {
-    for one in &asked.request.publish {
+    for mapping in &attachment.request.publish {
         for other in earlier {
-            let theirs = other.request.publish.iter();
-            let mut unshared = theirs.filter(|it| {
-                !may_share_host_port(one, asked.service.as_ref(), it, other.service.as_ref())
+            let other_ports = other.request.publish.iter();
+            let mut unshared = other_ports.filter(|other_mapping| {
+                !may_share_host_port(
+                    mapping,
+                    attachment.service.as_ref(),
+                    other_mapping,
+                    other.service.as_ref(),
+                )
             });
-            if let Some(port) = unshared.find_map(|it| it.conflicting_host_port(one)) {
-                let protocol = one.protocol;
+            if let Some(port) =
+                unshared.find_map(|other_mapping| other_mapping.conflicting_host_port(mapping))
+            {
+                let protocol = mapping.protocol;
                 let path = &other.item.path;
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} is published by {path} already"
@@ -211,26 +247,33 @@ fn reject_duplicate_ports(
 
 fn reject_ports_in_use(
     host_records: &HostRecordsSnapshot<'_>,
-    one: &RequestedAttachment<'_>,
-    holders: &[AttachmentRecord],
-    coming: &BTreeSet<IpAddr>,
+    attachment: &RequestedAttachment<'_>,
+    port_owners: &[AttachmentRecord],
+    future_host_ips: &BTreeSet<IpAddr>,
 ) -> Result<()> {
-    let mut ports = one.request.publish.clone();
-    let service = one.service.as_ref();
+    let mut ports = attachment.request.publish.clone();
+    let service = attachment.service.as_ref();
     fabric_port::validate_fabric_ports(&ports, service)?;
-    let known = one
+
+    let same_service_record = attachment
         .record
-        .filter(|own| own.published_ports_service_id() == one.service);
-    ports.retain(|port| !known.is_some_and(|own| own.publish.contains(port)));
-    let others = holders.iter();
+        .filter(|record| record.published_ports_service_id() == attachment.service);
+    ports.retain(|port| !same_service_record.is_some_and(|record| record.publish.contains(port)));
+
+    let all_owners = port_owners.iter();
     publish::reject_ports_of_other_attachments(
         host_records.ctx,
         &ports,
         service,
-        others.filter(|it| one.record.is_none_or(|own| own.owner != it.owner)),
+        all_owners.filter(|port_owner| {
+            attachment
+                .record
+                .is_none_or(|record| record.owner != port_owner.owner)
+        }),
     )?;
+
     let mut ports =
         fabric_port::check_ports_against_other_hosts(host_records.ctx, &ports, service)?;
-    ports.retain(|port| port.address.is_none_or(|ip| !coming.contains(&ip)));
+    ports.retain(|port| port.address.is_none_or(|ip| !future_host_ips.contains(&ip)));
     publish::check_host_ip_and_port_available(host_records.ctx, &ports)
 }

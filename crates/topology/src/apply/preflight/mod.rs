@@ -1,6 +1,6 @@
-//! Settles a file on this host before anything changes: makes the choices that it leaves to netpipe, and finds
-//! its conflicts over subnets, VLANs and ports. The checks are those of the commands, against the records as the
-//! file will have left them.
+//! Resolves and validates a file for this host before anything changes. Makes the choices that the
+//! file leaves to netpipe, and finds conflicts over subnets, VLANs and ports. The checks are the
+//! same as the commands', run against the records as they will be after the file is applied.
 
 mod attachments;
 mod networks;
@@ -13,7 +13,8 @@ use netpipe_spec::topology::{AttachmentItem, FileProblems, NetworkItem};
 use netpipe_spec::{IfName, LinkArg, TargetArg, Topology};
 use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
-/// A topology with the kernel's names of links, whose networks leave nothing open.
+/// A topology whose links have their primary names, and whose networks have all subnets, gateways
+/// and VLANs chosen.
 #[derive(Debug)]
 pub struct ResolvedTopology(pub(super) Topology);
 
@@ -22,16 +23,17 @@ impl ResolvedTopology {
         &self.0
     }
 
-    /// The number of its attachments.
+    /// Returns the number of attachments in the topology.
     pub fn attachment_count(&self) -> usize {
         self.0.attachments.len()
     }
 }
 
-/// Returns the settled topology, or its mistakes.
+/// Resolves a topology for this host. Returns the resolved topology, or the problems in the file as
+/// the inner error.
 ///
 /// # Errors
-/// If store or kernel do not answer, or the options do not fit the file.
+/// Fails if the store or the kernel cannot be read, or if the options do not fit the file.
 pub fn resolve_and_validate(
     ctx: &Context,
     topology: Topology,
@@ -39,29 +41,40 @@ pub fn resolve_and_validate(
 ) -> Result<Result<ResolvedTopology, FileProblems>> {
     require_name_for_prune(&topology, options)?;
     let ctx = &super::context_with_topology_as_owner(ctx, &topology);
+
     let mut topology = resolve_link_altnames(ctx, topology)?;
     for item in &mut topology.attachments {
         item.request.target = ctx.resolve_compose_service(&item.request.target)?;
     }
-    // An attachment that waits for its target means a container.
-    let all = topology.attachments.iter_mut();
-    for item in all.filter(|item| item.is_host_word && item.wait.is_none()) {
+
+    // Resolve the bare word `host`. An attachment with `wait` keeps it as a container's name,
+    // because only a container can be waited for.
+    let items = topology.attachments.iter_mut();
+    for item in items.filter(|item| item.is_host_word && item.wait.is_none()) {
         item.request.target = ctx.resolve_target_arg(&TargetArg::HostWord)?;
     }
+
     if no_managed_or_changed_network_involved(ctx, &topology)? {
         return Ok(Ok(ResolvedTopology(topology)));
     }
-    // The survey of the plan or of the apply repeats this one's warnings.
+
+    // Discard the warnings of these snapshots, because the plan or the apply reads the records
+    // again and repeats them.
     let warnings = ctx.take_warnings();
     let mut problems = FileProblems::default();
-    let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
-    let leaving = prune::select_objects_to_prune(&survey)?;
+
+    let host_records = HostRecordsSnapshot::read(ctx, &topology, options)?;
+    let to_prune = prune::select_objects_to_prune(&host_records)?;
     topology.networks =
-        networks::fill_in_subnets_vlans_and_gateways(&survey, &leaving, &mut problems);
-    let survey = HostRecordsSnapshot::read(ctx, &topology, options)?;
-    attachments::check_networks_and_ports(&survey, &leaving, &mut problems)?;
+        networks::fill_in_subnets_vlans_and_gateways(&host_records, &to_prune, &mut problems);
+    let host_records = HostRecordsSnapshot::read(ctx, &topology, options)?;
+    attachments::check_networks_and_ports(&host_records, &to_prune, &mut problems)?;
+
     let _ = ctx.take_warnings();
-    warnings.into_iter().for_each(|warning| ctx.warn(warning));
+    for warning in warnings {
+        ctx.warn(warning);
+    }
+
     ctx.interrupt.fail_if_interrupted()?;
     Ok(if problems.is_empty() {
         Ok(ResolvedTopology(topology))
@@ -70,20 +83,24 @@ pub fn resolve_and_validate(
     })
 }
 
-/// Whether there is nothing to choose, no served network to conflict with, and no network whose members must follow.
+/// Returns whether the preflight checks can be skipped: there is nothing to choose, no managed
+/// network to conflict with, and no network change that attachments must follow.
 fn no_managed_or_changed_network_involved(ctx: &Context, topology: &Topology) -> Result<bool> {
-    let is_open = |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
+    let needs_choices =
+        |item: &NetworkItem| item.request.spec.is_managed() || item.request.auto_vlan;
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
         !request.publish.is_empty()
             || request.metric.is_some()
             || !request.access_lists().is_empty()
             || !request.services.is_empty()
     };
-    if topology.networks.iter().any(is_open) || topology.attachments.iter().any(needs_gateway) {
+    if topology.networks.iter().any(needs_choices) || topology.attachments.iter().any(needs_gateway)
+    {
         return Ok(false);
     }
-    let known = ctx.registry()?.networks()?;
-    Ok(!known.iter().any(|(name, spec)| {
+
+    let registered = ctx.registry()?.networks()?;
+    Ok(!registered.iter().any(|(name, spec)| {
         let item = topology.networks.iter().find(|item| item.name == *name);
         spec.is_managed()
             || item.is_some_and(|item| change_affects_attachments(spec, &item.request.spec))
@@ -106,12 +123,13 @@ fn require_name_for_prune(topology: &Topology, options: &ApplyOptions) -> Result
     Ok(())
 }
 
-/// Replaces alternative link names with the kernel's names, which records use.
+/// Replaces alternative link names with the links' primary names, which records use.
 fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topology> {
     let links = links::list(&mut ctx.open_host_netlink()?)?;
-    links
-        .iter()
-        .for_each(|link| ctx.records.link_names.insert_link(link));
+    for link in &links {
+        ctx.records.link_names.insert_link(link);
+    }
+
     if links.iter().all(|link| link.other_names.is_empty()) {
         return Ok(topology);
     }
@@ -121,23 +139,26 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
     Ok(topology)
 }
 
-/// All names of host links in a file.
+/// Returns mutable references to all names of host links in a file.
 fn mut_refs_to_host_ifnames_in_file(topology: &mut Topology) -> Vec<&mut IfName> {
-    let mut all = Vec::new();
+    let mut names = Vec::new();
     let networks = topology.networks.iter_mut();
-    all.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));
+    names.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));
+
     for bridge in &mut topology.bridges {
-        all.push(&mut bridge.name);
-        all.extend(bridge.ports.iter_mut().map(|port| &mut port.name));
+        names.push(&mut bridge.name);
+        names.extend(bridge.ports.iter_mut().map(|port| &mut port.name));
     }
+
     let tunnels = topology.tunnels.iter_mut();
-    all.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
+    names.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
     let vlans = topology.vlans.iter_mut();
-    all.extend(vlans.flat_map(|item| [&mut item.bridge, &mut item.port]));
+    names.extend(vlans.flat_map(|item| [&mut item.bridge, &mut item.port]));
+
     for item in &mut topology.attachments {
         if let LinkArg::Link(link) = &mut item.link {
-            all.extend([&mut link.name, &mut item.request.link.name]);
+            names.extend([&mut link.name, &mut item.request.link.name]);
         }
     }
-    all
+    names
 }

@@ -1,4 +1,5 @@
-//! Completes a file's networks one after the other, each beside those before it.
+//! Fills in the subnets, VLANs and gateways of a file's networks one at a time, each taking the
+//! earlier networks into account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,34 +19,38 @@ use netpipe_tenants::ipam::{network, network_update, resolve_request};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
-/// The complete networks in the order in which they are applied: registered ones first, since they may give up
-/// what a new one needs. One with a mistake stays as it is.
+/// Returns the completed networks in the order in which they are applied. Registered networks come
+/// first, because they may release a subnet or VLAN that a new network needs. A network with an
+/// error is returned unchanged.
 pub(super) fn fill_in_subnets_vlans_and_gateways(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
+    to_prune: &PruneSet,
     problems: &mut FileProblems,
 ) -> Vec<NetworkItem> {
     let mut items = host_records.topology.networks.clone();
     copy_exit_to_tenant_specs(host_records, &mut items, problems);
     let is_new = |item: &NetworkItem| host_records.find_network(&item.name).is_none();
     items.sort_by_cached_key(|item| (is_applied_after_bridges(host_records, item), is_new(item)));
-    let mut all = host_records.networks.clone();
-    all.retain(|(name, _)| !leaving.is_network_removed_early(name));
-    all.extend(
+
+    let mut networks = host_records.networks.clone();
+    networks.retain(|(name, _)| !to_prune.is_network_removed_early(name));
+    networks.extend(
         items
             .iter()
             .filter(|item| is_new(item))
             .map(placeholder_record_for_network),
     );
+
     for item in &mut items {
         if is_new(item) {
-            all.retain(|(name, _)| *name != item.name);
+            networks.retain(|(name, _)| *name != item.name);
         }
-        let done = complete_and_check_spec(host_records, leaving, item, &all);
-        if let Some(spec) = problems.ok_or_add(item.spot, &format!("networks.{}", item.name), done)
+        let result = complete_and_check_spec(host_records, to_prune, item, &networks);
+        if let Some(spec) =
+            problems.ok_or_add(item.spot, &format!("networks.{}", item.name), result)
         {
-            all.retain(|(name, _)| *name != item.name);
-            all.push(spec_to_named_network_record(
+            networks.retain(|(name, _)| *name != item.name);
+            networks.push(spec_to_named_network_record(
                 item.name.clone(),
                 spec.clone(),
             ));
@@ -55,8 +60,8 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     items
 }
 
-/// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
-/// covers all networks that have it.
+/// Gives all networks of a tenant the exit that any of them specifies. A recorded exit that the
+/// file omits stays, unless pruning covers all networks that have that exit.
 fn copy_exit_to_tenant_specs(
     host_records: &HostRecordsSnapshot<'_>,
     items: &mut [NetworkItem],
@@ -77,9 +82,10 @@ fn copy_exit_to_tenant_specs(
             problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
         }
     }
+
     for (name, NetworkRecord { spec, topology, .. }) in &host_records.networks {
         let is_covered = host_records.options.prune != PruneMode::Settings
-            || items.iter().any(|it| it.name == *name);
+            || items.iter().any(|item| item.name == *name);
         if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
             && !(is_covered
                 && host_records
@@ -88,19 +94,26 @@ fn copy_exit_to_tenant_specs(
             exits.entry(tenant).or_insert(exit);
         }
     }
+
     for spec in items.iter_mut().map(|item| &mut item.request.spec) {
-        spec.exit = spec.tenant.as_ref().and_then(|it| exits.get(it)).cloned();
+        spec.exit = spec
+            .tenant
+            .as_ref()
+            .and_then(|tenant| exits.get(tenant))
+            .cloned();
     }
 }
 
-/// Whether an exit is a link or an address that the file has yet to give the host.
+/// Returns whether an exit is a link or an address that the file itself creates, and so may not
+/// exist on the host yet.
 fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) -> bool {
     let mut tunnels = topology.tunnels.iter();
     let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
-        let mut own = spec.subnets.iter();
-        spec.bridge.as_ref() == exit.link() || own.any(|it| exit.addresses().contains(&it.ip()))
+        let mut subnets = spec.subnets.iter();
+        spec.bridge.as_ref() == exit.link()
+            || subnets.any(|tunnel| exit.addresses().contains(&tunnel.ip()))
     };
-    tunnels.any(|it| Some(&it.spec.name) == exit.link())
+    tunnels.any(|tunnel| Some(&tunnel.spec.name) == exit.link())
         || link_ips_and_vlans_as_fake_networks(topology, false)
             .iter()
             .any(is_exit)
@@ -122,128 +135,154 @@ fn spec_to_named_network_record(name: NetworkName, spec: NetworkSpec) -> NamedNe
     (name, record)
 }
 
-/// Stands in for a later network, so that its subnets and its VLAN are not chosen for another.
+/// Returns a placeholder record for a network that is completed later, so that its subnets and VLAN
+/// are not chosen for another network.
 fn placeholder_record_for_network(item: &NetworkItem) -> NamedNetworkRecord {
-    let asked = &item.request.spec;
+    let requested = &item.request.spec;
     let spec = NetworkSpec {
-        bridge: asked.bridge.clone(),
-        vlan: asked.vlan,
-        subnets: asked.subnets.clone(),
+        bridge: requested.bridge.clone(),
+        vlan: requested.vlan,
+        subnets: requested.subnets.clone(),
         ..NetworkSpec::default()
     };
     spec_to_named_network_record(item.name.clone(), spec)
 }
 
-/// The same for the addresses and VLANs that the file's links will have.
+/// Returns placeholder network records for the addresses and, with `include_vlans`, the VLANs that
+/// the file's links will have, so that these are not chosen for a network.
 fn link_ips_and_vlans_as_fake_networks(
     topology: &Topology,
-    vlans: bool,
+    include_vlans: bool,
 ) -> Vec<NamedNetworkRecord> {
-    let bridges = topology.bridges.iter();
-    let bridges = bridges.map(|one| (&one.name, None, one.addresses.clone()));
-    let tunnels = topology.tunnels.iter().map(|one| {
-        let own = one.spec.addresses.iter().map(|address| address.ip);
-        let link = one.spec.bridge.as_ref().unwrap_or(&one.spec.name);
-        (link, one.spec.vlan.filter(|_| vlans), own.collect())
+    let bridges = topology
+        .bridges
+        .iter()
+        .map(|item| (&item.name, None, item.addresses.clone()));
+    let tunnels = topology.tunnels.iter().map(|item| {
+        let addresses = item.spec.addresses.iter().map(|address| address.ip);
+        let link = item.spec.bridge.as_ref().unwrap_or(&item.spec.name);
+        (
+            link,
+            item.spec.vlan.filter(|_| include_vlans),
+            addresses.collect(),
+        )
     });
-    let requests = topology.attachments.iter().map(|item| &item.request);
-    let ports = requests.filter(|request| vlans && request.vlan.is_some());
-    let ports = ports.map(|request| (&request.link.name, request.vlan));
-    let ports = ports.collect::<BTreeSet<_>>().into_iter();
-    let ports = ports.map(|(link, vlan)| (link, vlan, Vec::new()));
-    let all = bridges.chain(tunnels).chain(ports);
-    all.map(|(link, vlan, subnets)| {
-        let spec = NetworkSpec {
-            bridge: Some(link.clone()),
-            vlan,
-            subnets,
-            ..NetworkSpec::default()
-        };
-        spec_to_named_network_record(NetworkName::for_host_addresses(link), spec)
-    })
-    .collect()
+    let ports = topology
+        .attachments
+        .iter()
+        .map(|item| &item.request)
+        .filter(|request| include_vlans && request.vlan.is_some())
+        .map(|request| (&request.link.name, request.vlan))
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .map(|(link, vlan)| (link, vlan, Vec::new()));
+
+    bridges
+        .chain(tunnels)
+        .chain(ports)
+        .map(|(link, vlan, subnets)| {
+            let spec = NetworkSpec {
+                bridge: Some(link.clone()),
+                vlan,
+                subnets,
+                ..NetworkSpec::default()
+            };
+            spec_to_named_network_record(NetworkName::for_host_addresses(link), spec)
+        })
+        .collect()
 }
 
 fn complete_and_check_spec(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
+    to_prune: &PruneSet,
     item: &NetworkItem,
-    all: &[NamedNetworkRecord],
+    networks: &[NamedNetworkRecord],
 ) -> Result<NetworkSpec> {
     let ctx = host_records.ctx;
     let name = &item.name;
-    let known = host_records.find_network(&item.name);
+    let record = host_records.find_network(&item.name);
     let mut request = item.request.clone();
-    if known.is_none() && request.spec.is_managed() {
+    if record.is_none() && request.spec.is_managed() {
         use_bridge_ip_as_gateway_or_reject(host_records.topology, &mut request)?;
     }
-    let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
-    let spec = if is_open {
+
+    let needs_choices = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
+    let spec = if needs_choices {
         let links = link_ips_and_vlans_as_fake_networks(host_records.topology, request.auto_vlan);
-        resolve_request::complete_network_spec(ctx, name, request, &[all, &links].concat())?
+        resolve_request::complete_network_spec(ctx, name, request, &[networks, &links].concat())?
     } else {
-        resolve_request::complete_network_spec(ctx, name, request, all)?
+        resolve_request::complete_network_spec(ctx, name, request, networks)?
     };
-    // The addresses that pruning frees are still taken, so the operation itself has the last word.
-    let may_ask =
-        is_applied_after_bridges(host_records, item) && !leaving.will_detach_from_network(name);
-    let may_ask = may_ask
+
+    // Skip checks that depend on addresses that pruning has yet to free, or on an exit that the
+    // file has yet to create. The operation itself checks those cases later.
+    let can_check_now =
+        is_applied_after_bridges(host_records, item) && !to_prune.will_detach_from_network(name);
+    let can_check_now = can_check_now
         && !spec
             .exit
             .as_ref()
-            .is_some_and(|it| is_exit_link_or_ip_in_file(host_records.topology, it));
-    let wanted = with_kept_access_lists_and_excludes(host_records, known, &spec);
-    match known {
-        Some(known) if specs_match(ctx, &known.spec, &wanted) => {}
-        Some(known) if may_ask => {
-            check_ownership_allows_change(host_records, name, known, &wanted)?;
-            check_members_can_follow_edit(host_records, leaving, name, known, &wanted)?;
+            .is_some_and(|exit| is_exit_link_or_ip_in_file(host_records.topology, exit));
+
+    let desired = with_kept_access_lists_and_excludes(host_records, record, &spec);
+    match record {
+        Some(record) if specs_match(ctx, &record.spec, &desired) => {}
+        Some(record) if can_check_now => {
+            check_ownership_allows_change(host_records, name, record, &desired)?;
+            check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
         }
-        // Otherwise the file's own attachments would leave a network that then cannot follow them.
-        Some(known)
+        // Check the attachments now. Otherwise the file's own attachments would leave the network,
+        // and the network's change could then fail.
+        Some(record)
             if !is_applied_after_bridges(host_records, item)
-                && check_ownership_allows_change(host_records, name, known, &wanted).is_ok() =>
+                && check_ownership_allows_change(host_records, name, record, &desired).is_ok() =>
         {
-            check_members_can_follow_edit(host_records, leaving, name, known, &wanted)?;
+            check_members_can_follow_edit(host_records, to_prune, name, record, &desired)?;
         }
-        None if may_ask => network::validate_new_network(ctx, name, &spec)?,
+        None if can_check_now => network::validate_new_network(ctx, name, &spec)?,
         _ => {}
     }
     Ok(spec)
 }
 
-/// Refuses a change of a network that its members could not follow, apart from those that the file moves or prunes.
+/// Rejects a network change that the network's attachments could not follow. Attachments that the
+/// file moves or prunes are not considered.
 fn check_members_can_follow_edit(
     host_records: &HostRecordsSnapshot<'_>,
-    leaving: &PruneSet,
+    to_prune: &PruneSet,
     name: &NetworkName,
-    known: &NetworkRecord,
-    wanted: &NetworkSpec,
+    record: &NetworkRecord,
+    desired: &NetworkSpec,
 ) -> Result<()> {
     let ctx = host_records.ctx;
-    let mut moving = list_members_given_new_link_or_route(host_records, &known.spec, wanted);
+    let mut moved = list_members_given_new_link_or_route(host_records, &record.spec, desired);
     let owners = host_records
         .attachments
         .values()
         .flatten()
-        .map(|it| &it.owner);
-    moving.extend(owners.filter(|it| leaving.will_detach(it)).cloned());
-    let released = network_update::validate_network_change(ctx, name, known, wanted, &moving)?;
-    // A command easily omits a tenant that was only implied.
+        .map(|attachment| &attachment.owner);
+    moved.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
+    let released = network_update::validate_network_change(ctx, name, record, desired, &moved)?;
+
+    // With `--exact`, a user easily omits a tenant that was only implied, so protect networks that
+    // Docker uses.
     if host_records.options.prune == PruneMode::Settings {
-        network_update::reject_unmanaging_if_docker_uses(ctx, name, &known.spec, wanted)?;
+        network_update::reject_unmanaging_if_docker_uses(ctx, name, &record.spec, desired)?;
     }
 
-    // Pruning frees addresses, and so does a served network, whose stopped containers make way.
-    if moving.is_empty() && !known.spec.is_managed() {
+    // Skip the address checks if addresses may still be freed: by pruning, or by a managed network,
+    // which takes them from stopped containers.
+    if moved.is_empty() && !record.spec.is_managed() {
         ctx.registry()?
-            .require_addresses_in_subnets(name, wanted, &released)?;
-        network_update::reclaim_and_check_new_gateway_ips(ctx, name, &known.spec, wanted)?;
+            .require_addresses_in_subnets(name, desired, &released)?;
+        network_update::reclaim_and_check_new_gateway_ips(ctx, name, &record.spec, desired)?;
     }
     Ok(())
 }
 
-/// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.
+/// Treats the addresses of the file's bridges and tunnels as `network add` will once the host has
+/// them: a NAT network adopts its bridge's address as its gateway, and any other overlap is a
+/// conflict.
 fn use_bridge_ip_as_gateway_or_reject(
     topology: &Topology,
     request: &mut NetworkRequest,
@@ -252,19 +291,20 @@ fn use_bridge_ip_as_gateway_or_reject(
     for (_, NetworkRecord { spec: link, .. }) in
         link_ips_and_vlans_as_fake_networks(topology, false)
     {
-        for own in &link.subnets {
-            let Some((subnet, _)) = allocation::first_overlapping_subnets(&spec.subnets, &[*own])
+        for address in &link.subnets {
+            let Some((subnet, _)) =
+                allocation::first_overlapping_subnets(&spec.subnets, &[*address])
             else {
                 continue;
             };
-            if !spec.nat || spec.bridge != link.bridge || own.prefix() != subnet.prefix() {
+            if !spec.nat || spec.bridge != link.bridge || address.prefix() != subnet.prefix() {
                 return Err(Error::conflict(format!(
-                    "subnet {subnet} overlaps a network of the host, which gets the address {own} in this file"
+                    "subnet {subnet} overlaps a network of the host, which gets the address {address} in this file"
                 ))
                 .with_hint("specify another subnet, or none"));
             }
             if spec.gateway_for(subnet).is_none() {
-                spec.gateways.push(own.ip());
+                spec.gateways.push(address.ip());
             }
         }
     }
