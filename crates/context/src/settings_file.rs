@@ -1,4 +1,5 @@
-//! The host's file of settings: the global options by their names, and a member's in `[member]`.
+//! Reads the host's settings file, `netpipe.toml`. Top-level keys are named after the global
+//! command-line options. The `[member]` table holds the options of `netpipe kv serve`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,61 +19,67 @@ use netpipe_spec::options::{JsonOptionValue, SettableOptions as _};
 use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_store::server_flags::{FLAGS, FlagValueKind, find_flag_definition};
 
-/// Its path below a system's root.
+/// The path of the settings file, relative to the system root.
 pub const SETTINGS_FILE: &str = "etc/netpipe/netpipe.toml";
 
-/// The file of CDI devices below a system's root.
+/// The path of netpipe's CDI (Container Device Interface) spec file, relative to the system root.
 pub const CDI_SPEC_FILE: &str = "etc/cdi/netpipe.json";
 
-/// A symbolic link in the state directory to the file of devices that was set up for it.
+/// The name of a symlink in the state directory. The symlink points to the CDI spec file that
+/// `setup` wrote for that directory.
 pub const CDI_SPEC_SYMLINK: &str = "devices";
 
-/// The table with the options of `netpipe kv serve`.
+/// The name of the TOML table that holds the options of `netpipe kv serve`.
 pub const MEMBER_TOML_TABLE: &str = "member";
 
-/// The longest file that is read, in bytes.
+/// The maximum size of a settings file, in bytes. A longer file is refused.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// A member's options by their names in netpipe's help.
+/// Values of `netpipe kv serve` options, keyed by the option names shown in the help.
 pub type KvServeSettings = BTreeMap<&'static str, String>;
 
 #[derive(Debug, Clone, Default)]
 pub struct SettingsFile {
     pub path: PathBuf,
-    /// None if there is no file.
+    /// The contents of the settings file, or `None` if the file does not exist.
     pub text: Option<String>,
     pub options: HostGlobalOptions,
     pub member: Option<KvServeSettings>,
-    /// Where each option was found, as `FILE:LINE` or `FILE`.
+    /// Where each global option was set, as `FILE:LINE` or `FILE`, keyed by option name.
     pub places: BTreeMap<String, String>,
 }
 
-/// The root whose settings count. A state directory that `setup --root` has set up keeps to that root,
-/// because engines call hooks without the caller's variables.
+/// Returns the system root whose settings file applies: `NETPIPE_SETUP_ROOT`, else the root saved
+/// in the state directory, else `/`.
+///
+/// `setup --root` saves the root because container engines call hooks without the user's
+/// environment variables.
 pub fn resolve_setup_root(state_dir: Option<&Path>) -> PathBuf {
-    let given = std::env::var_os("NETPIPE_SETUP_ROOT").filter(|root| !root.is_empty());
-    let noted = || read_saved_setup_root(state_dir?);
-    let root = given.map(PathBuf::from).or_else(noted);
-    root.unwrap_or_else(|| "/".into())
+    std::env::var_os("NETPIPE_SETUP_ROOT")
+        .filter(|root| !root.is_empty())
+        .map(PathBuf::from)
+        .or_else(|| read_saved_setup_root(state_dir?))
+        .unwrap_or_else(|| "/".into())
 }
 
-/// The root below which a state directory was set up, while that is there.
+/// Returns the system root under which `setup` configured a state directory, or `None` if no root
+/// was saved or the root no longer has an `etc` directory.
 pub fn read_saved_setup_root(state_dir: &Path) -> Option<PathBuf> {
-    let devices = fs::read_link(state_dir.join(CDI_SPEC_SYMLINK)).ok()?;
-    let root = devices.ancestors().nth(3)?;
+    let cdi_spec_path = fs::read_link(state_dir.join(CDI_SPEC_SYMLINK)).ok()?;
+    let root = cdi_spec_path.ancestors().nth(3)?;
     root.join("etc").is_dir().then(|| root.to_owned())
 }
 
-/// Whether an option names a file or a directory.
+/// Returns whether an option's value is the path of a file or directory.
 pub fn is_path_option(key: &str) -> bool {
     ["-dir", "-file", "-cacert", "kv-cert", "kv-key"]
         .iter()
-        .any(|end| key.ends_with(end))
+        .any(|suffix| key.ends_with(suffix))
 }
 
 impl SettingsFile {
-    /// Reads the file. Without one, the options are those that the devices' hook has: releases that knew
-    /// no file kept them there.
+    /// Loads the settings file under `root`. If the file does not exist, takes the options from the
+    /// hook in the CDI spec, where older releases stored them.
     pub fn load_from_root(root: &Path) -> Result<Self> {
         let path = root.join(SETTINGS_FILE);
         match read_settings_text(&path)? {
@@ -81,26 +88,28 @@ impl SettingsFile {
         }
     }
 
-    fn from_cdi_spec(path: PathBuf, devices: &Path) -> Self {
+    fn from_cdi_spec(path: PathBuf, cdi_spec_path: &Path) -> Self {
         let mut file = Self {
             path,
             ..Self::default()
         };
-        let text = fs::read_to_string(devices).unwrap_or_default();
-        let words = parse_hook_command_in_cdi_spec(&text)
-            .map(|(_, words)| words)
+        let text = fs::read_to_string(cdi_spec_path).unwrap_or_default();
+        let hook_args = parse_hook_command_in_cdi_spec(&text)
+            .map(|(_, hook_args)| hook_args)
             .unwrap_or_default();
-        for pair in words.chunks_exact(2) {
+
+        for pair in hook_args.chunks_exact(2) {
             let key = pair[0].trim_start_matches('-');
             let value = pair[1].as_str();
             let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
             // A container may have the host's state directory at the default path.
-            let is_elsewhere = key == "state-dir" && !Path::new(value).exists();
-            if !is_default && !is_elsewhere && file.set_option(key, &value.into()).is_ok() {
-                let place = devices.display().to_string();
-                file.places.insert(key.into(), place);
+            let is_missing_state_dir = key == "state-dir" && !Path::new(value).exists();
+            if !is_default && !is_missing_state_dir && file.set_option(key, &value.into()).is_ok() {
+                let source = cdi_spec_path.display().to_string();
+                file.places.insert(key.into(), source);
             }
         }
+
         file
     }
 
@@ -110,70 +119,78 @@ impl SettingsFile {
             ..Self::default()
         };
         let shown_path = file.path.display().to_string();
-        let line = |at: Option<std::ops::Range<usize>>| {
-            let before = text.bytes().take(at.map_or(0, |span| span.start));
-            1 + before.filter(|byte| *byte == b'\n').count()
+        let line_of = |span: Option<std::ops::Range<usize>>| {
+            let preceding_bytes = text.bytes().take(span.map_or(0, |span| span.start));
+            1 + preceding_bytes.filter(|byte| *byte == b'\n').count()
         };
-        let refused = |error: Error, line: usize| {
-            let refused = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
-            let hints = error.hints().iter();
-            let refused = hints.fold(refused, |refused, hint| refused.with_hint(hint));
-            refused.with_hint("mend the file; nothing was changed")
+        let error_at_line = |error: Error, line: usize| {
+            let mut located_error = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
+            for hint in error.hints() {
+                located_error = located_error.with_hint(hint);
+            }
+            located_error.with_hint("mend the file; nothing was changed")
         };
+
         let document = Document::parse(text.as_str()).map_err(|error| {
-            let why = error.message().lines().collect::<Vec<_>>().join(", ");
-            refused(Error::usage(why), line(error.span()))
+            let message = error.message().lines().collect::<Vec<_>>().join(", ");
+            error_at_line(Error::usage(message), line_of(error.span()))
         })?;
-        let mut lines = BTreeMap::new();
+        let mut line_by_key = BTreeMap::new();
         for (key, item) in document.iter() {
-            let at = line(document.key(key).and_then(Key::span));
+            let line = line_of(document.key(key).and_then(Key::span));
             let Some(table) = item.as_table_like().filter(|_| key == MEMBER_TOML_TABLE) else {
-                let set = file
+                let result = file
                     .toml_item_to_json(key, item)
-                    .and_then(|it| file.set_option(key, &it));
-                set.map_err(|error| refused(error, at))?;
-                file.places.insert(key.into(), format!("{shown_path}:{at}"));
-                lines.insert(key, at);
+                    .and_then(|value| file.set_option(key, &value));
+                result.map_err(|error| error_at_line(error, line))?;
+                file.places
+                    .insert(key.into(), format!("{shown_path}:{line}"));
+                line_by_key.insert(key, line);
                 continue;
             };
+
             let mut member = KvServeSettings::new();
             for (key, item) in table.iter() {
                 let option = file
                     .toml_item_to_json(key, item)
-                    .and_then(|it| parse_kv_serve_option(key, &it));
-                let at = line(table.key(key).and_then(Key::span));
-                member.extend([option.map_err(|error| refused(error, at))?]);
+                    .and_then(|value| parse_kv_serve_option(key, &value));
+                let line = line_of(table.key(key).and_then(Key::span));
+                member.extend([option.map_err(|error| error_at_line(error, line))?]);
             }
             file.member = Some(member);
         }
-        for (key, at) in &lines {
-            if let Some(other) =
-                list_prerequisite_keys(key).find(|other| !lines.contains_key(other))
+
+        for (key, line) in &line_by_key {
+            if let Some(prerequisite) = list_prerequisite_keys(key)
+                .find(|prerequisite| !line_by_key.contains_key(prerequisite))
             {
-                return Err(refused(
-                    Error::usage(format!("`{key}` needs `{other}`")),
-                    *at,
+                return Err(error_at_line(
+                    Error::usage(format!("`{key}` needs `{prerequisite}`")),
+                    *line,
                 ));
             }
         }
+
         file.text = Some(text);
         Ok(file)
     }
 
-    /// A value as engines' options have it. A relative path begins at the file's directory, since
-    /// hooks and services run in other ones.
+    /// Converts a TOML value to the JSON form that engine options use. A relative path is resolved
+    /// against the settings file's directory, because hooks and services run in other working
+    /// directories.
     fn toml_item_to_json(&self, key: &str, item: &Item) -> Result<Value> {
         let directory = self.path.parent().unwrap_or(Path::new("/"));
-        let plain = |value: &toml_edit::Value| match value.as_str() {
+        let scalar_to_json = |value: &toml_edit::Value| match value.as_str() {
             Some(text) if is_path_option(key) && !text.is_empty() => {
                 directory.join(text).to_str().map(Value::from)
             }
             Some(text) => Some(text.into()),
             None => (value.as_integer().map(Value::from)).or(value.as_bool().map(Value::from)),
         };
+
         let value = match item.as_array() {
-            Some(all) => all.iter().map(plain).collect(),
-            None => item.as_value().and_then(plain),
+            Some(array) => array.iter().map(scalar_to_json).collect(),
+            None => item.as_value().and_then(scalar_to_json),
         };
         value.ok_or_else(|| {
             Error::usage(format!(
@@ -186,11 +203,12 @@ impl SettingsFile {
 
     fn set_option(&mut self, key: &str, value: &Value) -> Result<()> {
         let command = HostGlobalOptions::augment_args(Command::new("netpipe"));
-        let mut all = command.get_arguments();
-        let Some(arg) = all.find(|arg| arg.get_long() == Some(key)) else {
-            let known = command.get_arguments().filter_map(|arg| arg.get_long());
-            return Err(unknown_setting_error(key, known));
+        let mut args = command.get_arguments();
+        let Some(arg) = args.find(|arg| arg.get_long() == Some(key)) else {
+            let known_keys = command.get_arguments().filter_map(|arg| arg.get_long());
+            return Err(unknown_setting_error(key, known_keys));
         };
+
         self.options
             .set_option(arg, &mut JsonOptionValue { arg, key, value })?;
         match (key, value.as_str()) {
@@ -205,7 +223,7 @@ impl SettingsFile {
     }
 }
 
-/// The settings without which this one has no effect.
+/// Returns the keys that must also be set for `key` to have any effect.
 fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
     let partner = match key {
         "kv-cert" => Some("kv-key"),
@@ -219,88 +237,113 @@ fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
         .chain(partner)
 }
 
-fn unknown_setting_error<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Error {
+fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str>) -> Error {
     let error = Error::usage(format!(
         "there is no setting `{}`",
         escape_and_truncate(key)
     ));
-    match find_similar_name(key, known) {
-        Some(near) => error.with_hint(format!("did you mean `{near}`?")),
+    match find_similar_name(key, known_keys) {
+        Some(similar_key) => error.with_hint(format!("did you mean `{similar_key}`?")),
         None => error.with_hint("the settings have the names of the options, without the dashes"),
     }
 }
 
-/// An option of `netpipe kv serve` that may hold for every start of a member.
+/// Parses an entry of the `[member]` table into a `netpipe kv serve` option name and value. Refuses
+/// an option that must not apply at every start of the member.
 pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
     let flag = find_flag_definition(key)
         .ok_or_else(|| unknown_setting_error(key, FLAGS.iter().map(|flag| flag.display_name())))?;
-    let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
+    let value_to_text =
+        |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {
-        Value::Array(all) => all.iter().map(word).collect::<Vec<_>>().join(","),
-        value => word(value),
+        Value::Array(items) => items
+            .iter()
+            .map(value_to_text)
+            .collect::<Vec<_>>()
+            .join(","),
+        value => value_to_text(value),
     };
+
     if flag.kind == FlagValueKind::Switch && text.parse::<bool>().is_err() {
         return Err(Error::usage(format!("`{key}` is true or false")));
     }
     if flag.name == "force-new-cluster" && text == "true" {
-        let why = "`force-new-cluster` would drop the other members at every start";
+        let message = "`force-new-cluster` would drop the other members at every start";
         return Err(
-            Error::usage(why).with_hint("give it once: netpipe kv serve --force-new-cluster")
+            Error::usage(message).with_hint("give it once: netpipe kv serve --force-new-cluster")
         );
     }
+
     Ok((flag.display_name(), text))
 }
 
-/// The program and the options that a file of devices calls.
-pub fn parse_hook_command_in_cdi_spec(devices: &str) -> Option<(PathBuf, Vec<String>)> {
-    let known: Value = serde_json::from_str(devices).ok()?;
-    let hook = &known["devices"][0]["containerEdits"]["hooks"][0];
-    let words = hook["args"].as_array()?.iter().skip(2);
-    let options = words.filter_map(|word| Some(word.as_str()?.to_owned()));
+/// Returns the program and the options of the first hook in the text of a CDI spec.
+pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<String>)> {
+    let spec: Value = serde_json::from_str(spec_text).ok()?;
+    let hook = &spec["devices"][0]["containerEdits"]["hooks"][0];
+    let args = hook["args"].as_array()?.iter().skip(2);
+    let options = args.filter_map(|arg| Some(arg.as_str()?.to_owned()));
     Some((hook["path"].as_str()?.into(), options.collect()))
 }
 
 fn read_settings_text(path: &Path) -> Result<Option<String>> {
-    let name = path.display();
-    let cannot = || format!("cannot read `{name}`");
+    let shown_path = path.display();
+    let error_context = || format!("cannot read `{shown_path}`");
     let file = match fs::File::open(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(None);
         }
-        // Other users have state directories and stores of their own.
+        // Non-root users have their own state directories and stores, so they do not need a
+        // settings file that they cannot read.
         Err(error) if error.kind() == ErrorKind::PermissionDenied && !geteuid().is_root() => {
             return Ok(None);
         }
-        file => file.or_fail_with(cannot)?,
+        file => file.or_fail_with(error_context)?,
     };
-    let about = file.metadata().or_fail_with(cannot)?;
-    if about.is_file() && about.permissions().mode() & 0o002 != 0 {
-        let why = format!("`{name}` is refused, because everybody can write it");
-        return Err(Error::usage(why).with_hint(format!("read it, and then: chmod go-w {name}")));
+
+    let metadata = file.metadata().or_fail_with(error_context)?;
+    if metadata.is_file() && metadata.permissions().mode() & 0o002 != 0 {
+        let message = format!("`{shown_path}` is refused, because everybody can write it");
+        return Err(
+            Error::usage(message).with_hint(format!("read it, and then: chmod go-w {shown_path}"))
+        );
     }
-    let bytes = file::read_stream_truncated(file, MAX_FILE_BYTES + 1).or_fail_with(cannot)?;
+
+    let bytes =
+        file::read_stream_truncated(file, MAX_FILE_BYTES + 1).or_fail_with(error_context)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        let why = format!("`{name}` is longer than {} KiB", MAX_FILE_BYTES >> 10);
-        return Err(Error::usage(why));
+        let message = format!("`{shown_path}` is longer than {} KiB", MAX_FILE_BYTES >> 10);
+        return Err(Error::usage(message));
     }
+
     decode_text_with_bom(&bytes).map(Some).map_err(|line| {
-        Error::usage(format!("`{name}`, line {line}: this is not UTF-8"))
+        Error::usage(format!("`{shown_path}`, line {line}: this is not UTF-8"))
             .with_hint("save it as UTF-8")
     })
 }
 
-/// The text without its byte-order mark, or the line that is none.
+/// Decodes UTF-8, or UTF-16 with a byte-order mark, and strips the mark. On invalid UTF-8, returns
+/// the number of the offending line.
 fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
+        let units: Vec<u16> = bytes
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(to_code_unit)
+            .collect();
         Ok(String::from_utf16_lossy(&units))
     };
+
     match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => match str::from_utf8(rest) {
             Ok(text) => Ok(text.to_owned()),
-            Err(error) => Err(rest[..error.valid_up_to()].split(|it| *it == b'\n').count()),
+            Err(error) => Err(rest[..error.valid_up_to()]
+                .split(|byte| *byte == b'\n')
+                .count()),
         },
     }
 }
@@ -323,6 +366,7 @@ mod tests {
     fn the_keys_are_the_global_options() {
         let text = "kv = ['a:1', 'b:2']\r\nkv-cacert = 'tls/ca.crt'\r\nkv-timeout = 7\r\n";
         let file = parse(text).unwrap();
+
         let remote = file.options.remote.shared_store_config().unwrap().unwrap();
         assert_eq!(remote.access.endpoints.len(), 2);
         assert_eq!(remote.access.tls.ca, Some("/etc/n/tls/ca.crt".into()));
@@ -333,7 +377,7 @@ mod tests {
 
     #[test]
     fn a_mistake_is_refused_with_its_line() {
-        for (text, why) in [
+        for (text, expected) in [
             ("\nkv = https://a:1", "line 2: "),
             ("kv = 'a:1'\n\nkv = 'b:1'", "line 3: duplicate key"),
             (
@@ -381,7 +425,7 @@ mod tests {
         ] {
             let error = parse(text).unwrap_err();
             assert!(
-                error.starts_with(&format!("`/etc/n/n.toml`, {why}")),
+                error.starts_with(&format!("`/etc/n/n.toml`, {expected}")),
                 "{error}"
             );
         }
@@ -391,12 +435,16 @@ mod tests {
     fn a_member_has_the_options_of_kv_serve() {
         let text = "[member]\nlisten-client-urls = ['a', 'b']\ninsecure = true\nkey-file = 'k'";
         let member = parse(text).unwrap().member.unwrap();
-        let pairs: Vec<_> = member.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        let pairs: Vec<_> = member
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
         assert_eq!(
             pairs,
             ["insecure=true", "key-file=/etc/n/k", "listen-client=a,b"]
         );
-        for (text, why) in [
+
+        for (text, expected) in [
             (
                 "[member]\n\nnmae = 'a'",
                 "line 3: there is no setting `nmae`",
@@ -411,7 +459,7 @@ mod tests {
             ),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 

@@ -1,7 +1,7 @@
-//! The note of the range in which the host sees its tenants.
+//! Saves the address range that tenants' traffic is source-NATed to on its way to the host.
 //!
-//! It outlasts a reboot, because the firewall and the routes that decided it may come up after netpipe, and because
-//! the administrator's rules may name the range.
+//! The saved range survives a reboot. The firewall rules and routes that determined the choice may
+//! come up after netpipe, and the administrator's rules may refer to the range.
 
 use std::path::PathBuf;
 
@@ -9,8 +9,9 @@ use crate::Context;
 use netpipe_base::{Result, file};
 use netpipe_exec::dry_run;
 use netpipe_plan::router::tenant_snat_range::TenantSnatRange;
+use netpipe_sys::firewall::IpFamily;
 
-/// A symbolic link whose text is the range.
+/// Returns the path of the state file, a symlink whose target text is the SNAT range.
 pub fn state_file_path(ctx: &Context) -> PathBuf {
     ctx.state_dir.join("uplinks")
 }
@@ -23,7 +24,7 @@ pub fn read_saved(ctx: &Context) -> Option<TenantSnatRange> {
         .ok()
 }
 
-/// The range in use: the link-local one until another is chosen.
+/// Returns the saved SNAT range, or the default link-local range if none is saved.
 pub fn read_or_default(ctx: &Context) -> TenantSnatRange {
     read_saved(ctx).unwrap_or_default()
 }
@@ -32,7 +33,10 @@ pub fn save(ctx: &Context, range: TenantSnatRange) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
-    file::replace_symlink(&state_file_path(ctx), range.subnet(false).to_string())
+    file::replace_symlink(
+        &state_file_path(ctx),
+        range.subnet(IpFamily::V4).to_string(),
+    )
 }
 
 pub fn delete_saved(ctx: &Context) -> Result<()> {

@@ -1,4 +1,5 @@
-//! A store wrapper for dry runs: every change reports success, and none is made.
+//! A store wrapper for dry runs: reads pass through, and writes report success without changing
+//! anything.
 
 use netpipe_store::{
     Kv, KvResult, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision, Txn,
@@ -17,6 +18,7 @@ impl Kv for DryRunStore {
         if txn.compares.is_empty() && ops.all(|op| matches!(op, Op::Range(_))) {
             return self.0.txn(txn);
         }
+
         Ok(TxnResponse {
             succeeded: true,
             ..TxnResponse::default()

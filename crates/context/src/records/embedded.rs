@@ -1,9 +1,10 @@
-//! Opens the embedded store, and finds the name that the host has in it.
+//! Opens the embedded store, and determines the host's name in it.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use super::tracked_store::StoreOpenMode;
 use super::{RecordStore, local_copy};
 use netpipe_base::{Error, Result};
 use netpipe_registry::{host, keys};
@@ -16,15 +17,18 @@ impl RecordStore {
         self.check_embedded_store_allowed()?;
         let state_dir = &self.config.state_dir;
         if self.purpose.is_read_only() {
-            return self
-                .recover_and_wrap_store(Box::new(LocalKv::open_read_only(state_dir)), false);
+            return self.recover_and_wrap_store(
+                Box::new(LocalKv::open_read_only(state_dir)),
+                StoreOpenMode::ReadOnly,
+            );
         }
+
         let kv = LocalKv::open(state_dir)?;
         self.save_host_name();
-        self.recover_and_wrap_store(Box::new(kv), true)
+        self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite)
     }
 
-    /// Whether there is a store to read, without creating one.
+    /// Returns whether a store exists, without creating one.
     pub fn store_exists(&self) -> bool {
         self.is_shared() || self.config.state_dir.join(STORE_FILE_NAME).exists()
     }
@@ -35,26 +39,29 @@ impl RecordStore {
         if self.purpose.is_read_only() || self.kv.get().is_some() || !self.store_exists() {
             return;
         }
+
         if !self.is_shared()
             && self.check_embedded_store_allowed().is_ok()
             && let Ok(kv) = LocalKv::open(&self.config.state_dir)
         {
-            // Do not wait for the store's lock here; the first real use does.
+            // Do not wait for the store's lock here; the first real use waits instead.
             let kv = kv.with_lock_timeout(Duration::ZERO);
             self.save_host_name();
             if kv.get(b"/").is_ok()
                 && let Ok(kv) = self.recover_and_wrap_store(
                     Box::new(kv.with_lock_timeout(DEFAULT_LOCK_TIMEOUT)),
-                    true,
+                    StoreOpenMode::ReadWrite,
                 )
             {
                 let _ = self.kv.set(kv);
             }
         }
+
         let _ = (self.store_id(), self.boot_id());
     }
 
-    /// Refuses the embedded store if the host's records are in a shared one, unless it was asked for.
+    /// Fails if the embedded store would be used although the host's records are in a shared store,
+    /// unless the embedded store was requested explicitly.
     pub fn check_embedded_store_allowed(&self) -> Result<()> {
         if self.is_shared() || self.config.is_embedded {
             return Ok(());
@@ -62,7 +69,8 @@ impl RecordStore {
         reject_if_host_uses_shared_store(&self.config.state_dir)
     }
 
-    /// Without the saved name, the host's name can be inferred only while there are records.
+    /// Saves the host's name in the state directory. Without the saved name, it can be inferred
+    /// only while there are records.
     fn save_host_name(&self) {
         if self.config.saves_host_name
             && let Err(error) =
@@ -73,59 +81,73 @@ impl RecordStore {
     }
 }
 
-/// The host name that an embedded store's records use, or else the kernel's; and whether it is certain
-/// enough to be saved. The kernel's name may change, but records and link marks keep the first one.
+/// Returns the host name that the embedded store's records use, or else the kernel's host name, and
+/// whether the name is certain enough to be saved. The kernel's name may change, but records and
+/// owner marks keep the first name.
 pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
     if let Some(saved) = saved_hostname::read(state_dir) {
         return Ok((saved, true));
     }
-    let now = boot::read_hostname()?;
+
+    let kernel_name = boot::read_hostname()?;
     if !state_dir.join(STORE_FILE_NAME).exists() {
-        return Ok((now, true));
+        return Ok((kernel_name, true));
     }
-    // Earlier releases did not save the name.
-    let Ok(found) = host::list_host_names(&LocalKv::open_read_only(state_dir)) else {
-        // The store may only be locked for now. A real error is reported when it is used.
-        return Ok((now, false));
+
+    // Infer the name from the records, because earlier releases did not save it.
+    let Ok(recorded_names) = host::list_host_names(&LocalKv::open_read_only(state_dir)) else {
+        // The store may only be locked temporarily. A real error is reported when the store is
+        // used.
+        return Ok((kernel_name, false));
     };
-    let mut found = found.into_iter();
-    Ok(match (found.next(), found.next()) {
+    let mut recorded_names = recorded_names.into_iter();
+    Ok(match (recorded_names.next(), recorded_names.next()) {
         (Some(only), None) => (only, true),
-        _ => (now, true),
+        _ => (kernel_name, true),
     })
 }
 
-/// Fails if the host has used a shared store since it last used the embedded one. Both registries would
-/// have the same id, so each would take the other's links for its own orphans.
+/// Fails if the host has used a shared store since it last used the embedded store. Both stores
+/// would have the same ID, so each would treat the other's links as its own orphans.
 fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
     let Some((copy, members, host)) = local_copy::open_if_present(state_dir) else {
         return Ok(());
     };
-    // `kv take-back` has brought the records of the host's own member back.
+
+    // If the shared store was this host's own member, `kv take-back` has moved its records back to
+    // the embedded store.
     let socket = std::path::absolute(local_member::host_store_socket_path(state_dir)).ok();
-    let own = socket.and_then(|socket| MemberEndpointUrl::from_socket_path(&socket));
-    if own.is_some_and(|own| members.contains(&own.to_string())) {
+    let local_member_url = socket.and_then(|socket| MemberEndpointUrl::from_socket_path(&socket));
+    if local_member_url
+        .is_some_and(|local_member_url| members.contains(&local_member_url.to_string()))
+    {
         return Ok(());
     }
-    let has = |kv: &LocalKv, prefix: Vec<u8>| {
-        let found = kv.range(&RangeRequest::for_prefix(prefix).with_limit(1));
-        found.is_ok_and(|found| !found.kvs.is_empty())
+
+    let has_keys = |kv: &LocalKv, prefix: Vec<u8>| {
+        let response = kv.range(&RangeRequest::for_prefix(prefix).with_limit(1));
+        response.is_ok_and(|response| !response.kvs.is_empty())
     };
     let embedded = LocalKv::open_read_only(state_dir);
-    let written = |path: &Path| fs::metadata(path).and_then(|about| about.modified()).ok();
-    let is_in_use = || {
-        has(&embedded, keys::networks_prefix())
-            || host::list_host_names(&embedded).is_ok_and(|all| !all.is_empty())
+    let modified_at = |path: &Path| {
+        fs::metadata(path)
+            .and_then(|metadata| metadata.modified())
+            .ok()
     };
-    let is_newer = written(&state_dir.join(STORE_FILE_NAME)) > written(copy.path());
-    let only_visited = || {
+    let is_in_use = || {
+        has_keys(&embedded, keys::networks_prefix())
+            || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())
+    };
+    let is_newer = modified_at(&state_dir.join(STORE_FILE_NAME)) > modified_at(copy.path());
+    let copy_has_no_records = || {
         !keys::host_record_prefixes(&host)
             .into_iter()
-            .any(|key| has(&copy, key))
+            .any(|prefix| has_keys(&copy, prefix))
     };
-    if (is_newer || only_visited()) && is_in_use() {
+    if (is_newer || copy_has_no_records()) && is_in_use() {
         return Ok(());
     }
+
     let members = members.join(",");
     Err(Error::usage(format!(
         "this host has its records in the shared store at {members}, which no setting names"

@@ -1,7 +1,8 @@
-//! Asks the agents of other hosts through the shared store, which is the only thing that all hosts can reach.
+//! Queries the agents of other hosts through the shared store, which is the only service that all
+//! hosts can reach.
 //!
-//! Each host has one key for its question and one for its answer on each [`HostQueryKind`], and all expire. Nothing is
-//! written unless somebody asks.
+//! Each host has one key for its query, and one key for its response to each [`HostQueryKind`]. All
+//! these keys expire, and nothing is written unless a host sends a query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -16,13 +17,13 @@ use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_store::{KeyRange, KvCache, KvCacheEvent, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
-/// How long the store and the answers are waited for.
+/// How long to wait for the store, and then for the responses.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How soon a signal ends that wait.
+/// How often the wait for responses checks for a signal.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The lifetime of the keys, in seconds.
+/// The lifetime of the query and response keys.
 const KEY_TTL_SECS: i64 = 15;
 
 #[derive(
@@ -33,11 +34,12 @@ pub enum HostQueryKind {
     /// The traffic that the access lists have denied.
     #[default]
     Denied,
-    /// The connections of the backends, and the ports that are taken.
+    /// The backends' connection counts, and the port conflicts.
     Services,
-    /// The same, after a drained host has closed the connections that its drain waits for.
+    /// Like `Services`, but the drained host first closes the connections that its drain is waiting
+    /// for.
     Close,
-    /// The problems that the host finds on itself.
+    /// The results of the host's own health checks.
     Health,
 }
 
@@ -51,7 +53,8 @@ impl HostQueryKind {
         }
     }
 
-    /// A list of services is of use without a host's answer, so it waits less.
+    /// Returns how long to wait for responses. The wait for `Services` is shorter, because the list
+    /// of services is useful without them.
     fn response_timeout(self) -> Duration {
         match self {
             Self::Denied | Self::Close | Self::Health => QUERY_TIMEOUT,
@@ -65,31 +68,34 @@ struct HostQuery {
     version: u32,
     #[serde(default)]
     subject: HostQueryKind,
-    /// The hosts that are to answer.
+    /// The hosts that should respond.
     hosts: BTreeSet<String>,
 }
 
-/// The subject of a key that was just written, if that is a question to this host.
+/// Decodes a key that was just written. Returns the kind of query if the key is a query addressed
+/// to `host`.
 pub fn decode_request_sent_to_this_host(
     host: &str,
     key: &[u8],
     value: &[u8],
 ) -> Option<HostQueryKind> {
-    let question =
-        keys::is_outgoing_host_query_key(key).then(|| decode::<HostQuery>(key, value))?;
-    let question = question.ok().filter(|it| it.hosts.contains(host));
-    question.map(|it| it.subject)
+    if !keys::is_outgoing_host_query_key(key) {
+        return None;
+    }
+
+    let query = decode::<HostQuery>(key, value).ok()?;
+    query.hosts.contains(host).then_some(query.subject)
 }
 
 enum ResponseWatchEvent {
-    /// The watch is in place, so no answer can be missed.
+    /// The watch is established, so no response can be missed.
     Listening,
     Answer(String, Vec<u8>),
 }
 
 impl RecordStore {
-    /// The answers of those of these hosts that give one in time. Any answer that is written from now on counts, so
-    /// one answer serves all who ask at the same time.
+    /// Sends a query to `hosts`, and returns the responses that arrive in time, by host. Any
+    /// response written from now on counts, so one response serves all concurrent queries.
     pub fn publish_query_and_wait(
         &self,
         subject: HostQueryKind,
@@ -99,7 +105,8 @@ impl RecordStore {
         self.publish_query_and_wait_unless_lost(subject, hosts, interrupt, &|_| false)
     }
 
-    /// The same, but a host is no longer waited for once it `is_lost`.
+    /// Like `publish_query_and_wait`, but stops waiting for a host once `is_lost` returns true for
+    /// it.
     pub fn publish_query_and_wait_unless_lost(
         &self,
         subject: HostQueryKind,
@@ -107,10 +114,14 @@ impl RecordStore {
         interrupt: &Interrupt,
         is_lost: &dyn Fn(&str) -> bool,
     ) -> Result<BTreeMap<String, Vec<u8>>> {
-        let mut answers = BTreeMap::new();
-        let Some(remote) = self.shared_store_config().filter(|_| !hosts.is_empty()) else {
-            return Ok(answers);
+        let mut responses = BTreeMap::new();
+        if hosts.is_empty() {
+            return Ok(responses);
+        }
+        let Some(remote) = self.shared_store_config() else {
+            return Ok(responses);
         };
+
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
@@ -118,53 +129,55 @@ impl RecordStore {
                 keys::all_hosts_marks_and_queries_prefix(),
             )],
         )?;
-        let awaited = hosts
+
+        let awaited: BTreeMap<_, _> = hosts
             .iter()
-            .map(|host| (subject.response_key(host), host.clone()));
-        let awaited = BTreeMap::from_iter(awaited);
-        let (tell, heard) = mpsc::channel();
+            .map(|host| (subject.response_key(host), host.clone()))
+            .collect();
+        let (sender, events) = mpsc::channel();
         cache.subscribe(move |change, _| match change {
-            KvCacheEvent::Listed => drop(tell.send(ResponseWatchEvent::Listening)),
+            KvCacheEvent::Listed => drop(sender.send(ResponseWatchEvent::Listening)),
             KvCacheEvent::Key { key, now, .. } => {
                 if let Some((host, value)) = awaited.get(key).zip(now) {
-                    let _ = tell.send(ResponseWatchEvent::Answer(host.clone(), value.to_vec()));
+                    let _ = sender.send(ResponseWatchEvent::Answer(host.clone(), value.to_vec()));
                 }
             }
             KvCacheEvent::Lost | KvCacheEvent::Resumed => {}
         });
-        let question = encode(&HostQuery {
+
+        let query = encode(&HostQuery {
             version: RECORD_VERSION,
             subject,
             hosts: hosts.clone(),
         })?;
-        let mut end = Instant::now() + QUERY_TIMEOUT;
-        let mut has_asked = false;
+        let mut deadline = Instant::now() + QUERY_TIMEOUT;
+        let mut is_sent = false;
         while hosts
             .iter()
-            .any(|it| !answers.contains_key(it) && !is_lost(it))
-            && Instant::now() < end
+            .any(|host| !responses.contains_key(host) && !is_lost(host))
+            && Instant::now() < deadline
         {
             interrupt.fail_if_interrupted()?;
-            match heard.recv_timeout(INTERRUPT_POLL_INTERVAL) {
-                Ok(ResponseWatchEvent::Listening) if !has_asked => {
+            match events.recv_timeout(INTERRUPT_POLL_INTERVAL) {
+                Ok(ResponseWatchEvent::Listening) if !is_sent => {
                     self.put_expiring_key(
                         keys::outgoing_host_query_key(&self.config.host),
-                        question.clone(),
+                        query.clone(),
                     )?;
-                    (end, has_asked) = (Instant::now() + subject.response_timeout(), true);
+                    (deadline, is_sent) = (Instant::now() + subject.response_timeout(), true);
                 }
-                Ok(ResponseWatchEvent::Answer(host, value)) => drop(answers.insert(host, value)),
+                Ok(ResponseWatchEvent::Answer(host, value)) => drop(responses.insert(host, value)),
                 _ => {}
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 
     pub fn publish_query_response(&self, subject: HostQueryKind, value: Vec<u8>) -> Result<()> {
         self.put_expiring_key(subject.response_key(&self.config.host), value)
     }
 
-    /// Writes a key that expires.
+    /// Writes a key that expires after `KEY_TTL_SECS`.
     fn put_expiring_key(&self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
         let kv = self.open_unjournaled_store()?;
         let lease = kv.lease_grant(KEY_TTL_SECS, 0)?.id;

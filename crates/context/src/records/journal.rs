@@ -1,10 +1,10 @@
-//! The journal: this host's records as it has written them since its boot.
+//! The journal: this host's records as the host has written them since boot.
 //!
 //! The file is in /run. So restoring a backup of the store or of the state directory does not roll it
 //! back, and a reboot removes it together with the links that it describes. It is never synced.
 //!
-//! The first line is the position: the revision of the host's last change. The second one is the
-//! [`JournalStoreIdentity`], and each further one a change.
+//! The first line is the position: the store revision of the host's last change. The second line is
+//! the [`JournalStoreIdentity`], and each further line is one change.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result};
@@ -22,7 +22,7 @@ use netpipe_store::{Op, Revision};
 
 const JOURNAL_DIR: &str = "/run/netpipe/journal";
 
-/// The position while the store is known to lack changes.
+/// The journal's position while the store is known to lack changes.
 pub const CHANGES_LOST_POSITION: Revision = Revision::MAX;
 
 const POSITION_DIGITS: usize = 20;
@@ -30,7 +30,8 @@ const POSITION_DIGITS: usize = 20;
 /// The maximum size of the first two lines, in bytes.
 const MAX_HEAD_BYTES: usize = 4096;
 
-/// The journal is rewritten when it has doubled, and grown by this many bytes.
+/// The journal is rewritten when it exceeds twice its size after the last rewrite by this many
+/// bytes.
 const REWRITE_SLACK_BYTES: u64 = 256 << 10;
 
 /// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
@@ -41,16 +42,18 @@ const MAX_KEPT_DELETIONS: usize = 1000;
 pub struct JournalStoreIdentity {
     pub boot: String,
     pub id: StoreId,
-    /// The prefix of a shared store; none for the embedded one.
+    /// The key prefix of a shared store, or `None` for the embedded store.
     pub prefix: Option<String>,
-    /// The first members of a shared store. It may be restored at other addresses.
+    /// The members that a shared store had at first. The store may since have been restored at
+    /// other addresses.
     pub members: Vec<String>,
-    /// The highest position that a store has lost in this boot.
+    /// The highest position that the store has lost in this boot.
     pub lost_at: Revision,
-    /// When the last loss was noticed, in seconds since 1970; 0 if there was none.
+    /// When the last loss was noticed, in seconds since the Unix epoch, or 0 if there was none.
     #[serde(default)]
     pub lost_when: u64,
-    /// The time of the last restore of a fabric that the host has given its records back to; 0 if there was none.
+    /// The time of the last fabric restore after which this host republished its records, or 0 if
+    /// there was none.
     #[serde(default)]
     pub restored: u64,
 }
@@ -64,13 +67,14 @@ impl JournalStoreIdentity {
 pub struct JournalRevisionAndStoreId {
     pub position: Revision,
     pub header: JournalStoreIdentity,
-    /// The bytes of the changes when it was last rewritten.
+    /// The size of the changes after the last rewrite, in bytes.
     base: u64,
 }
 
 impl JournalRevisionAndStoreId {
-    /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
-    /// is not in the journal yet. But while revisions are being reused, it may be another backup.
+    /// Returns whether the store lacks changes that the journal has. A store that is ahead usually
+    /// just has a change that is not journaled yet; but while revisions are being reused, it may be
+    /// another backup.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
         position < self.position
@@ -78,18 +82,18 @@ impl JournalRevisionAndStoreId {
             || store.restored_at() != self.header.restored
     }
 
-    /// Whether the store is reusing revisions that it had reached before a restore.
+    /// Returns whether the store is reusing revisions that it had already reached before a restore.
     pub fn store_reuses_revisions(&self) -> bool {
         self.position < self.header.lost_at
     }
 }
 
-/// A revision, a key and its new value.
+/// One change: its revision, its key, and the new value (`None` for a deletion).
 type JournalEntry<T> = (Revision, T, Option<T>);
 
 pub struct CommittedWritesJournal(File);
 
-/// Keeps other writers out until it is dropped.
+/// Excludes other writers of the journal until it is dropped.
 pub struct JournalLockGuard<'a>(&'a File);
 
 impl Drop for JournalLockGuard<'_> {
@@ -98,7 +102,8 @@ impl Drop for JournalLockGuard<'_> {
     }
 }
 
-/// Several state directories, host names and host namespaces may share one /run.
+/// Returns the journal's path. It is a digest of the arguments, because several state directories,
+/// host names and host namespaces may share one /run.
 pub fn committed_writes_file_path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
     let state_dir = std::path::absolute(state_dir).unwrap_or_default();
     let state_dir: PathBuf = state_dir.components().collect();
@@ -115,7 +120,7 @@ fn serialize_committed_write(
     value: Option<&[u8]>,
 ) -> Result<()> {
     let value = value.map(String::from_utf8_lossy);
-    // The line break comes first, so that a torn line spoils no other.
+    // Write the line break first, so that a torn line cannot corrupt the next line.
     text.push(b'\n');
     let change: JournalEntry<_> = (revision, String::from_utf8_lossy(key), value);
     Ok(serde_json::to_writer(text, &change)?)
@@ -149,21 +154,22 @@ impl CommittedWritesJournal {
         }
     }
 
-    /// None if the journal is empty, or is being rewritten.
+    /// Reads the position and header. Returns `None` if the journal is empty or being rewritten.
     pub fn read_head(&self) -> Option<JournalRevisionAndStoreId> {
         let mut text = [0; MAX_HEAD_BYTES];
         let length = self.0.read_at(&mut text, 0).ok()?;
         let mut lines = text[..length].split(|byte| *byte == b'\n');
         let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
-        let (header, base) = serde_json::from_slice(lines.next()?).ok()?;
+        let (header, rewritten_bytes) = serde_json::from_slice(lines.next()?).ok()?;
         Some(JournalRevisionAndStoreId {
             position,
             header,
-            base,
+            base: rewritten_bytes,
         })
     }
 
-    /// The same after a rewrite has ended. The caller does not hold the lock.
+    /// Reads the position and header, waiting for a rewrite to end if necessary. The caller must
+    /// not hold the lock.
     pub fn read_head_blocking(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_head()
             .or_else(|| self.lock().ok().and_then(|_lock| self.read_head()))
@@ -178,56 +184,63 @@ impl CommittedWritesJournal {
         self.0.write_all_at(digits.as_bytes(), 0)
     }
 
-    /// The records after all changes. Two processes may have appended in another order than the store's.
+    /// Returns the records that result from all changes. The highest revision of each key wins,
+    /// because two processes may have appended out of revision order.
     pub fn read_current_records(&self) -> Result<KeyValueMap> {
-        let all = self.read_latest_entry_per_key()?.into_iter();
-        Ok(all
+        Ok(self
+            .read_latest_entry_per_key()?
+            .into_iter()
             .filter_map(|(_, key, value)| Some((key, value?)))
             .collect())
     }
 
-    /// The last change of each key.
+    /// Returns the latest change of each key.
     pub fn read_latest_entry_per_key(&self) -> Result<Vec<JournalEntry<Vec<u8>>>> {
         let length = usize::try_from(self.file_size()?).unwrap_or_default();
         let mut text = vec![0; length];
         self.0.read_exact_at(&mut text, 0)?;
-        let lines = text.split(|byte| *byte == b'\n').skip(2);
-        let changes = lines.filter_map(|line| serde_json::from_slice(line).ok());
-        let mut changes: Vec<JournalEntry<String>> = changes.collect();
+
+        let mut changes: Vec<JournalEntry<String>> = text
+            .split(|byte| *byte == b'\n')
+            .skip(2)
+            .filter_map(|line| serde_json::from_slice(line).ok())
+            .collect();
         changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
         changes.dedup_by(|older, newer| older.1 == newer.1);
-        let bytes = |(revision, key, value): JournalEntry<String>| {
+
+        let to_bytes = |(revision, key, value): JournalEntry<String>| {
             (revision, key.into_bytes(), value.map(String::into_bytes))
         };
-        Ok(changes.into_iter().map(bytes).collect())
+        Ok(changes.into_iter().map(to_bytes).collect())
     }
 
-    /// Replaces all contents. The caller holds the lock.
+    /// Replaces all contents. The caller must hold the lock.
     pub fn replace_contents(
         &self,
         header: &JournalStoreIdentity,
         position: Revision,
         pairs: KeyValueMap,
     ) -> Result<()> {
-        let all = pairs.into_iter().map(|(key, value)| (0, key, Some(value)));
-        self.rewrite(header, position, all.collect())
+        let entries = pairs.into_iter().map(|(key, value)| (0, key, Some(value)));
+        self.rewrite(header, position, entries.collect())
     }
 
     fn rewrite(
         &self,
         header: &JournalStoreIdentity,
         position: Revision,
-        mut all: Vec<JournalEntry<Vec<u8>>>,
+        mut entries: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
         let mut changes = Vec::new();
         let mut deletions = 0;
-        all.sort_by_key(|(revision, ..)| -revision);
-        for (revision, key, value) in all {
+        entries.sort_by_key(|(revision, ..)| -revision);
+        for (revision, key, value) in entries {
             deletions += usize::from(value.is_none());
             if value.is_some() || deletions <= MAX_KEPT_DELETIONS {
                 serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
             }
         }
+
         let header = serde_json::to_string(&(header, changes.len()))?;
         let head = format!("{position:0POSITION_DIGITS$}\n{header}");
         self.0.set_len(0)?;
@@ -237,12 +250,13 @@ impl CommittedWritesJournal {
         written.inspect_err(|_| self.truncate())
     }
 
-    /// A journal that lacks a change would undo it, so the next command starts a new journal.
+    /// Empties the journal, so that the next command starts a new one. A journal that lacks a
+    /// change would later undo that change.
     pub fn truncate(&self) {
         let _ = self.0.set_len(0);
     }
 
-    /// Adds the changes of a transaction, which has brought the store to `position`.
+    /// Appends the changes of a transaction that has brought the store to `position`.
     pub fn append(
         &self,
         header: &JournalStoreIdentity,
@@ -262,6 +276,7 @@ impl CommittedWritesJournal {
                 Op::Range(_) | Op::Txn(_) => {}
             }
         }
+
         let _lock = self.lock()?;
         let Some(head) = self
             .read_head()
@@ -269,6 +284,7 @@ impl CommittedWritesJournal {
         else {
             return Ok(());
         };
+
         let end = self.file_size()?;
         let position = position.max(head.position);
         self.0.write_all_at(&text, end)?;
@@ -303,24 +319,30 @@ pub(super) mod tests {
         let path = dir.path().join("below/journal");
         let journal = CommittedWritesJournal::open_or_create(&path).unwrap();
         assert!(journal.read_head().is_none());
+
         let header = sample_header();
-        let pairs = |all: &[(&str, &str)]| -> KeyValueMap {
+        let pairs = |entries: &[(&str, &str)]| -> KeyValueMap {
             let bytes = |text: &str| text.as_bytes().to_vec();
-            all.iter().map(|(k, v)| (bytes(k), bytes(v))).collect()
+            entries
+                .iter()
+                .map(|(key, value)| (bytes(key), bytes(value)))
+                .collect()
         };
         let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
         journal.replace_contents(&header, 3, first).unwrap();
-        let append = |at, op| journal.append(&header, at, at, &[op]).unwrap();
+
+        let append = |revision, op| journal.append(&header, revision, revision, &[op]).unwrap();
         append(4, Op::delete("early"));
         append(6, Op::put("passed", "on"));
         append(5, Op::delete("passed"));
         assert_eq!(journal.read_head().unwrap().position, 6);
-        for at in 7..600 {
-            append(at, Op::put("gone", "x".repeat(1000)));
+        for revision in 7..600 {
+            append(revision, Op::put("gone", "x".repeat(1000)));
         }
         append(600, Op::delete("gone"));
-        let left = pairs(&[("kept", "a\n\"b\""), ("passed", "on")]);
-        assert_eq!(journal.read_current_records().unwrap(), left);
+
+        let expected = pairs(&[("kept", "a\n\"b\""), ("passed", "on")]);
+        assert_eq!(journal.read_current_records().unwrap(), expected);
         let is_deletion =
             |(_, key, value): &super::JournalEntry<Vec<u8>>| key == b"early" && value.is_none();
         assert!(

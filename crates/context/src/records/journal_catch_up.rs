@@ -1,7 +1,8 @@
-//! Keeps the local copy as new as the journal while a request works on it.
+//! Keeps the local copy up to date with the journal while a request works on the copy.
 //!
-//! A refresh needs the store, so the copy lacks what was written just before an outage. It also lacks what other
-//! requests write once the store is back. Without those changes, a repair would restore a link that was detached.
+//! A refresh needs the store, so the copy lacks the changes made just before an outage, and those
+//! that other requests make once the store is back. Without these changes, a repair would restore a
+//! link that was detached.
 
 use std::sync::Mutex;
 
@@ -18,24 +19,26 @@ use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Revision, Txn
 pub(super) struct OfflineStoreWithJournal {
     pub store: OfflineStore,
     pub journal: CommittedWritesJournal,
-    /// The journal's position and length at the last comparison. A late append changes only the length.
+    /// The journal's position and file length at the last sync. A late append changes only the
+    /// length.
     pub compared: Mutex<(Revision, u64)>,
 }
 
 impl OfflineStoreWithJournal {
-    /// Runs before each access, because the request may have waited for the lock of another one's change. A failure
-    /// is only logged, so that containers still start with a full disk.
+    /// Applies new journal entries to the copy. Runs before each access, because the request may
+    /// have waited for a lock while another request made changes. A failure is only logged, so that
+    /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
-        let mut compared = lock_ignoring_poison(&self.compared);
+        let mut last_synced = lock_ignoring_poison(&self.compared);
         if let Some(head) = self
             .journal
             .read_head_blocking()
-            .filter(|it| it.position != CHANGES_LOST_POSITION)
+            .filter(|head| head.position != CHANGES_LOST_POSITION)
             && let Ok(length) = self.journal.file_size()
-            && *compared != (head.position, length)
+            && *last_synced != (head.position, length)
         {
             match self.apply_journal_changes(head.position) {
-                Ok(()) => *compared = (head.position, length),
+                Ok(()) => *last_synced = (head.position, length),
                 Err(error) => {
                     tracing::info!(%error, "cannot add the last changes to the local copy");
                 }
@@ -45,7 +48,7 @@ impl OfflineStoreWithJournal {
     }
 
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
-        // A replay holds the lock while it waits for the store.
+        // Check first without the lock, which a replay holds while it waits for the store.
         if self.plan_missing_changes(position)?.is_empty() {
             return Ok(());
         }
@@ -53,60 +56,70 @@ impl OfflineStoreWithJournal {
         write_in_batches(&self.store.copy, &self.plan_missing_changes(position)?)
     }
 
-    /// What the copy lacks of the changes since its refresh. Other hosts may have overwritten earlier ones.
+    /// Plans the operations that add the journal's changes since the copy's last refresh. Earlier
+    /// changes are skipped, because other hosts may have overwritten them.
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
         let kv = &self.store.copy;
         let mut ops = Vec::new();
-        let Some(mut source) =
-            read_mirrored_store_cursor(kv)?.filter(|it| it.last_complete_revision() < position)
+        let Some(mut cursor) = read_mirrored_store_cursor(kv)?
+            .filter(|cursor| cursor.last_complete_revision() < position)
         else {
             return Ok(ops);
         };
+
         let changes = self
             .journal
             .lock()
             .and_then(|_lock| self.journal.read_latest_entry_per_key());
         for (revision, key, value) in changes.or_fail_with(|| "cannot read the journal".into())? {
-            if revision > source.revision
-                || value.is_none() && revision > source.last_complete_revision()
+            if revision > cursor.revision
+                || value.is_none() && revision > cursor.last_complete_revision()
             {
                 let value = value
-                    .filter(|value| host_records::belongs_in_local_copy(&source.host, &key, value));
+                    .filter(|value| host_records::belongs_in_local_copy(&cursor.host, &key, value));
                 ops.extend(plan_merging_store_value_into_copy(kv, key, value)?);
             }
         }
+
         if !ops.is_empty() {
-            source.position = source.position.max(position);
-            ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
+            cursor.position = cursor.position.max(position);
+            ops.push(Op::put(COPY_SOURCE_KEY, encode(&cursor)?));
         }
         Ok(ops)
     }
 }
 
-/// Gives a key the value that it has in the store. As in a replay, that wins over an offline change.
+/// Plans giving a key in the copy the value that it has in the store. As in a replay, the store's
+/// value wins over an offline change.
 fn plan_merging_store_value_into_copy(
     copy: &dyn Kv,
     key: Vec<u8>,
     stored: Option<Vec<u8>>,
 ) -> KvResult<Vec<Op>> {
     let now = copy.get(&key)?.map(|pair| pair.value);
-    let (note_key, new_note) = build_pre_outage_value_entry(&key, stored.as_deref());
-    Ok(match (copy.get(&note_key)?, stored) {
+    let (pre_outage_key, new_pre_outage_value) =
+        build_pre_outage_value_entry(&key, stored.as_deref());
+
+    Ok(match (copy.get(&pre_outage_key)?, stored) {
         (None, stored) => {
             Vec::from_iter((now != stored).then(|| put_or_delete_op(&key, stored.as_deref())))
         }
-        (Some(note), _) if note.value == new_note => Vec::new(),
-        (Some(_), None) => [key, note_key].map(Op::delete).into(),
-        (Some(note), Some(stored)) => {
-            let before = note.value.strip_prefix(b"=").map(<[u8]>::to_vec);
+        (Some(pre_outage), _) if pre_outage.value == new_pre_outage_value => Vec::new(),
+        (Some(_), None) => [key, pre_outage_key].map(Op::delete).into(),
+        (Some(pre_outage), Some(stored)) => {
+            let before = pre_outage.value.strip_prefix(b"=").map(<[u8]>::to_vec);
             let change = OfflineChange { key, before, now };
             let is_undone = change.before == change.now;
-            // A record is created or deleted together with its addresses, so the replay decides for all of them.
-            let Some(both) = three_way_merge(&change, &stored).or(is_undone.then_some(stored))
+            // Leave a creation or deletion to the replay, because a record is created or deleted
+            // together with its addresses.
+            let Some(merged) = three_way_merge(&change, &stored).or(is_undone.then_some(stored))
             else {
                 return Ok(Vec::new());
             };
-            vec![Op::put(change.key, both), Op::put(note_key, new_note)]
+            vec![
+                Op::put(change.key, merged),
+                Op::put(pre_outage_key, new_pre_outage_value),
+            ]
         }
     })
 }
@@ -135,7 +148,8 @@ mod tests {
     use netpipe_registry::keys;
     use netpipe_store::LocalKv;
 
-    /// A request that works on the copy of the records `a` and `b`, while others reach the store.
+    /// A request that works on a local copy of the records `a` and `b`, while other requests can
+    /// reach the store.
     struct OutageFixture {
         shared: LocalKv,
         copy: LocalStoreCopy,
@@ -153,6 +167,7 @@ mod tests {
             let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
             let puts = ["a", "b"].map(|name| Op::put(host_key(name), "old"));
             shared.txn(&Txn::unconditional(puts)).unwrap();
+
             let copy = local_copy_in(directory.path(), false);
             copy.refresh(&shared, &BTreeSet::new()).unwrap();
             let journal =
@@ -160,6 +175,7 @@ mod tests {
             journal
                 .replace_contents(&sample_header(), 0, host_records::KeyValueMap::new())
                 .unwrap();
+
             let store = OfflineStore {
                 is_store_full: false,
                 copy: copy.open().unwrap().unwrap().0,
@@ -181,16 +197,19 @@ mod tests {
 
         fn write_to_store(&self, op: Op) {
             let txn = Txn::unconditional([op]);
-            let at = self.shared.txn(&txn).unwrap().revision;
+            let revision = self.shared.txn(&txn).unwrap().revision;
             self.request
                 .journal
-                .append(&sample_header(), at, at, &txn.success)
+                .append(&sample_header(), revision, revision, &txn.success)
                 .unwrap();
         }
 
         fn read_values(&self) -> Vec<String> {
-            let all = self.request.get_prefix(b"/").unwrap().into_iter();
-            all.map(|pair| String::from_utf8(pair.value).unwrap())
+            self.request
+                .get_prefix(b"/")
+                .unwrap()
+                .into_iter()
+                .map(|pair| String::from_utf8(pair.value).unwrap())
                 .collect()
         }
     }
@@ -204,6 +223,7 @@ mod tests {
             "foreign",
         ));
         assert_eq!(outage.read_values(), ["old", "old", "new"]);
+
         outage.write_to_store(Op::delete(host_key("a")));
         assert_eq!(outage.read_values(), ["old", "new"]);
         assert!(!has_offline_changes(&outage.request.store.copy));
@@ -213,12 +233,13 @@ mod tests {
     fn a_change_that_reaches_the_journal_late_is_not_skipped() {
         let outage = OutageFixture::begin();
         let late = Txn::unconditional([Op::delete(host_key("a"))]);
-        let at = outage.shared.txn(&late).unwrap().revision;
+        let revision = outage.shared.txn(&late).unwrap().revision;
         outage.write_to_store(Op::put(host_key("b"), "new"));
         assert_eq!(outage.read_values(), ["old", "new"]);
+
         let journal = &outage.request.journal;
         journal
-            .append(&sample_header(), at, at, &late.success)
+            .append(&sample_header(), revision, revision, &late.success)
             .unwrap();
         assert_eq!(outage.read_values(), ["new"]);
     }
@@ -231,6 +252,7 @@ mod tests {
             let offline = Txn::unconditional([Op::put(host_key(name), r#"{"x":1}"#)]);
             outage.request.txn(&offline).unwrap();
         }
+
         outage.write_to_store(Op::delete(host_key("a")));
         outage.write_to_store(Op::put(host_key("b"), r#"{"w":2}"#));
         assert_eq!(outage.read_values(), [r#"{"w":2,"x":1}"#, r#"{"x":1}"#]);
@@ -247,6 +269,7 @@ mod tests {
             .request
             .txn(&Txn::unconditional([Op::delete(host_key("a"))]))
             .unwrap();
+
         outage.write_to_store(Op::put(host_key("a"), "new"));
         assert_eq!(outage.read_values(), ["old"]);
         assert_eq!(
@@ -264,6 +287,7 @@ mod tests {
             .shared
             .txn(&Txn::unconditional([Op::put(host_key("b"), "theirs")]))
             .unwrap();
+
         let missed = outage
             .copy
             .refresh_incrementally(&outage.shared, &BTreeSet::new());

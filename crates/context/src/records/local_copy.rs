@@ -1,8 +1,8 @@
-//! A local copy of this host's records in a shared store, for when that is unreachable: at boot,
-//! before the network or the members are up.
+//! A local copy of this host's records in a shared store, used while that store is unreachable, as
+//! at boot before the network or the store's members are up.
 //!
-//! The copy is an embedded store in the state directory. During an outage [`super::offline`] works on
-//! it, and saves the previous value of each record that it changes.
+//! The copy is an embedded store in the state directory. During an outage, [`super::offline`] works
+//! on the copy and saves the previous value of each record that it changes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,25 +26,27 @@ use netpipe_store::{KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const LOCAL_COPY_DIR: &str = "copy";
 
-/// The key of the [`MirroredStoreCursor`]. Records have the same keys as in the shared store, which begin with a
-/// slash.
+/// The key of the [`MirroredStoreCursor`]. It cannot collide with a record, because records keep
+/// their keys from the shared store, which begin with a slash.
 pub(super) const COPY_SOURCE_KEY: &[u8] = b"source";
 
-/// The store that the copy mirrors.
+/// Identifies the store that the copy mirrors, and how far the copy is up to date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MirroredStoreCursor {
-    /// Its members' addresses, some of which may change.
+    /// The addresses of the store's members, some of which may change.
     members: Vec<String>,
     prefix: String,
     pub host: String,
     pub revision: Revision,
-    /// The last revision whose deletions the copy has, if it lacks later ones.
+    /// The last revision whose deletions the copy has. `None` if the copy has all deletions up to
+    /// `revision`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complete_at: Option<Revision>,
     /// The revision of the host's last change, as far as it is known.
     #[serde(default)]
     pub position: Revision,
-    /// The id of its fabric. A restore may change all of a fabric's addresses.
+    /// The ID of the store's fabric, which identifies the store even after a restore has changed
+    /// all addresses.
     #[serde(default)]
     pub fabric: Option<HexBytes32>,
 }
@@ -68,9 +70,9 @@ pub(super) fn put_or_delete_op(key: &[u8], value: Option<&[u8]>) -> Op {
 }
 
 pub(super) fn write_in_batches(kv: &LocalKv, ops: &[Op]) -> Result<()> {
-    for part in netpipe_store::split_into_txn_batches(ops, MAX_TXN_OPS, Op::put_value_len) {
-        // No sync: the next command refreshes whatever a power failure loses.
-        kv.txn_unsynced(&Txn::unconditional(part.to_vec()))?;
+    for batch in netpipe_store::split_into_txn_batches(ops, MAX_TXN_OPS, Op::put_value_len) {
+        // Skip the sync: the next command refreshes whatever a power failure loses.
+        kv.txn_unsynced(&Txn::unconditional(batch.to_vec()))?;
     }
     Ok(())
 }
@@ -79,7 +81,8 @@ pub(super) struct LocalStoreCopy {
     pub state_dir: PathBuf,
     directory: PathBuf,
     pub source: MirroredStoreCursor,
-    /// The time of the last restore that the host has given its records back to, if there is a journal.
+    /// The time of the last restore after which the host republished its records. `None` without a
+    /// journal.
     given_back: Option<u64>,
 }
 
@@ -101,48 +104,51 @@ impl LocalStoreCopy {
         }
     }
 
-    /// Sets the position that a refresh records: the revision of the host's last change.
+    /// Takes the journal's position (the revision of the host's last change) and restore time, for
+    /// the next refresh.
     pub(super) fn with_journal_head(mut self, journal: Option<JournalRevisionAndStoreId>) -> Self {
         self.given_back = journal.as_ref().map(|head| head.header.restored);
-        let position = journal.map(|head| head.position);
-        self.source.position = position
-            .filter(|it| *it != CHANGES_LOST_POSITION)
+        self.source.position = journal
+            .map(|head| head.position)
+            .filter(|position| *position != CHANGES_LOST_POSITION)
             .unwrap_or(0);
         self
     }
 
-    /// Opens the copy if it belongs to this store, with the revision of its last refresh.
+    /// Opens the copy if it belongs to this store. Also returns the revision of its last refresh.
     pub(super) fn open(&self) -> Result<Option<(LocalKv, Revision)>> {
         if !self.directory.join(STORE_FILE_NAME).exists() {
             return Ok(None);
         }
+
         let kv = LocalKv::open_read_only(&self.directory);
-        let own =
+        let cursor =
             read_mirrored_store_cursor(&kv)?.filter(|source| source.is_same_store(&self.source));
-        Ok(own.map(|source| (kv, source.revision)))
+        Ok(cursor.map(|source| (kv, source.revision)))
     }
 
     pub(super) fn read_all(&self) -> Option<LocalCopySnapshot> {
         let (kv, revision) = self.open().ok()??;
         let position = read_mirrored_store_cursor(&kv).ok()??.position;
-        let all = kv.get_prefix(b"/").ok()?.into_iter();
+        let pairs = kv.get_prefix(b"/").ok()?.into_iter();
         Some(LocalCopySnapshot {
-            pairs: all.map(|pair| (pair.key, pair.value)).collect(),
+            pairs: pairs.map(|pair| (pair.key, pair.value)).collect(),
             revision,
             position,
             has_offline_changes: has_offline_changes(&kv),
         })
     }
 
-    /// The records in the copy. The copy is deleted if it is unreadable, such as one of another
-    /// release, or if it belongs to another host or store, where its changes could never be
-    /// replayed.
+    /// Returns the records in the copy. Deletes the copy if it is unreadable (such as one from
+    /// another release), or if it belongs to another host or store, where its changes could never
+    /// be replayed.
     fn read_or_delete_if_invalid(&self, kv: &LocalKv) -> Result<Vec<KeyValue>> {
-        let is_own = read_mirrored_store_cursor(kv)
+        let is_valid = read_mirrored_store_cursor(kv)
             .is_ok_and(|source| source.is_none_or(|source| source.is_same_store(&self.source)));
-        if is_own && let Ok(all) = kv.get_prefix(b"/") {
-            return Ok(all);
+        if is_valid && let Ok(records) = kv.get_prefix(b"/") {
+            return Ok(records);
         }
+
         tracing::info!("making the copy of the shared store anew");
         let removed = fs::remove_file(kv.path());
         removed.or_fail_with(|| format!("cannot remove `{}`", kv.path().display()))?;
@@ -162,7 +168,8 @@ impl LocalStoreCopy {
         self.refresh_fully(shared, &touched)
     }
 
-    /// Applies the changes since the last refresh. Returns the keys that still differ, or none if all must be read.
+    /// Applies the store's changes since the last refresh. Returns the keys that still differ, or
+    /// `None` if a full refresh is needed.
     pub(super) fn refresh_incrementally(
         &self,
         shared: &dyn Kv,
@@ -171,105 +178,119 @@ impl LocalStoreCopy {
         let Ok(Some((kv, since))) = self.open() else {
             return Ok(None);
         };
-        let Some(update) = LocalCopyDelta::read(shared, &kv, &self.source.host, since, touched)?
+        let Some(delta) = LocalCopyDelta::read(shared, &kv, &self.source.host, since, touched)?
         else {
             return Ok(None);
         };
-        if update.pairs.contains_key(&keys::last_restore_key()) {
+        if delta.pairs.contains_key(&keys::last_restore_key()) {
             return Ok(None);
         }
+
         let lock = lock_local_copy(&self.state_dir)?;
-        let now = read_mirrored_store_cursor(&kv).unwrap_or_default();
-        let Some(now) = now.filter(|now| now.is_same_store(&self.source) && now.revision >= since)
+        let cursor = read_mirrored_store_cursor(&kv).unwrap_or_default();
+        let Some(cursor) =
+            cursor.filter(|cursor| cursor.is_same_store(&self.source) && cursor.revision >= since)
         else {
             return Ok(None);
         };
-        let is_late = now.revision != since && now.revision >= update.revision;
+
+        let is_overtaken = cursor.revision != since && cursor.revision >= delta.revision;
         if has_offline_changes(&kv) {
             return Ok(Some(BTreeSet::new()));
         }
-        if is_late {
+        if is_overtaken {
             return self
                 .refresh_touched_addresses(&kv, shared, touched)
                 .map(|()| Some(BTreeSet::new()));
         }
-        // The journal has brought the copy further.
-        if now.position > update.revision {
+        // The journal has already brought the copy beyond this delta.
+        if cursor.position > delta.revision {
             return Ok(None);
         }
+
         let mut ops = Vec::new();
         let mut growth = Vec::new();
-        for (key, value) in &update.pairs {
-            let there = kv.get(key).ok().flatten().map(|pair| pair.value);
-            ops.extend((there != *value).then(|| put_or_delete_op(key, value.as_deref())));
+        for (key, value) in &delta.pairs {
+            let copied = kv.get(key).ok().flatten().map(|pair| pair.value);
+            ops.extend((copied != *value).then(|| put_or_delete_op(key, value.as_deref())));
             growth.push((
                 &**key,
-                i64::from(value.is_some()) - i64::from(there.is_some()),
+                i64::from(value.is_some()) - i64::from(copied.is_some()),
             ));
         }
-        let miscounted = update
+
+        let mismatched_ranges = delta
             .find_key_count_mismatches(&kv, &growth)
             .and_then(|ranges| {
-                // If the store goes away now, only the journal has the missed deletions.
-                let complete_at = (!ranges.is_empty()).then(|| now.last_complete_revision());
-                self.write_changes(&kv, ops, update.revision, complete_at)?;
+                // Mark the copy as incomplete: if the store becomes unreachable now, only the
+                // journal has the missed deletions.
+                let complete_at = (!ranges.is_empty()).then(|| cursor.last_complete_revision());
+                self.write_changes(&kv, ops, delta.revision, complete_at)?;
                 Ok(ranges)
             });
         drop(lock);
-        Ok(miscounted
-            .and_then(|it| host_records::find_unsynced_keys(shared, &kv, it))
+
+        Ok(mismatched_ranges
+            .and_then(|ranges| host_records::find_unsynced_keys(shared, &kv, ranges))
             .ok())
     }
 
     /// Reads all of the host's records again.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
-        let before = read_mirrored_store_cursor(&kv).unwrap_or_default();
-        let known = kv
+        let cursor_before = read_mirrored_store_cursor(&kv).unwrap_or_default();
+        let copied_addresses = kv
             .get_prefix(&keys::all_addresses_prefix())
             .unwrap_or_default();
         let mut addresses = touched.clone();
-        addresses.extend(known.into_iter().map(|pair| pair.key));
-        let (revision, wanted) =
+        addresses.extend(copied_addresses.into_iter().map(|pair| pair.key));
+        let (revision, records) =
             host_records::read_records_for_local_copy(shared, &self.source.host, &addresses)?;
-        // The store was restored while this process had it open. The copy has what the host must give back.
+
+        // Keep the copy if the store was restored while this process had it open: the copy has the
+        // records that the host must republish.
         let restored_at =
-            restore_record::decode_restore_time(wanted.get(&keys::last_restore_key()));
+            restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
         if self.given_back.is_some_and(|time| time != restored_at) {
             return Ok(());
         }
+
         let _lock = lock_local_copy(&self.state_dir)?;
-        let mut there = self.read_or_delete_if_invalid(&kv)?;
-        // Another process may have copied a reservation since.
-        there.retain(|KeyValue { key, .. }| {
+        let mut copied = self.read_or_delete_if_invalid(&kv)?;
+        // Ignore reservations that another process may have copied in the meantime, so that they
+        // are not deleted.
+        copied.retain(|KeyValue { key, .. }| {
             keys::parse_network_and_ip(key).is_none()
                 || addresses.contains(key)
-                || wanted.contains_key(key)
+                || records.contains_key(key)
         });
-        let now = read_mirrored_store_cursor(&kv)?;
-        let is_late = now != before
-            && now.is_some_and(|now| now.revision >= revision || now.position > revision);
-        match (has_offline_changes(&kv), is_late) {
+
+        let cursor_now = read_mirrored_store_cursor(&kv)?;
+        let is_overtaken = cursor_now != cursor_before
+            && cursor_now.is_some_and(|cursor_now| {
+                cursor_now.revision >= revision || cursor_now.position > revision
+            });
+        match (has_offline_changes(&kv), is_overtaken) {
             (true, _) => Ok(()),
             (false, true) => self.refresh_touched_addresses(&kv, shared, touched),
-            (false, false) => self.write_changes(&kv, diff_to_ops(there, wanted), revision, None),
+            (false, false) => self.write_changes(&kv, diff_to_ops(copied, records), revision, None),
         }
     }
 
-    /// Another process has brought the copy further, but knew nothing of the reservations that this one
-    /// changed. They are read again under the lock, which the caller holds.
+    /// Rereads the reservations that this process changed, after another process has refreshed the
+    /// copy further without knowing of them. The caller must hold the copy's lock.
     fn refresh_touched_addresses(
         &self,
         kv: &LocalKv,
         shared: &dyn Kv,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<()> {
-        let mut now =
+        let mut current =
             host_records::read_address_records_held_on_host(shared, &self.source.host, touched)?;
         let addresses = touched
             .iter()
             .filter(|key| keys::parse_network_and_ip(key).is_some());
-        let ops = addresses.map(|key| put_or_delete_op(key, now.remove(key).as_deref()));
+        let ops = addresses.map(|key| put_or_delete_op(key, current.remove(key).as_deref()));
         write_in_batches(kv, &Vec::from_iter(ops))
     }
 
@@ -280,18 +301,20 @@ impl LocalStoreCopy {
         revision: Revision,
         complete_at: Option<Revision>,
     ) -> Result<()> {
-        // A copy without a setting that names its store would have all commands refuse to work.
+        // Write nothing after the host has left its fabric: a copy whose store no setting names
+        // would make all commands refuse to work.
         if self.source.fabric.is_some()
             && !FabricFileName::Membership.path(&self.state_dir).exists()
         {
             return Ok(());
         }
+
         let source = MirroredStoreCursor {
             revision,
             complete_at,
             ..self.source.clone()
         };
-        // Write the source last, since the update may take several transactions.
+        // Write the cursor last, because the update may take several transactions.
         ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
         write_in_batches(kv, &ops)
     }
@@ -304,8 +327,8 @@ impl RecordStore {
         remove_dir_with_retries(&self.config.state_dir.join(LOCAL_COPY_DIR))
     }
 
-    /// Ends the host's membership of a fabric, and removes the copy unless the settings name its store too.
-    /// Writers of the copy take the same lock, so none makes it again.
+    /// Ends the host's membership of a fabric, and removes the copy unless the settings also name
+    /// its store. Writers of the copy take the same lock, so none of them recreates it.
     pub fn delete_fabric_membership(&self) -> Result<()> {
         let directory = self.config.state_dir.join(LOCAL_COPY_DIR);
         let _lock = lock_local_copy(&self.config.state_dir)?;
@@ -316,14 +339,17 @@ impl RecordStore {
     }
 }
 
-/// The copy in a state directory, with the members of its store and the host's name there.
+/// Opens the copy in a state directory, if there is one. Also returns its store's members, and the
+/// host's name in that store.
 pub(super) fn open_if_present(
     state_dir: &std::path::Path,
 ) -> Option<(LocalKv, Vec<String>, String)> {
     let directory = state_dir.join(LOCAL_COPY_DIR);
-    let kv = directory
-        .exists()
-        .then(|| LocalKv::open_read_only(&directory))?;
+    if !directory.exists() {
+        return None;
+    }
+
+    let kv = LocalKv::open_read_only(&directory);
     let source = read_mirrored_store_cursor(&kv).ok()??;
     Some((kv, source.members, source.host))
 }
@@ -337,8 +363,9 @@ pub(super) struct LocalCopySnapshot {
 }
 
 impl LocalCopySnapshot {
-    /// The records of a journal at this position, with what only the copy knows: the networks and services
-    /// as other hosts have changed them, and the changes of an earlier release, which keeps no journal.
+    /// Merges the copy over the records of a journal at `position`. The copy contributes what only
+    /// it knows: other hosts' changes to networks and services, and the changes of an earlier
+    /// release that keeps no journal.
     pub(super) fn merge_over_journal(
         mut self,
         mut journal: KeyValueMap,
@@ -346,39 +373,45 @@ impl LocalCopySnapshot {
     ) -> KeyValueMap {
         let networks = keys::networks_prefix();
         let services = keys::services_ports_and_drains_prefix();
+
         if self.position >= position {
             // Another host may have taken or freed the address of a stopped container.
             let is_stopped = |key: &[u8], value: &[u8]| {
                 decode::<AddressRecord>(key, value)
-                    .is_ok_and(|held| held.is_for_stopped_container())
+                    .is_ok_and(|record| record.is_for_stopped_container())
             };
             journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
         }
-        // Changes that were made without the store are replayed afterwards.
+
+        // Use only networks and services from a copy that is older than the journal or has offline
+        // changes, which are replayed afterwards.
         if self.revision < position || self.has_offline_changes {
             self.pairs
                 .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
+
         if self.position >= position {
-            let used = journal
+            let used: BTreeSet<_> = journal
                 .keys()
-                .filter_map(|key| keys::parse_network_and_ip(key));
-            let used: BTreeSet<_> = used.map(|(name, _)| keys::network_key(&name)).collect();
+                .filter_map(|key| keys::parse_network_and_ip(key))
+                .map(|(name, _)| keys::network_key(&name))
+                .collect();
             journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
             journal.retain(|key, _| !key.starts_with(&services));
         }
+
         journal.extend(self.pairs);
         journal
     }
 
-    /// The time of the store's last restore, and its revision, when the copy was refreshed.
+    /// Returns the store's last restore time and its revision, as of the copy's last refresh.
     pub(super) fn restore_time_and_revision(&self) -> (u64, Revision) {
         let restored_at =
             restore_record::decode_restore_time(self.pairs.get(&keys::last_restore_key()));
         (restored_at, self.revision)
     }
 
-    /// Whether it has changes that the store has lost.
+    /// Returns whether the copy has changes that the store has lost.
     pub(super) fn is_ahead_of_store(&self, store: &StoredHostRegistration) -> bool {
         self.position > store.position
             || self.revision > store.revision
@@ -387,27 +420,27 @@ impl LocalCopySnapshot {
 }
 
 pub(super) fn read_mirrored_store_cursor(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {
-    let found = kv.get(COPY_SOURCE_KEY)?;
-    Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
+    let pair = kv.get(COPY_SOURCE_KEY)?;
+    Ok(pair.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }
 
-/// Whether the copy has changes to replay. An unreadable copy has none.
+/// Returns whether the copy has offline changes to replay. An unreadable copy has none.
 pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
     kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)
-        .is_ok_and(|notes| !notes.is_empty())
+        .is_ok_and(|saved_values| !saved_values.is_empty())
 }
 
-/// The operations that turn the copy's records into the wanted ones.
-fn diff_to_ops(there: Vec<KeyValue>, mut wanted: KeyValueMap) -> Vec<Op> {
+/// Returns the operations that turn the `current` records into the `desired` records.
+fn diff_to_ops(current: Vec<KeyValue>, mut desired: KeyValueMap) -> Vec<Op> {
     let mut ops = Vec::new();
-    for pair in there {
-        match wanted.remove(&pair.key) {
+    for pair in current {
+        match desired.remove(&pair.key) {
             Some(value) if value == pair.value => {}
             Some(value) => ops.push(Op::put(pair.key, value)),
             None => ops.push(Op::delete(pair.key)),
         }
     }
-    ops.extend(wanted.into_iter().map(|(key, value)| Op::put(key, value)));
+    ops.extend(desired.into_iter().map(|(key, value)| Op::put(key, value)));
     ops
 }
 
@@ -438,19 +471,24 @@ pub(super) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
         let copy = local_copy_in(directory.path(), false);
-        let none = BTreeSet::new();
-        let [kept, gone] = ["kept", "gone"].map(|it| keys::network_key(&it.parse().unwrap()));
-        let puts = [&kept, &gone].map(|key| Op::put(key.clone(), "{}"));
+        let no_keys = BTreeSet::new();
+        let [kept, deleted] =
+            ["kept", "gone"].map(|name| keys::network_key(&name.parse().unwrap()));
+        let puts = [&kept, &deleted].map(|key| Op::put(key.clone(), "{}"));
         shared.txn(&Txn::unconditional(puts)).unwrap();
-        copy.refresh(&shared, &none).unwrap();
+        copy.refresh(&shared, &no_keys).unwrap();
+
         shared
-            .txn(&Txn::unconditional([Op::delete(gone.clone())]))
+            .txn(&Txn::unconditional([Op::delete(deleted.clone())]))
             .unwrap();
-        let missed = copy.refresh_incrementally(&shared, &none).unwrap().unwrap();
-        assert_eq!(missed, [gone].into());
+        let missed = copy
+            .refresh_incrementally(&shared, &no_keys)
+            .unwrap()
+            .unwrap();
+        assert_eq!(missed, [deleted].into());
         assert_eq!(
             copy.refresh_incrementally(&shared, &missed).unwrap(),
-            Some(none)
+            Some(no_keys)
         );
         assert!(copy.read_all().unwrap().pairs.keys().eq([&kept]));
     }

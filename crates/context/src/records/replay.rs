@@ -1,4 +1,5 @@
-//! Writes the local copy's offline changes to the shared store, each only if the record still has its previous value.
+//! Replays the local copy's offline changes to the shared store. Each change is written only if the
+//! store's record still has its pre-outage value.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,9 @@ const MAX_CHANGES_PER_TXN: usize = MAX_TXN_OPS - 2;
 /// A record that was changed while the shared store was unreachable.
 pub(super) struct OfflineChange {
     pub key: Vec<u8>,
+    /// The value before the outage, or `None` if the key did not exist.
     pub before: Option<Vec<u8>>,
+    /// The value in the local copy, or `None` if the key was deleted.
     pub now: Option<Vec<u8>>,
 }
 
@@ -31,149 +34,180 @@ impl OfflineChange {
 }
 
 impl LocalStoreCopy {
-    /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
-    /// there was nothing to replay.
+    /// Replays the offline changes to the shared store. Returns the number of conflicts, or `None`
+    /// if there was nothing to replay.
     pub(super) fn replay_offline_changes(&self, shared: &dyn Kv) -> Result<Option<usize>> {
         let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
             return Ok(None);
         };
+
         let _lock = lock_local_copy(&self.state_dir)?;
-        let mut refused = 0;
+        let mut conflicts = 0;
         let registry =
             Registry::new(shared, "").with_freed_address_tracking(self.source.fabric.is_some());
         for changes in read_offline_changes(&kv)?
             .values()
-            .flat_map(|all| all.chunks(MAX_CHANGES_PER_TXN))
+            .flat_map(|record_changes| record_changes.chunks(MAX_CHANGES_PER_TXN))
         {
             if !replay_offline_changes_in_one_txn(
                 shared,
                 changes,
                 build_freed_address_record_ops(&registry, changes)?,
             )? {
-                refused += 1;
+                conflicts += 1;
             }
-            let notes = changes
+
+            let clear_pre_outage_values = changes
                 .iter()
                 .map(|change| Op::delete(build_pre_outage_value_entry(&change.key, None).0));
-            kv.txn_unsynced(&Txn::unconditional(notes))?;
+            kv.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
         }
-        Ok(Some(refused))
+        Ok(Some(conflicts))
     }
 }
 
-/// The changes, grouped by the record that they belong to.
+/// Reads the offline changes, grouped by the attachment or link record that they belong to.
 fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineChange>>> {
-    let mut all: BTreeMap<_, Vec<OfflineChange>> = BTreeMap::new();
+    let mut by_record: BTreeMap<_, Vec<OfflineChange>> = BTreeMap::new();
     for pair in kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)? {
         let key = pair.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec();
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
-        let known = before.as_ref().or(now.as_ref());
-        let whole =
-            host_records::owning_attachment_or_link_key(&key, known.map_or(&[], Vec::as_slice));
-        let changed = OfflineChange { key, before, now };
-        all.entry(whole).or_default().push(changed);
+
+        let value = before.as_ref().or(now.as_ref());
+        let record_key =
+            host_records::owning_attachment_or_link_key(&key, value.map_or(&[], Vec::as_slice));
+        let change = OfflineChange { key, before, now };
+        by_record.entry(record_key).or_default().push(change);
     }
-    Ok(all)
+    Ok(by_record)
 }
 
-/// The operations that note the addresses which an attachment has given up or passed on during the outage.
+/// Builds the operations that record which addresses an attachment released or passed on during the
+/// outage.
 fn build_freed_address_record_ops(
     registry: &Registry<'_>,
     changes: &[OfflineChange],
 ) -> Result<Vec<Op>> {
-    let changed = changes.iter().filter(|it| it.before != it.now);
-    let attachments = changes
+    let previous_record = changes
         .iter()
-        .filter(|it| keys::parse_attachment_id(&it.key).is_some());
-    let mut before = attachments
-        .filter_map(|it| attachment_list::decode_attachment(&it.key, it.before.as_ref()?).ok());
-    let notes = before
-        .next()
-        .map(|record| registry.freed_address_put_ops(&record, changed.map(|it| &it.key)));
-    notes.unwrap_or_else(|| Ok(Vec::new()))
+        .filter(|change| keys::parse_attachment_id(&change.key).is_some())
+        .find_map(|change| {
+            attachment_list::decode_attachment(&change.key, change.before.as_ref()?).ok()
+        });
+    let Some(record) = previous_record else {
+        return Ok(Vec::new());
+    };
+
+    let changed_keys = changes
+        .iter()
+        .filter(|change| change.before != change.now)
+        .map(|change| &change.key);
+    registry.freed_address_put_ops(&record, changed_keys)
 }
 
-/// Applies changes to the shared store atomically, with the `notes` that fit. Returns whether it has them now.
+/// Applies changes to the shared store atomically, with as many `freed_address_ops` as fit into the
+/// transaction. Returns whether the store now has the changes.
 fn replay_offline_changes_in_one_txn(
     shared: &dyn Kv,
     changes: &[OfflineChange],
-    notes: Vec<Op>,
+    freed_address_ops: Vec<Op>,
 ) -> Result<bool> {
-    let real = || changes.iter().filter(|change| change.before != change.now);
-    if real().next().is_none() {
+    let effective_changes = || changes.iter().filter(|change| change.before != change.now);
+    if effective_changes().next().is_none() {
         return Ok(true);
     }
-    // Docker never uses an endpoint's placeholder again, so it goes even if its health has changed in the store.
-    let before =
-        |it: &OfflineChange| attachment_list::decode_attachment(&it.key, it.before.as_ref()?).ok();
-    let is_placeholder = |it| before(it).is_some_and(|it| it.awaits_engine_move());
-    // The outage may have lost only the answer to a record's activation.
-    let was_activated = |it: &OfflineChange| {
-        let pending = before(it).filter(|it| it.is_unfinished() && !it.detaching)?;
-        let stored = shared.get(&it.key).ok()??;
+
+    // Delete a Docker endpoint's placeholder record even if its health has changed in the store,
+    // because Docker never uses the placeholder again.
+    let previous_record = |change: &OfflineChange| {
+        attachment_list::decode_attachment(&change.key, change.before.as_ref()?).ok()
+    };
+    let is_placeholder =
+        |change| previous_record(change).is_some_and(|record| record.awaits_engine_move());
+    // Also delete a record that the store has only activated since: the outage may have lost just
+    // the response to the activation.
+    let was_activated = |change: &OfflineChange| {
+        let pending =
+            previous_record(change).filter(|record| record.is_unfinished() && !record.detaching)?;
+        let stored = shared.get(&change.key).ok()??;
         Some(
-            attachment_list::decode_attachment(&it.key, &stored.value).ok()? == pending.to_active(),
+            attachment_list::decode_attachment(&change.key, &stored.value).ok()?
+                == pending.to_active(),
         )
     };
-    let goes_anyway = |it| is_placeholder(it) || was_activated(it) == Some(true);
-    let compared = real().filter(|it| it.now.is_some() || !goes_anyway(*it));
+    let deletes_unconditionally =
+        |change| is_placeholder(change) || was_activated(change) == Some(true);
+
+    let compared = effective_changes()
+        .filter(|change| change.now.is_some() || !deletes_unconditionally(*change));
     let txn = Txn::when(compared.map(OfflineChange::unchanged_precondition));
-    let ops = real().map(|change| put_or_delete_op(&change.key, change.now.as_deref()));
+    let ops =
+        effective_changes().map(|change| put_or_delete_op(&change.key, change.now.as_deref()));
     if shared
-        .txn(&txn.then(ops.chain(notes.clone()).take(MAX_CHANGES_PER_TXN)))?
+        .txn(
+            &txn.then(
+                ops.chain(freed_address_ops.clone())
+                    .take(MAX_CHANGES_PER_TXN),
+            ),
+        )?
         .succeeded
     {
         return Ok(true);
     }
-    for note in notes {
-        shared.txn(&Txn::unconditional([note]))?;
+
+    for op in freed_address_ops {
+        shared.txn(&Txn::unconditional([op]))?;
     }
     let mut are_replayed = true;
-    for change in real() {
+    for change in effective_changes() {
         are_replayed &= confirm_replayed_or_merge(shared, change)?;
     }
     Ok(are_replayed)
 }
 
-/// Whether the shared store already has a change, because a process died after replaying it. If
-/// someone else changed the record, their change wins and only the other fields are merged: only
-/// this host knows the link's namespace and boot.
+/// Returns whether the shared store already has a change, as when a process died after replaying
+/// it. If another writer changed the record, that writer's fields win and only the remaining fields
+/// are merged in, because only this host knows the link's namespace and boot ID.
 fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<bool> {
-    let theirs = shared.get(&change.key)?;
-    if theirs.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
+    let stored = shared.get(&change.key)?;
+    if stored.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
         return Ok(true);
     }
-    if let Some(theirs) = theirs
-        && let Some(both) = three_way_merge(change, &theirs.value)
+
+    if let Some(stored) = stored
+        && let Some(merged) = three_way_merge(change, &stored.value)
     {
-        let same = Compare::mod_revision_equals(theirs.key.clone(), theirs.mod_revision);
-        shared.txn(&Txn::when([same]).then([Op::put(theirs.key, both)]))?;
+        let unchanged = Compare::mod_revision_equals(stored.key.clone(), stored.mod_revision);
+        shared.txn(&Txn::when([unchanged]).then([Op::put(stored.key, merged)]))?;
     }
     Ok(false)
 }
 
-/// Their record with the fields that only this host changed; none if it was created or deleted.
-pub(super) fn three_way_merge(change: &OfflineChange, theirs: &[u8]) -> Option<Vec<u8>> {
-    // An address has one holder: two records of it cannot be merged.
+/// Returns the `stored` record with the fields that only this host changed merged in. Returns
+/// `None` if the record was created or deleted offline, or cannot be merged.
+pub(super) fn three_way_merge(change: &OfflineChange, stored: &[u8]) -> Option<Vec<u8>> {
+    // An address has one owner, so two records of an address cannot be merged.
     if keys::parse_network_and_ip(&change.key).is_some() {
         return None;
     }
-    let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
-    let before = read(change.before.as_ref()?)?;
-    let now = read(change.now.as_ref()?)?;
-    let mut both = read(theirs)?;
+
+    let parse = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
+    let before = parse(change.before.as_ref()?)?;
+    let now = parse(change.now.as_ref()?)?;
+    let mut merged = parse(stored)?;
+
     for name in before.keys().chain(now.keys()) {
         let old = before.get(name);
         let new = now.get(name);
-        if old != new && both.get(name) == old {
+        if old != new && merged.get(name) == old {
             match new {
-                Some(new) => both.insert(name.clone(), new.clone()),
-                None => both.remove(name),
+                Some(new) => merged.insert(name.clone(), new.clone()),
+                None => merged.remove(name),
             };
         }
     }
-    serde_json::to_vec(&both).ok()
+    serde_json::to_vec(&merged).ok()
 }
 
 #[cfg(test)]
@@ -196,6 +230,7 @@ mod tests {
             shared
                 .txn(&Txn::unconditional([Op::put(key.clone(), "changed")]))
                 .unwrap();
+
             let changes = [OfflineChange { key, before, now }];
             replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(
@@ -228,29 +263,30 @@ mod tests {
                     stored.to_string(),
                 )]))
                 .unwrap();
+
             let changes = [OfflineChange { key, before, now }];
             replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), stays);
         }
     }
 
-    fn merge_json(before: &str, now: &str, theirs: &str) -> Option<String> {
-        let changed = OfflineChange {
+    fn merge_json(before: &str, now: &str, stored: &str) -> Option<String> {
+        let change = OfflineChange {
             key: Vec::new(),
             before: Some(before.into()),
             now: Some(now.into()),
         };
-        let both = three_way_merge(&changed, theirs.as_bytes())?;
-        Some(String::from_utf8(both).unwrap())
+        let merged = three_way_merge(&change, stored.as_bytes())?;
+        Some(String::from_utf8(merged).unwrap())
     }
 
     #[test]
     fn what_somebody_else_changed_stays() {
         let before = r#"{"boot":"a","mtu":1500,"saved":1}"#;
         let now = r#"{"boot":"b","mtu":1300,"new":true}"#;
-        let theirs = r#"{"boot":"a","mtu":1400,"saved":1}"#;
-        let want = r#"{"boot":"b","mtu":1400,"new":true}"#;
-        assert_eq!(merge_json(before, now, theirs).as_deref(), Some(want));
+        let stored = r#"{"boot":"a","mtu":1400,"saved":1}"#;
+        let expected = r#"{"boot":"b","mtu":1400,"new":true}"#;
+        assert_eq!(merge_json(before, now, stored).as_deref(), Some(expected));
         assert_eq!(merge_json(before, now, "x"), None);
     }
 }

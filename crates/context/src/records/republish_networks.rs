@@ -1,7 +1,7 @@
-//! Gives a store that has lost changes the networks and services that this host knows, and the host's own records.
+//! Republishes this host's networks, services and own records to a store that has lost changes.
 //!
-//! Networks belong to all hosts. So the store's record wins, unless this host has seen a later one. No two tenants get
-//! one number, and no tenant gets two.
+//! Networks belong to all hosts, so the store's record wins unless this host has seen a newer one.
+//! Every tenant ends up with exactly one number, which no other tenant has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,36 +18,39 @@ use netpipe_store::{KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_range_
 
 type NamedNetwork = (NetworkName, NetworkRecord);
 
-/// Returns the number of changed keys, and the conflicts in words.
+/// Republishes the records that the store has lost. Returns the number of changed keys, and a
+/// message for each conflict.
 pub(super) fn republish_records_lost_by_store(
     kv: &dyn Kv,
-    known: &LocalRecordSnapshot<'_>,
+    local: &LocalRecordSnapshot<'_>,
 ) -> Result<(usize, Vec<String>)> {
     let mut count = 0;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let stored = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
-        let plan = RepublishPlan::new(known, &stored.kvs)?;
-        // The addresses come first, so that nobody gives them out in a network that has just come back.
-        let pairs = &plan.renumbered_host_records(known.pairs)?;
+        let plan = RepublishPlan::new(local, &stored.kvs)?;
+        // Write the addresses first, so that no other host allocates them in a network that has
+        // just been restored.
+        let pairs = &plan.renumbered_host_records(local.pairs)?;
         count +=
-            host_republish::republish_host_records(kv, &LocalRecordSnapshot { pairs, ..*known })?;
+            host_republish::republish_host_records(kv, &LocalRecordSnapshot { pairs, ..*local })?;
         if write_if_networks_unchanged(kv, &plan.changes, stored.revision)? {
-            count += Registry::new(kv, known.host).republish_services(known)?;
+            count += Registry::new(kv, local.host).republish_services(local)?;
             return Ok((count + plan.changes.len(), plan.conflicts));
         }
     }
     Err(Error::failed("other hosts keep changing the networks").with_hint("try again"))
 }
 
-/// Makes the changes if nobody else has changed a network after the revision; returns whether it did.
+/// Writes the changes unless another writer has changed a network after revision `since`. Returns
+/// whether all changes were written.
 fn write_if_networks_unchanged(kv: &dyn Kv, changes: &[Op], mut since: Revision) -> Result<bool> {
-    for part in changes.chunks(MAX_TXN_OPS / 2) {
+    for chunk in changes.chunks(MAX_TXN_OPS / 2) {
         let txn = Txn::when([prefix_unchanged_since_guard(keys::networks_prefix(), since)]);
-        let answer = kv.txn(&txn.then(part.to_vec()))?;
-        if !answer.succeeded {
+        let response = kv.txn(&txn.then(chunk.to_vec()))?;
+        if !response.succeeded {
             return Ok(false);
         }
-        since = answer.revision;
+        since = response.revision;
     }
     Ok(true)
 }
@@ -55,106 +58,123 @@ fn write_if_networks_unchanged(kv: &dyn Kv, changes: &[Op], mut since: Revision)
 #[derive(Default)]
 struct RepublishPlan {
     changes: Vec<Op>,
-    /// The store's number for each tenant's number on this host.
+    /// Maps each tenant's number on this host to its number in the store.
     numbers: BTreeMap<u16, u16>,
-    /// The names that another tenant's network has in the store.
+    /// The network names that belong to a different tenant in the store.
     foreign: BTreeSet<NetworkName>,
     conflicts: Vec<String>,
 }
 
-fn check_network_conflict(record: &NetworkRecord, all: &[NamedNetwork]) -> Result<()> {
-    let others = all.iter().map(|(name, other)| (name, &other.spec));
+fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> Result<()> {
+    let others = networks.iter().map(|(name, other)| (name, &other.spec));
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
 }
 
 impl RepublishPlan {
-    fn new(known: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
-        let own = known.pairs.iter();
-        let own = Vec::from_iter(
-            own.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value)),
-        );
-        let due = own
+    fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
+        let local_networks: Vec<_> = local
+            .pairs
             .iter()
-            .filter(|one| should_republish_network(known, one, stored));
-        let due: BTreeMap<_, _> = due.cloned().collect();
-        // The backup's networks that were removed after it are kept, but yield to those that are in use.
-        let mut all = Vec::new();
+            .filter_map(|(key, value)| NetworkRecord::from_key_value(key, value))
+            .collect();
+        let to_republish: BTreeMap<_, _> = local_networks
+            .iter()
+            .filter(|network| should_republish_network(local, network, stored))
+            .cloned()
+            .collect();
+
+        // Networks in the backup that were removed after it was taken are kept, unless they
+        // conflict with networks in use.
+        let mut networks = Vec::new();
         let mut removed = Vec::new();
         for pair in stored {
             match NetworkRecord::from_key_value(&pair.key, &pair.value) {
-                Some((name, _)) if due.contains_key(&name) => {}
-                Some(one)
-                    if known.is_newer_than_stored(pair) && !known.pairs.contains_key(&pair.key) =>
+                Some((name, _)) if to_republish.contains_key(&name) => {}
+                Some(network)
+                    if local.is_newer_than_stored(pair) && !local.pairs.contains_key(&pair.key) =>
                 {
-                    removed.push(one);
+                    removed.push(network);
                 }
-                one => all.extend(one),
+                network => networks.extend(network),
             }
         }
-        let (before, mut numbers) = compute_used_tenant_numbers(known, stored);
+
+        let (stored_numbers, mut numbers) = compute_used_tenant_numbers(local, stored);
         let mut plan = Self::default();
-        for (name, record) in due {
-            if let Err(error) = check_network_conflict(&record, &all)
-                && list_local_ips_in_network(known, &name).next().is_none()
+        for (name, record) in to_republish {
+            if let Err(error) = check_network_conflict(&record, &networks)
+                && list_local_ips_in_network(local, &name).next().is_none()
             {
-                let line = format!("network `{name}` is not restored to the store: {error}");
-                plan.conflicts.push(line);
+                let conflict = format!("network `{name}` is not restored to the store: {error}");
+                plan.conflicts.push(conflict);
                 continue;
             }
             let record =
-                renumber::with_free_tenant_and_segment_numbers(&name, record, &all, &numbers)?;
+                renumber::with_free_tenant_and_segment_numbers(&name, record, &networks, &numbers)?;
             plan.changes
                 .push(Op::put(keys::network_key(&name), encode(&record)?));
-            all.push((name, record));
+            networks.push((name, record));
         }
-        // A removed network must have made way before another one takes its number.
-        let given = std::mem::take(&mut plan.changes);
+
+        // Write the removed networks' changes first, so that a network has given up its number
+        // before another network takes it.
+        let republish_ops = std::mem::take(&mut plan.changes);
         for (name, record) in removed {
-            if check_network_conflict(&record, &all).is_err() {
+            if check_network_conflict(&record, &networks).is_err() {
                 plan.changes.push(Op::delete(keys::network_key(&name)));
                 continue;
             }
-            let fitted = renumber::with_free_tenant_and_segment_numbers(
+            let renumbered = renumber::with_free_tenant_and_segment_numbers(
                 &name,
                 record.clone(),
-                &all,
+                &networks,
                 &numbers,
             )?;
-            if fitted != record {
+            if renumbered != record {
                 plan.changes
-                    .push(Op::put(keys::network_key(&name), encode(&fitted)?));
+                    .push(Op::put(keys::network_key(&name), encode(&renumbered)?));
             }
-            all.push((name, fitted));
+            networks.push((name, renumbered));
         }
-        plan.changes.extend(given);
-        if let Some(before) = before {
-            numbers.mark_used(all.iter().filter_map(|(_, record)| record.router));
+        plan.changes.extend(republish_ops);
+
+        if let Some(stored_numbers) = stored_numbers {
+            numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
             let put = Op::put(keys::tenant_numbers_key(), encode(&numbers)?);
-            plan.changes.extend((numbers != before).then_some(put));
+            plan.changes
+                .extend((numbers != stored_numbers).then_some(put));
         }
-        plan.collect_network_differences(known, &own, &all);
+
+        plan.collect_network_differences(local, &local_networks, &networks);
         Ok(plan)
     }
 
-    /// Notes how the networks that this host uses differ from the store's.
+    /// Records how this host's networks differ from the store's: renumbered tenants, foreign
+    /// networks and conflicts.
     fn collect_network_differences(
         &mut self,
-        known: &LocalRecordSnapshot<'_>,
-        own: &[NamedNetwork],
-        all: &[NamedNetwork],
+        local: &LocalRecordSnapshot<'_>,
+        local_networks: &[NamedNetwork],
+        stored_networks: &[NamedNetwork],
     ) {
-        for (name, before) in own {
-            let Some((_, now)) = all.iter().find(|(other, _)| other == name) else {
+        for (name, local_record) in local_networks {
+            let Some((_, stored_record)) = stored_networks.iter().find(|(other, _)| other == name)
+            else {
                 continue;
             };
-            let is_same_tenant = now.spec.tenant == before.spec.tenant;
+            let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
             if is_same_tenant {
-                self.numbers.extend(before.router.zip(now.router));
+                self.numbers
+                    .extend(local_record.router.zip(stored_record.router));
             } else {
                 self.foreign.insert(name.clone());
             }
-            let is_used = list_local_ips_in_network(known, name).next().is_some();
-            if is_used && (!is_same_tenant || known.restored.is_some() && now.spec != before.spec) {
+
+            let is_used = list_local_ips_in_network(local, name).next().is_some();
+            if is_used
+                && (!is_same_tenant
+                    || local.restored.is_some() && stored_record.spec != local_record.spec)
+            {
                 self.conflicts.push(format!(
                     "the store has another network `{name}` than this host had, and keeps it"
                 ));
@@ -162,85 +182,103 @@ impl RepublishPlan {
         }
     }
 
-    /// The host's records as they fit the store's networks.
+    /// Returns the host's records adjusted to the store's networks: with the tenants' new numbers,
+    /// and without addresses in foreign networks.
     fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
         let is_foreign = |key: &[u8]| {
             keys::parse_network_and_ip(key)
                 .is_some_and(|(network, _)| self.foreign.contains(&network))
         };
-        let own = pairs.iter().filter(|(key, _)| !is_foreign(key));
-        own.map(|(key, value)| {
-            renumber::store_entry_with_new_uplink_name(key, value, &self.numbers)
-        })
-        .collect()
+        pairs
+            .iter()
+            .filter(|(key, _)| !is_foreign(key))
+            .map(|(key, value)| {
+                renumber::store_entry_with_new_uplink_name(key, value, &self.numbers)
+            })
+            .collect()
     }
 }
 
-/// The store's record of spent numbers, unless neither side has one, and all numbers that either side has given out.
+/// Returns the store's record of used tenant numbers (`None` if neither the store nor this host has
+/// one), and all numbers that either side has assigned.
 fn compute_used_tenant_numbers(
-    known: &LocalRecordSnapshot<'_>,
+    local: &LocalRecordSnapshot<'_>,
     stored: &[KeyValue],
 ) -> (
     Option<UsedOrRetiredTenantNumbers>,
     UsedOrRetiredTenantNumbers,
 ) {
     let key = keys::tenant_numbers_key();
-    let there = stored.iter().find(|pair| pair.key == key);
-    let [there, own] = [there.map(|pair| &pair.value), known.pairs.get(&key)]
-        .map(|value| decode::<UsedOrRetiredTenantNumbers>(&key, value?).ok());
-    let mut all = there.clone().unwrap_or_default();
-    own.iter().for_each(|own| all.merge(own));
+    let stored_pair = stored.iter().find(|pair| pair.key == key);
+    let [stored_numbers, local_numbers] =
+        [stored_pair.map(|pair| &pair.value), local.pairs.get(&key)]
+            .map(|value| decode::<UsedOrRetiredTenantNumbers>(&key, value?).ok());
+
+    let mut used_numbers = stored_numbers.clone().unwrap_or_default();
+    if let Some(local_numbers) = &local_numbers {
+        used_numbers.merge(local_numbers);
+    }
     let stored = stored.iter().map(|pair| (&pair.key, &pair.value));
-    let networks = stored.chain(known.pairs);
-    all.mark_used(
+    let networks = stored.chain(local.pairs);
+    used_numbers.mark_used(
         networks.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value)?.1.router),
     );
+
     (
-        there.or(own.map(|_| UsedOrRetiredTenantNumbers::default())),
-        all,
+        stored_numbers.or(local_numbers.map(|_| UsedOrRetiredTenantNumbers::default())),
+        used_numbers,
     )
 }
 
-/// The addresses that the host knows in a network.
+/// Returns the addresses in a network for which this host has records.
 fn list_local_ips_in_network<'k>(
-    known: &LocalRecordSnapshot<'k>,
+    local: &LocalRecordSnapshot<'k>,
     name: &NetworkName,
 ) -> impl Iterator<Item = std::net::IpAddr> + use<'k> {
     let prefix = keys::network_addresses_prefix(name);
-    let all = known.pairs.range(prefix.clone()..prefix_range_end(&prefix));
-    all.filter_map(|(key, _)| Some(keys::parse_network_and_ip(key)?.1))
+    local
+        .pairs
+        .range(prefix.clone()..prefix_range_end(&prefix))
+        .filter_map(|(key, _)| Some(keys::parse_network_and_ip(key)?.1))
 }
 
-/// Whether the store gets a network as this host knows it.
+/// Returns whether this host's version of a network should be written to the store.
 fn should_republish_network(
-    known: &LocalRecordSnapshot<'_>,
+    local: &LocalRecordSnapshot<'_>,
     (name, record): &NamedNetwork,
     stored: &[KeyValue],
 ) -> bool {
     let key = keys::network_key(name);
-    let mut used = list_local_ips_in_network(known, name);
-    let has = |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|it| it.contains(ip));
-    let read = |pair: &KeyValue| Some(NetworkRecord::from_key_value(&pair.key, &pair.value)?.1);
-    let there = stored.iter().find(|pair| pair.key == key);
-    match (there, known.restored) {
-        (Some(there), _) if known.pairs.get(&key) == Some(&there.value) => false,
-        (Some(there), Some(_)) => known.is_newer_than_stored(there),
-        (Some(there), None) => {
-            let lacks = |now: NetworkRecord| {
-                now.spec.tenant == record.spec.tenant
-                    && used.any(|ip| has(record, ip) && !has(&now, ip))
+    let mut used_ips = list_local_ips_in_network(local, name);
+    let contains_ip =
+        |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|subnet| subnet.contains(ip));
+    let decode_network =
+        |pair: &KeyValue| Some(NetworkRecord::from_key_value(&pair.key, &pair.value)?.1);
+    let stored_pair = stored.iter().find(|pair| pair.key == key);
+
+    match (stored_pair, local.restored) {
+        (Some(stored_pair), _) if local.pairs.get(&key) == Some(&stored_pair.value) => false,
+        (Some(stored_pair), Some(_)) => local.is_newer_than_stored(stored_pair),
+        (Some(stored_pair), None) => {
+            let lacks_used_ip = |stored_record: NetworkRecord| {
+                stored_record.spec.tenant == record.spec.tenant
+                    && used_ips
+                        .any(|ip| contains_ip(record, ip) && !contains_ip(&stored_record, ip))
             };
-            there.mod_revision <= known.position || read(there).is_some_and(lacks)
+            stored_pair.mod_revision <= local.position
+                || decode_network(stored_pair).is_some_and(lacks_used_ip)
         }
-        (None, Some(restored)) => restored.is_outdated || used.next().is_some(),
+        (None, Some(restored)) => restored.is_outdated || used_ips.next().is_some(),
         (None, None) => {
-            // An unused one may have made way for another.
-            let others = stored
+            // An unused network may have been deleted to free its subnet for another network.
+            let unknown_networks = stored
                 .iter()
-                .filter(|it| !known.pairs.contains_key(&it.key));
-            let mut subnets = others.filter_map(read).flat_map(|other| other.spec.subnets);
-            used.next().is_some()
-                || known.is_whole && !subnets.any(|subnet| has(record, subnet.network()))
+                .filter(|pair| !local.pairs.contains_key(&pair.key));
+            let mut subnets = unknown_networks
+                .filter_map(decode_network)
+                .flat_map(|other| other.spec.subnets);
+            used_ips.next().is_some()
+                || local.is_whole && !subnets.any(|subnet| contains_ip(record, subnet.network()))
         }
     }
 }
@@ -253,13 +291,15 @@ mod tests {
     use netpipe_registry::host_republish::BackupFreshness;
     use netpipe_store::LocalKv;
 
-    /// `NAME:TENANT:NUMBER` is a network, and with `+` the host has a container in it.
+    /// Parses test records. `NAME:TENANT:NUMBER` is a network; a trailing `+` means that the host
+    /// has a container in it.
     fn parse_test_records(text: &str) -> KeyValueMap {
-        let mut all = KeyValueMap::new();
+        let mut records = KeyValueMap::new();
         let mut add = |key: String, value: serde_json::Value| {
             let key = format!("/netpipe/v1/{key}");
-            all.insert(key.into(), value.to_string().into());
+            records.insert(key.into(), value.to_string().into());
         };
+
         for word in text.split_whitespace() {
             let parts = Vec::from_iter(word.trim_end_matches('+').split(':'));
             let name = parts[0];
@@ -271,36 +311,42 @@ mod tests {
             add(format!("networks/{name}"), record);
             if word.ends_with('+') {
                 let owner = json!({ "host": "h", "target": name, "ifname": "eth1" });
-                let held = json!({ "version": 1, "owner": owner });
-                add(format!("addresses/{name}/10.{net}.0.5"), held);
+                let address_record = json!({ "version": 1, "owner": owner });
+                add(format!("addresses/{name}/10.{net}.0.5"), address_record);
                 add(format!("users/h/npr{number}/{name}/eth1"), json!(null));
             }
         }
-        all
+        records
     }
 
-    /// The store's networks after the host has given back, and the number of conflicts.
-    fn run_republish([backup, since, own]: [&str; 3], is_outdated: bool) -> (String, usize) {
+    /// Republishes the `local` records to a store with the `backup` records and the records written
+    /// `since`. Returns the store's networks afterwards, and the number of conflicts.
+    fn run_republish(
+        [backup, since, local_records]: [&str; 3],
+        is_outdated: bool,
+    ) -> (String, usize) {
         let directory = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(directory.path()).unwrap();
         let put = |text| {
             let ops = parse_test_records(text)
                 .into_iter()
-                .map(|(key, it)| Op::put(key, it));
+                .map(|(key, value)| Op::put(key, value));
             let ops = ops.chain([Op::put("revision", "")]);
             kv.txn(&Txn::unconditional(ops)).unwrap().revision
         };
         let (position, _) = (put(backup), put(since));
-        let known = LocalRecordSnapshot {
+
+        let local = LocalRecordSnapshot {
             host: "h",
-            pairs: &parse_test_records(own),
+            pairs: &parse_test_records(local_records),
             is_whole: true,
             position,
             restored: Some(BackupFreshness { is_outdated }),
         };
-        let (_, conflicts) = republish_records_lost_by_store(&kv, &known).unwrap();
+        let (_, conflicts) = republish_records_lost_by_store(&kv, &local).unwrap();
+
         let registry = Registry::new(&kv, "h");
-        let word = |(name, record): NamedNetwork| {
+        let format_network = |(name, record): NamedNetwork| {
             let tenant = record.spec.tenant.unwrap();
             let number = record.router.unwrap();
             let is_used = !registry.used_addresses(Some(&name)).unwrap().is_empty();
@@ -308,38 +354,42 @@ mod tests {
             assert!(!is_used || kv.get(user.as_bytes()).unwrap().is_some());
             format!("{name}:{tenant}:{number}{}", if is_used { "+" } else { "" })
         };
-        let all = registry
+        let networks = registry
             .networks_with_revision()
             .unwrap()
             .1
             .into_iter()
-            .map(word);
-        (Vec::from_iter(all).join(" "), conflicts.len())
+            .map(format_network);
+        (Vec::from_iter(networks).join(" "), conflicts.len())
     }
 
     #[test]
     fn each_tenant_has_one_number_of_its_own() {
-        for (backup, since, own, wanted, conflicts) in [
+        for (backup, since, local, expected, conflicts) in [
             ("a:a:1", "", "a:a:1 b:b:2+ c:c:3", "a:a:1 b:b:2+ c:c:3", 0),
             // The tenants that are in use keep their numbers.
             ("a:a:1", "", "b:b:1+", "a:a:2 b:b:1+", 0),
             ("a:t:1", "", "b:t:2+", "a:t:2 b:t:2+", 0),
             ("a:a:1", "", "a:b:2+", "a:b:2+", 0),
             ("a1:t:1", "", "a2:t:1+", "a2:t:1+", 0),
-            // The store's later records win.
+            // Records that were written to the store after the backup win.
             ("", "a:a:1", "b:b:1+ c:c:2+", "a:a:1 b:b:3+ c:c:2+", 0),
             ("", "a:t:7", "b:t:1+", "a:t:7 b:t:7+", 0),
             ("", "a:a:7", "a:b:1+", "a:a:7", 1),
             ("", "a1:t:7", "a2:t:1", "a1:t:7", 1),
         ] {
-            let found = run_republish([backup, since, own], true);
-            assert_eq!(found, (wanted.into(), conflicts), "{backup}|{since}|{own}");
+            let result = run_republish([backup, since, local], true);
+            assert_eq!(
+                result,
+                (expected.into(), conflicts),
+                "{backup}|{since}|{local}"
+            );
         }
     }
 
     #[test]
     fn a_host_that_knows_less_than_the_backup_gives_only_what_it_uses() {
-        let found = run_republish(["a:x:4 d:d:2", "", "a:a:1 b:b:2+ c:c:3"], false);
-        assert_eq!(found, ("a:x:4 b:b:5+ d:d:2".into(), 0));
+        let result = run_republish(["a:x:4 d:d:2", "", "a:a:1 b:b:2+ c:c:3"], false);
+        assert_eq!(result, ("a:x:4 b:b:5+ d:d:2".into(), 0));
     }
 }

@@ -10,7 +10,7 @@ use netpipe_spec::join_with_commas;
 use netpipe_store::local::takeover::is_taken_over_by_member;
 use netpipe_store::{Kv, KvClientConfig, StoreLocation, local_member};
 
-/// The connect timeout of callers that wait for a limited time.
+/// The connect timeout for callers that wait only a limited time for the store.
 const SHORT_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The environment variable with the store user's password.
@@ -25,32 +25,37 @@ pub struct SharedStoreConfig {
 }
 
 impl SharedStoreConfig {
-    /// The member on this host that has taken over a state directory's store, if any, and behind it
-    /// the other members that it knows.
+    /// Returns the configuration for the local store member that has taken over a state directory's
+    /// store, if any. The other members that it knows follow as further endpoints.
     pub fn for_local_member(state_dir: &Path) -> Option<Self> {
-        let socket = is_taken_over_by_member(state_dir)
-            .then(|| local_member::host_store_socket_path(state_dir))?;
+        if !is_taken_over_by_member(state_dir) {
+            return None;
+        }
+
+        let socket = local_member::host_store_socket_path(state_dir);
         let access = local_member::client_config_for_member_socket(&socket)?;
         let prefix = String::new();
         Some(Self { access, prefix })
     }
 
-    /// Whether both are the same keys, as far as the members' addresses tell.
+    /// Returns whether both configurations refer to the same keys: the same prefix, and at least
+    /// one common endpoint.
     pub fn is_same_store(&self, other: &Self) -> bool {
-        let mut own = self.access.endpoints.iter();
-        self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
+        let mut endpoints = self.access.endpoints.iter();
+        self.prefix == other.prefix && endpoints.any(|url| other.access.endpoints.contains(url))
     }
 
     pub fn urls(&self) -> Vec<String> {
         Vec::from_iter(self.access.endpoints.iter().map(ToString::to_string))
     }
 
-    /// The members' URLs, for a message.
+    /// Formats the members' URLs for a message.
     pub fn format_member_urls(&self) -> String {
         join_with_commas(&self.access.endpoints)
     }
 
-    /// The store as a cache opens it, whose changes write the key `mark`.
+    /// Returns the location from which a cache opens this store. Every change also writes the key
+    /// `mark`.
     pub fn to_store_location(&self, mark: Vec<u8>) -> StoreLocation {
         StoreLocation::Shared {
             access: Box::new(self.access.clone()),
@@ -59,7 +64,8 @@ impl SharedStoreConfig {
         }
     }
 
-    /// Opens the store; with a limit, only if a majority of its members answers within it.
+    /// Connects to the store. With a `limit`, fails unless a majority of the members responds
+    /// within that time.
     pub fn connect(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
         let mut access = self.access.clone();
         if limit.is_some() {
@@ -69,33 +75,36 @@ impl SharedStoreConfig {
         access.open_store(&self.prefix, keys::host_last_write_key(host))
     }
 
-    /// The command line options for this store, with absolute paths and without the password.
+    /// Returns the command line options for this store, with absolute paths and without the
+    /// password.
     pub fn to_cli_args(&self) -> Result<Vec<OsString>> {
         let tls = &self.access.tls;
         let user = &self.access.user;
-        let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
-        let full = |path: &Path| absolute(path).or_file_error("find", path);
+        let mut args: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
+        let absolute_path = |path: &Path| absolute(path).or_file_error("find", path);
         for (name, path) in [
             ("--kv-cacert", &tls.ca),
             ("--kv-cert", &tls.cert),
             ("--kv-key", &tls.key),
         ] {
             if let Some(path) = path {
-                words.extend([name.into(), full(path)?.into()]);
+                args.extend([name.into(), absolute_path(path)?.into()]);
             }
         }
+
         if let Some(name) = &tls.server_name {
-            words.extend(["--kv-server-name".into(), name.into()]);
+            args.extend(["--kv-server-name".into(), name.into()]);
         }
         if let Some(user) = user {
-            words.extend(["--kv-user".into(), user.name.clone().into()]);
+            args.extend(["--kv-user".into(), user.name.clone().into()]);
         }
         if !self.prefix.is_empty() {
-            words.extend(["--kv-prefix".into(), self.prefix.clone().into()]);
+            args.extend(["--kv-prefix".into(), self.prefix.clone().into()]);
         }
+
         let seconds = self.access.request_timeout.as_secs().max(1).to_string();
-        words.extend(["--kv-timeout".into(), seconds.into()]);
-        Ok(words)
+        args.extend(["--kv-timeout".into(), seconds.into()]);
+        Ok(args)
     }
 
     pub fn password(&self) -> Option<&str> {

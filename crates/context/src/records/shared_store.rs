@@ -1,7 +1,7 @@
 //! Opens a shared store, falls back to the local copy during an outage, and keeps the copy current.
 //!
-//! The agent holds a lock for as long as the store is unreachable, so that other processes need not
-//! wait for a timeout of their own. Without an outage, checking that lock costs one failed `open`.
+//! The agent holds a lock while the store is unreachable, so that other processes need not wait for
+//! their own timeout. Without an outage, checking that lock costs one failed `open`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -14,6 +14,7 @@ use super::local_copy::{LocalStoreCopy, has_offline_changes};
 use super::offline::{OfflineStore, outage_error, read_pre_outage_values};
 use super::removed_hosts::{self, RemovalFence};
 use super::store_full::{full_store_error, is_store_full};
+use super::tracked_store::StoreOpenMode;
 use super::{ELECTION_TIMEOUT, RecordStore, SharedStoreConfig, StoreAccessMode};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_exec::dry_run;
@@ -25,35 +26,38 @@ use netpipe_sys::boot;
 use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::signal::Interrupt;
 
-/// The timeout for a store that the agent has found unreachable. It may have just come back.
+/// The connect timeout for a store that the agent has found unreachable. A short attempt is still
+/// made, because the store may have just come back.
 const OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The same for work that fails without the store.
+/// The connect timeout during a known outage for work that cannot use the local copy.
 const OUTAGE_TIMEOUT_WITHOUT_COPY: Duration = Duration::from_millis(500);
 
-/// The time in which a fabric's store restarts.
+/// How long a fabric's store may take to restart.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(7);
 
-/// The class of the agent's lock. Released builds use this name too.
+/// The class of the agent's outage lock. The name must stay, because released builds use it too.
 const OUTAGE_LOCK: &str = "silence";
 
-/// The name of the agent's lock. A command with other options may use another store.
+/// Returns the name of the agent's outage lock. It includes the store's URLs, because a command
+/// with other options may use another store.
 fn outage_lock_name_from_store_urls(remote: &SharedStoreConfig) -> String {
     format!("{}{}", remote.format_member_urls(), remote.prefix)
 }
 
-/// How long to wait for the store's first answer; none for the store's own request timeout.
+/// Returns how long to wait for the store's first response, or `None` to use the store's own
+/// request timeout.
 fn choose_connect_timeout(
-    purpose: StoreAccessMode,
+    access_mode: StoreAccessMode,
     is_known_outage: impl FnOnce() -> bool,
 ) -> Option<Duration> {
     if let StoreAccessMode::Restore {
-        timeout: Some(given),
-    } = purpose
+        timeout: Some(timeout),
+    } = access_mode
     {
-        return Some(given.max(OUTAGE_CONNECT_TIMEOUT));
+        return Some(timeout.max(OUTAGE_CONNECT_TIMEOUT));
     }
-    match (purpose.allows_local_copy(), is_known_outage()) {
+    match (access_mode.allows_local_copy(), is_known_outage()) {
         (true, true) => Some(OUTAGE_CONNECT_TIMEOUT),
         (true, false) => Some(ELECTION_TIMEOUT),
         (false, true) => Some(OUTAGE_TIMEOUT_WITHOUT_COPY),
@@ -61,7 +65,8 @@ fn choose_connect_timeout(
     }
 }
 
-/// In a fabric, one command knows the way back from each state in which the store is unreachable.
+/// Replaces the hints of an "unreachable" error with `netpipe fabric status`, which suggests a fix
+/// for every kind of store outage in a fabric.
 pub fn add_fabric_status_hint(error: Error) -> Error {
     if error.kind() == ErrorKind::Unreachable {
         error.replace_hints("`netpipe fabric status` shows how to fix this")
@@ -85,7 +90,7 @@ impl LocalCopyReader for RecordStore {
 }
 
 impl SharedStoreConfig {
-    /// Whether the agent has found this store unreachable.
+    /// Returns whether the agent has found this store unreachable.
     pub fn has_known_outage(&self, state_dir: &std::path::Path) -> bool {
         lock::read_pid_lock_holder(
             state_dir,
@@ -97,27 +102,36 @@ impl SharedStoreConfig {
 }
 
 impl RecordStore {
-    /// Connects to the shared store itself, waiting no longer than the purpose allows.
+    /// Connects to the shared store itself, not its copy, waiting no longer than the access mode
+    /// allows.
     pub fn connect_shared_store(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
         let dir = &self.config.state_dir;
-        let waits = self.purpose == StoreAccessMode::RESTORE && self.store_may_be_restarting();
-        let limit = choose_connect_timeout(self.purpose, || !waits && remote.has_known_outage(dir));
+        let waits_for_restart =
+            self.purpose == StoreAccessMode::RESTORE && self.store_may_be_restarting();
+        let limit = choose_connect_timeout(self.purpose, || {
+            !waits_for_restart && remote.has_known_outage(dir)
+        });
+
         let open = |limit| {
             let kv = remote.connect(&self.config.host, limit);
             self.save_connect_result(kv.is_ok());
             kv
         };
-        // A refusal shows that the store's host is up. Only the text of that error passes gRPC.
+
+        // A refused connection shows that the store's host is up. Match the error's text, because
+        // only the text survives gRPC.
         let is_cut_off = |error: Error| !error.to_string().contains("Connection refused");
-        let is_up = || !open(Some(OUTAGE_CONNECT_TIMEOUT)).is_err_and(is_cut_off);
+        let is_host_up = || !open(Some(OUTAGE_CONNECT_TIMEOUT)).is_err_and(is_cut_off);
+
         let mut kv = open(limit);
-        if waits
+        if waits_for_restart
             && kv.is_err()
-            && is_up()
+            && is_host_up()
             && self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default())
         {
             kv = open(limit);
         }
+
         let kv = kv.map_err(|error| {
             if self.is_host_removed() {
                 removed_hosts::host_removed_error().into_generic_failure()
@@ -130,7 +144,8 @@ impl RecordStore {
         Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
     }
 
-    /// The file with the id of the boot in which the store has last answered. An outage empties it.
+    /// Returns the path of the file that holds the ID of the boot in which the store last
+    /// responded. An outage empties the file.
     fn last_contact_file_path(&self) -> Option<PathBuf> {
         let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         Some(lock::pid_lock_path(
@@ -141,16 +156,22 @@ impl RecordStore {
     }
 
     fn save_connect_result(&self, has_answered: bool) -> Option<()> {
-        let notes =
-            matches!(self.purpose, StoreAccessMode::Restore { .. }) && !dry_run::is_enabled();
-        let file = self.last_contact_file_path().filter(|_| notes)?;
+        if !matches!(self.purpose, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
+            return None;
+        }
+
+        let file = self.last_contact_file_path()?;
         let boot = self.boot_id().ok()?;
-        let is_news = !file.exists() || has_answered == self.outage_duration().is_some();
-        let text = if has_answered { boot } else { "" };
-        is_news.then(|| fs::write(file, text))?.ok()
+        let has_changed = !file.exists() || has_answered == self.outage_duration().is_some();
+        if !has_changed {
+            return None;
+        }
+
+        fs::write(file, if has_answered { boot } else { "" }).ok()
     }
 
-    /// For how long the store has not answered. Nobody expects one that has not answered since the boot.
+    /// Returns how long the store has been unreachable, or `None` if no outage is recorded. A store
+    /// that has not responded since boot counts as unreachable for `Duration::MAX`.
     fn outage_duration(&self) -> Option<Duration> {
         let file = self.last_contact_file_path()?;
         let text = fs::read_to_string(&file).ok()?;
@@ -161,8 +182,9 @@ impl RecordStore {
         }
     }
 
-    /// Whether a fabric's store that does not answer may only be restarting. Writers then wait for it: with some on
-    /// the copy and others on the store, each would miss the changes of the others.
+    /// Returns whether an unresponsive fabric store may only be restarting. Writers then wait for
+    /// it: if some wrote to the local copy and others to the store, each would miss the others'
+    /// changes.
     pub fn store_may_be_restarting(&self) -> bool {
         self.config.fabric.is_some()
             && self
@@ -170,16 +192,16 @@ impl RecordStore {
                 .is_none_or(|age| age < RESTART_GRACE_PERIOD)
     }
 
-    /// Waits for a shared store until its outage has lasted for `limit`. Returns whether it has answered.
+    /// Waits for the shared store until its outage has lasted for `limit`. Returns whether the
+    /// store responded.
     pub fn wait_for_store(&self, limit: Duration, interrupt: &Interrupt) -> bool {
-        let began = Instant::now();
-        while let Some(remote) = self
-            .shared_store_config()
-            .filter(|_| !self.is_host_removed())
+        let started = Instant::now();
+        while let Some(remote) = self.shared_store_config()
+            && !self.is_host_removed()
         {
-            let is_old = self.outage_duration().max(Some(began.elapsed())) > Some(limit);
+            let has_timed_out = self.outage_duration().max(Some(started.elapsed())) > Some(limit);
             let open = || remote.connect(&self.config.host, Some(ELECTION_TIMEOUT));
-            if is_old || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
+            if has_timed_out || interrupt.sleep_for(OUTAGE_CONNECT_TIMEOUT).is_err() {
                 break;
             } else if open().is_ok() {
                 return true;
@@ -188,18 +210,21 @@ impl RecordStore {
         false
     }
 
-    /// Tells other processes that the shared store is unreachable, until the lock is dropped.
+    /// Takes the lock that signals to other processes that the shared store is unreachable, until
+    /// the lock is dropped.
     pub fn try_take_outage_lock(&self) -> Option<PidFileLock> {
         let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         lock::try_acquire_pid_lock(&self.config.state_dir, OUTAGE_LOCK, &name).ok()?
     }
 
-    /// Lets the cache catch up before a read-only request. If the store does not answer in time, the
-    /// request reads the cache's last contents, and [`RecordStore::outage_error`] says so.
+    /// Lets the cache catch up before a read-only request. If the store does not respond in time,
+    /// the request reads the cache's last contents, and [`RecordStore::outage_error`] reports the
+    /// outage.
     pub fn wait_for_cache_sync(&self) {
         let Some(cache) = self.config.cache.clone() else {
             return;
         };
+
         let (sender, synced) = mpsc::channel();
         let sync = move || {
             sender.send(!cache.is_store_unavailable() && cache.wait_until_current().is_ok())
@@ -218,7 +243,8 @@ impl RecordStore {
         &self,
         remote: &SharedStoreConfig,
     ) -> Result<Box<dyn Kv>> {
-        // The containers of a removed host go on as in an outage.
+        // A host that was removed from its fabric keeps its containers working from the local copy,
+        // as in an outage.
         match self.is_host_removed() {
             true if self.purpose.allows_local_copy() => {
                 return self.open_offline_store(
@@ -229,12 +255,14 @@ impl RecordStore {
             true => return Err(removed_hosts::host_removed_error().into_generic_failure()),
             false => {}
         }
+
         if self.purpose.skips_shared_store()
             && let Ok(offline) =
                 self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
         {
             return Ok(offline);
         }
+
         let shared = match self.connect_shared_store(remote) {
             Err(error)
                 if self.purpose.allows_local_copy() && error.kind() == ErrorKind::Unreachable =>
@@ -243,46 +271,52 @@ impl RecordStore {
             }
             opened => opened?,
         };
+
         if self.purpose.allows_local_copy() && is_store_full(&*shared) {
             self.is_full.set(true);
             if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {
                 return Ok(offline);
             }
         }
+
         // The first process that reaches the store replays the offline changes.
         let writes = !self.purpose.is_read_only()
             || self
                 .open_local_copy()
                 .is_some_and(|kv| has_offline_changes(&kv));
-        let shared = self.recover_and_wrap_store(shared, writes)?;
+        let open_mode = if writes {
+            StoreOpenMode::ReadWrite
+        } else {
+            StoreOpenMode::ReadOnly
+        };
+        let shared = self.recover_and_wrap_store(shared, open_mode)?;
         if writes && !dry_run::is_enabled() {
             self.replay_offline_changes(LocalStoreCopy::new(&self.config, remote), &*shared);
         }
         Ok(shared)
     }
 
-    /// Opens the cache for reading. During an outage the copy is used instead if the cache was
-    /// never filled, or lacks changes that were made meanwhile.
+    /// Opens the cache for reading. During an outage, the local copy is used instead if the cache
+    /// was never filled or lacks offline changes.
     pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
-        let is_away = cache.is_store_unavailable() || self.is_offline();
+        let is_unavailable = cache.is_store_unavailable() || self.is_offline();
         let is_behind = || {
             !cache.has_initial_list()
                 || self
                     .open_local_copy()
                     .is_some_and(|kv| has_offline_changes(&kv))
         };
-        match self
-            .shared_store_config()
-            .filter(|_| is_away && is_behind())
-        {
-            Some(remote) => {
+
+        match self.shared_store_config() {
+            Some(remote) if is_unavailable && is_behind() => {
                 self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
             }
-            None => Ok(Box::new((**cache).clone())),
+            _ => Ok(Box::new((**cache).clone())),
         }
     }
 
-    /// The copy of this host's records, if it has one of its shared store. Only for reading.
+    /// Opens the local copy of this host's records in the shared store, for reading only. Returns
+    /// `None` if there is no copy.
     pub fn open_local_copy(&self) -> Option<LocalKv> {
         let copy = LocalStoreCopy::new(&self.config, self.shared_store_config()?)
             .open()
@@ -290,8 +324,8 @@ impl RecordStore {
         copy.map(|(kv, _)| kv)
     }
 
-    /// The keys with a prefix that were changed or deleted during the outage, with the values that the
-    /// store still has. Empty if there is no outage.
+    /// Returns the keys under `prefix` that were changed or deleted during the outage, with the
+    /// values that the store still has. Empty if there is no outage.
     pub fn read_pre_outage_values(&self, prefix: &[u8]) -> Result<host_records::KeyValueMap> {
         let kv = self.kv()?;
         if self.is_offline() {
@@ -300,29 +334,34 @@ impl RecordStore {
         Ok(host_records::KeyValueMap::new())
     }
 
-    /// Has [`RecordStore::refresh_local_copy`] read the addresses in which the copy differs from the cache: those
-    /// that other hosts changed, or that an earlier release did not copy.
+    /// Queues the addresses in which the local copy differs from the cache, so that
+    /// [`RecordStore::refresh_local_copy`] rereads them. Other hosts may have changed them, or an
+    /// earlier release did not copy them.
     pub fn queue_stale_copy_addresses(&self) {
         let (Some(cache), Some(copy)) = (&self.config.cache, self.open_local_copy()) else {
             return;
         };
-        let Some(noted) =
+        let Some(reservation_keys) =
             cache.with_address_index(&self.config.host, UsedIpsByNetwork::own_reservation_keys)
         else {
             return;
         };
-        let there = copy
+
+        let copied: host_records::KeyValueMap = copy
             .get_prefix(&keys::all_addresses_prefix())
-            .unwrap_or_default();
-        let there: host_records::KeyValueMap = there
+            .unwrap_or_default()
             .into_iter()
             .map(|pair| (pair.key, pair.value))
             .collect();
-        let mut all: BTreeSet<_> = noted.into_iter().chain(there.keys().cloned()).collect();
-        cache.read_contents(|now| {
-            all.retain(|key| now.get(key).as_deref() != there.get(key).map(Vec::as_slice));
+        let mut stale_keys: BTreeSet<_> = reservation_keys
+            .into_iter()
+            .chain(copied.keys().cloned())
+            .collect();
+        cache.read_contents(|cached| {
+            stale_keys
+                .retain(|key| cached.get(key).as_deref() != copied.get(key).map(Vec::as_slice));
         });
-        self.touched.add(all);
+        self.touched.add(stale_keys);
     }
 
     fn open_offline_store(&self, remote: &SharedStoreConfig, outage: Error) -> Result<Box<dyn Kv>> {
@@ -333,11 +372,15 @@ impl RecordStore {
                 return Err(outage.with_hint(format!("nor can its copy be read: {error}")));
             }
         };
+
         let recorded =
             Registry::new(&kv, &self.config.host).machine_id_of_host(&self.config.host)?;
-        if recorded.is_some_and(|other| boot::hashed_machine_id().is_some_and(|own| own != other)) {
+        if recorded.is_some_and(|recorded_id| {
+            boot::hashed_machine_id().is_some_and(|machine_id| machine_id != recorded_id)
+        }) {
             return Err(outage.with_hint("the local copy of its records is another machine's"));
         }
+
         tracing::info!(%outage, "working on the local copy");
         let members = remote.format_member_urls();
         let _ = self.unreachable.set(members.clone());
@@ -347,6 +390,7 @@ impl RecordStore {
             members,
             is_store_full: self.is_full(),
         };
+
         let writes = !self.purpose.is_read_only() && !dry_run::is_enabled();
         Ok(match self.open_journal().filter(|_| writes) {
             Some(journal) => Box::new(OfflineStoreWithJournal {
@@ -358,14 +402,15 @@ impl RecordStore {
         })
     }
 
-    /// Replays the copy's changes. A failure does not stop the command; they stay for the next one.
+    /// Replays the local copy's offline changes. A failure does not stop the command; the changes
+    /// stay for the next command.
     fn replay_offline_changes(&self, copy: LocalStoreCopy, shared: &dyn Kv) {
-        let replayed = copy.replay_offline_changes(shared).and_then(|refused| {
-            if refused.is_some() {
+        let replayed = copy.replay_offline_changes(shared).and_then(|conflicts| {
+            if conflicts.is_some() {
                 copy.with_journal_head(self.journal_head())
                     .refresh_fully(shared, &BTreeSet::new())?;
             }
-            Ok(refused.unwrap_or(0))
+            Ok(conflicts.unwrap_or(0))
         });
         match replayed {
             Ok(0) => {}
@@ -379,8 +424,8 @@ impl RecordStore {
         }
     }
 
-    /// Refreshes the copy after an operation with this outcome. A failure is only logged, since an
-    /// older copy works too.
+    /// Refreshes the local copy after an operation with this outcome. A failure is only logged,
+    /// because an older copy still works.
     pub fn refresh_local_copy<T>(&self, outcome: &Result<T>) {
         let is_outage = |error: &Error| error.kind() == ErrorKind::Unreachable;
         if self.purpose.is_read_only()
@@ -394,15 +439,16 @@ impl RecordStore {
         else {
             return;
         };
+
         let copy = LocalStoreCopy::new(&self.config, remote).with_journal_head(self.journal_head());
         let mut touched = self.touched.take();
-        let kept = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
+        let refreshed = if self.findings.has_restored.swap(false, Ordering::SeqCst) {
             touched.extend(self.journal_records().into_keys());
             copy.refresh_fully(&**shared, &touched)
         } else {
             copy.refresh(&**shared, &touched)
         };
-        if let Err(error) = kept {
+        if let Err(error) = refreshed {
             tracing::info!(%error, "the copy of the shared store is as before");
         }
     }
@@ -414,20 +460,23 @@ mod tests {
 
     #[test]
     fn a_known_outage_shortens_the_wait_unless_a_timeout_is_given() {
-        let millis = |purpose| {
+        let millis = |access_mode| {
             [false, true].map(|is_known| {
-                choose_connect_timeout(purpose, || is_known).map(|wait| wait.as_millis())
+                choose_connect_timeout(access_mode, || is_known).map(|wait| wait.as_millis())
             })
         };
         assert_eq!(millis(StoreAccessMode::Claim), [None, Some(500)]);
         assert_eq!(millis(StoreAccessMode::Read), [None, Some(500)]);
         assert_eq!(millis(StoreAccessMode::Report), [Some(3000), Some(100)]);
         assert_eq!(millis(StoreAccessMode::RESTORE), [Some(3000), Some(100)]);
-        let within = |wait| {
+        let with_timeout = |wait| {
             millis(StoreAccessMode::restore_with_timeout(
                 Duration::from_millis(wait),
             ))
         };
-        assert_eq!([within(300), within(0)], [[Some(300); 2], [Some(100); 2]]);
+        assert_eq!(
+            [with_timeout(300), with_timeout(0)],
+            [[Some(300); 2], [Some(100); 2]]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! An open store. Reads of ranges come from the process's cache, if it has one.
+//! A wrapper for an open store that tracks changed keys, and serves range reads from the process's
+//! cache if there is one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,8 +11,8 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
 use netpipe_store::{Kv, KvResult, Op, RangeRequest, RangeResponse, Txn, TxnResponse};
 
-/// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
-/// store cannot find these changes by their revisions.
+/// The keys that a request has deleted, and the addresses that it has written. The local copy of a
+/// shared store cannot find these changes by their revisions.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ChangedKeysToRefresh(Arc<Mutex<BTreeSet<Vec<u8>>>>);
 
@@ -35,8 +36,8 @@ impl ChangedKeysToRefresh {
     }
 }
 
-/// Every read is as current as the store's own answer: the work may have waited for
-/// the lock of a command that has just changed the records.
+/// A store wrapper whose reads are always as current as the store itself, even from the cache: the
+/// caller may have waited for the lock of a command that has just changed the records.
 struct TrackedStore {
     kv: Box<dyn Kv>,
     cache: Option<RecordCache>,
@@ -60,14 +61,15 @@ impl TrackedStore {
 
 impl Kv for TrackedStore {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
-        // One key costs no more than the question whether the cache has caught up.
+        // Read a single key from the store, which costs no more than checking whether the cache has
+        // caught up.
         if let Some(cache) = self.cache.as_ref().filter(|cache| cache.is_current())
             && !request.range_end.is_empty()
             && cache.covers_request(request)
         {
             cache.wait_until_current_with(&*self.kv)?;
-            if let Some(found) = cache.range_from_memory(request) {
-                return Ok(found);
+            if let Some(response) = cache.range_from_memory(request) {
+                return Ok(response);
             }
         }
         self.kv.range(request)
@@ -86,13 +88,22 @@ impl Kv for TrackedStore {
     }
 }
 
+/// Whether a store was opened for writing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreOpenMode {
+    ReadOnly,
+    ReadWrite,
+}
+
 impl RecordStore {
-    /// Wraps a store that was just opened, after checking that it has all changes of this host.
+    /// Wraps a store that was just opened, after checking that it has all changes of this host and
+    /// republishing any that it lost.
     pub(super) fn recover_and_wrap_store(
         &self,
         kv: Box<dyn Kv>,
-        writes: bool,
+        open_mode: StoreOpenMode,
     ) -> netpipe_base::Result<Box<dyn Kv>> {
+        let writes = open_mode == StoreOpenMode::ReadWrite;
         Ok(Box::new(TrackedStore {
             detector: self.claim_host_and_recover_losses(&*kv, writes)?,
             kv,

@@ -1,4 +1,5 @@
-//! A file of settings is read, or refused with one of its lines.
+//! Fuzz test: a settings file either parses, or is rejected with an error that names one of its
+//! lines.
 
 use super::SettingsFile;
 use netpipe_fuzz::assert_error_printable;
@@ -11,21 +12,29 @@ fn file_parses_or_error_names_a_valid_line() {
     ];
     let parse = |text: &str| SettingsFile::parse("/a/b.toml".into(), text.into());
     assert!(samples.iter().all(|sample| parse(sample).is_ok()));
+
     let member = "[member]\nname = \"a\"\nsnapshot-count = 500\nclient-cert-auth = true\n";
     netpipe_fuzz::fuzz_text(200, &[samples[0], samples[1], member], &|text| {
-        let is_line = |place: &str| {
-            let number: usize = place.split(':').next().unwrap().parse().unwrap();
+        let is_valid_line = |location: &str| {
+            let number: usize = location.split(':').next().unwrap().parse().unwrap();
             (1..=text.split('\n').count()).contains(&number)
         };
+
         match parse(text) {
             Ok(file) => {
-                let mut places = file.places.values();
-                assert!(places.all(|place| is_line(place.strip_prefix("/a/b.toml:").unwrap())));
+                let mut locations = file.places.values();
+                assert!(
+                    locations.all(|location| is_valid_line(
+                        location.strip_prefix("/a/b.toml:").unwrap()
+                    ))
+                );
             }
             Err(error) => {
                 assert_error_printable(&error);
-                let told = error.to_string();
-                assert!(is_line(told.strip_prefix("`/a/b.toml`, line ").unwrap()));
+                let message = error.to_string();
+                assert!(is_valid_line(
+                    message.strip_prefix("`/a/b.toml`, line ").unwrap()
+                ));
             }
         }
     });

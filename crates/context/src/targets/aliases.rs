@@ -1,5 +1,5 @@
-//! The other names by which commands print a container: its Compose service, an alias, a service, or its name on
-//! another host.
+//! Resolves the other names by which commands print a container: its Compose service, an alias, a
+//! service, or its name on another host.
 
 use std::collections::BTreeSet;
 
@@ -8,32 +8,36 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, escape_and_truncate, join_with_commas};
 
-/// Whether a name means an attachment. It may end with the network or tenant, and `PROJECT-SERVICE` means the
-/// containers of a Compose service. `host@NAME` means a member host.
+/// Returns whether a name refers to an attachment. The name may end in `.NETWORK` or `.TENANT`.
+/// `PROJECT-SERVICE` refers to the containers of a Compose service, and `host@NAME` to a host that
+/// is attached to a network.
 pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool {
     let Target::Container(name) = target else {
         return record.owner.target == *target;
     };
-    let network = record.network.iter().map(|it| it.as_str());
-    let scopes = network.chain(record.tenant.iter().map(|it| it.as_str()));
-    let mut bare = scopes.filter_map(|scope| name.strip_suffix(scope)?.strip_suffix('.'));
-    // A job has its Compose service's names only in access lists.
+
+    let network = record.network.iter().map(|network| network.as_str());
+    let scopes = network.chain(record.tenant.iter().map(|tenant| tenant.as_str()));
+    let mut bare_names = scopes.filter_map(|scope| name.strip_suffix(scope)?.strip_suffix('.'));
+    // A Compose job has its service's names only in access lists, so match only its DNS names.
     let names = if record.is_compose_job() {
         record.dns_names()
     } else {
         record.access_list_names()
     };
     let compose = record.compose_project_and_service();
+
     record.owner.target == *target
         || names.contains(&name.to_ascii_lowercase())
-        || bare.any(|bare| names.contains(bare))
+        || bare_names.any(|bare_name| names.contains(bare_name))
         || record.is_host_target() && name.strip_prefix("host@") == Some(&record.owner.host)
         || compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str())
 }
 
 impl Context {
-    /// The attachments of all hosts that a name means, this host's first. Empty if this host has a target of that
-    /// very name, so that only a name which would be an error costs a read of all records.
+    /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
+    /// nothing if this host has a target with exactly that name, so that all records are read only
+    /// for a name that would otherwise be an error.
     pub fn find_by_alias_if_no_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let is_absent =
             |error: Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
@@ -43,7 +47,8 @@ impl Context {
         self.find_attachments_by_alias(target)
     }
 
-    /// The same, even if this host has such a target, unless that has attachments.
+    /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
+    /// nothing if a local target with that name has attachments.
     pub fn find_attachments_by_alias(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         if self
             .registry()?
@@ -51,31 +56,37 @@ impl Context {
         {
             return Ok(Vec::new());
         }
-        let mut all = self
+
+        let mut records = self
             .registry()?
             .read_all_hosts_records()?
             .attachments
             .records;
-        all.retain(|record| matches_name_or_alias(record, target));
-        all.sort_by_key(|record| record.owner.host != self.host);
-        Ok(all)
+        records.retain(|record| matches_name_or_alias(record, target));
+        records.sort_by_key(|record| record.owner.host != self.host);
+        Ok(records)
     }
 
-    /// The targets of this host that a name means; the name itself if it is no other's.
+    /// Returns the targets on this host that a name refers to, or the name itself if it is no
+    /// alias.
     ///
     /// # Errors
-    /// If only other hosts have such targets.
+    /// The name refers only to targets on other hosts.
     pub fn resolve_local_targets(&self, target: &Target) -> Result<Vec<Target>> {
-        // The command itself reports a store that cannot be read, if it needs one.
-        let all = self.find_by_alias_if_no_target(target).unwrap_or_default();
-        let here = all.iter().filter(|it| it.owner.host == self.host);
-        let here = BTreeSet::from_iter(here.map(AttachmentRecord::current_target));
-        let Some(first) = all.first() else {
+        // Ignore an unreadable store here: the command reports that itself if it needs the store.
+        let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
+        let local_targets: BTreeSet<_> = records
+            .iter()
+            .filter(|record| record.owner.host == self.host)
+            .map(AttachmentRecord::current_target)
+            .collect();
+        let Some(first) = records.first() else {
             return Ok(vec![target.clone()]);
         };
-        if !here.is_empty() {
-            return Ok(here.into_iter().collect());
+        if !local_targets.is_empty() {
+            return Ok(local_targets.into_iter().collect());
         }
+
         let host = escape_and_truncate(&first.owner.host);
         let error = Error::not_found(format!("`{target}` is not on this host"));
         Err(error.with_hint(format!(
@@ -84,19 +95,21 @@ impl Context {
         )))
     }
 
-    /// The same for a command to which one replica is as good as another.
+    /// Resolves a name to one local target, for a command that can use any replica of a service.
     pub fn resolve_any_local_replica(&self, target: &Target) -> Result<Target> {
-        let all = self.find_by_alias_if_no_target(target).unwrap_or_default();
-        let here = all.iter().filter(|it| it.owner.host == self.host);
-        match BTreeSet::from_iter(here.map(|it| it.compose_project_and_service().ok_or(&it.tenant)))
-            .len()
-        {
-            1 => Ok(all[0].current_target()),
+        let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
+        let local_services: BTreeSet<_> = records
+            .iter()
+            .filter(|record| record.owner.host == self.host)
+            .map(|record| record.compose_project_and_service().ok_or(&record.tenant))
+            .collect();
+        match local_services.len() {
+            1 => Ok(records[0].current_target()),
             _ => self.resolve_single_local_target(target),
         }
     }
 
-    /// The same for a command that works on one target.
+    /// Resolves a name to exactly one local target. Fails if the name refers to several.
     pub fn resolve_single_local_target(&self, target: &Target) -> Result<Target> {
         match &self.resolve_local_targets(target)?[..] {
             [only] => Ok(only.clone()),

@@ -1,4 +1,4 @@
-//! In a Compose hook, a target is first a service of the hook's project.
+//! In a Compose hook, a target's name is first looked up among the services of the hook's project.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -11,7 +11,7 @@ use netpipe_spec::{Target, join_with_commas};
 pub type ContainerNamesByService = BTreeMap<String, Vec<String>>;
 
 impl Context {
-    /// The context for a command that runs in a hook of a project with these services.
+    /// Returns a context for a command that runs in a hook of a project with these services.
     #[must_use]
     pub fn with_compose_services(&self, services: ContainerNamesByService) -> Self {
         Self {
@@ -20,7 +20,8 @@ impl Context {
         }
     }
 
-    /// The containers of the service that a target names; none if it names no service.
+    /// Returns the containers of the Compose service that `target` names, or `None` if it names no
+    /// service.
     pub fn compose_service_containers(&self, target: &Target) -> Option<Vec<Target>> {
         let Target::Container(name) = target else {
             return None;
@@ -35,7 +36,7 @@ impl Context {
         )
     }
 
-    /// The only container of a service. Any other target stays as it is.
+    /// Resolves a Compose service to its only container. Any other target is returned unchanged.
     pub fn resolve_compose_service(&self, target: &Target) -> Result<Target> {
         match self.compose_service_containers(target).as_deref() {
             None => Ok(target.clone()),

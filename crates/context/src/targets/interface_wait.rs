@@ -10,7 +10,7 @@ use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
 
-/// The reason why an interface is not usable yet.
+/// The reason why an interface is not usable yet, ordered from the least to the most progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NotReadyReason {
     Link,
@@ -34,34 +34,40 @@ pub fn wait_until_any_ready<'n>(
     timeout: Option<Duration>,
     interrupt: &Interrupt,
 ) -> Result<&'n IfName> {
-    let named: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
-    let named = named.join(" or ");
-    let cannot = || format!("cannot wait for {named}");
-    let end = timeout.map(|timeout| Instant::now() + timeout);
-    // Subscribe before looking, so that no change in between is missed.
-    let events = LinkMonitor::subscribe().or_fail_with(cannot)?;
-    let mut netlink = NetlinkSocket::open().or_fail_with(cannot)?;
+    let names_text = names
+        .iter()
+        .map(|name| format!("`{name}`"))
+        .collect::<Vec<_>>()
+        .join(" or ");
+    let error_message = || format!("cannot wait for {names_text}");
+    let deadline = timeout.map(|timeout| Instant::now() + timeout);
+
+    // Subscribe before the first check, so that no change in between is missed.
+    let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
+    let mut netlink = NetlinkSocket::open().or_fail_with(error_message)?;
+
     loop {
         interrupt.fail_if_interrupted()?;
-        let mut nearest = None;
+        let mut most_advanced = None;
         for name in names {
-            let found = link::find(&mut netlink, name.as_str()).or_fail_with(cannot)?;
-            match find_not_ready_reason(found.as_ref()) {
+            let link = link::find(&mut netlink, name.as_str()).or_fail_with(error_message)?;
+            match find_not_ready_reason(link.as_ref()) {
                 None => return Ok(name),
-                Some(lacks) => nearest = nearest.max(Some((lacks, name))),
+                Some(reason) => most_advanced = most_advanced.max(Some((reason, name))),
             }
         }
-        if end.is_some_and(|end| Instant::now() >= end) {
+
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(not_ready_error(
-                &named,
+                &names_text,
                 timeout.unwrap_or_default(),
-                nearest,
+                most_advanced,
             ));
         }
-        tracing::debug!(%named, ?nearest, "waiting");
+        tracing::debug!(named = %names_text, nearest = ?most_advanced, "waiting");
         events
-            .wait_for_change(interrupt, end)
-            .or_fail_with(cannot)?;
+            .wait_for_change(interrupt, deadline)
+            .or_fail_with(error_message)?;
     }
 }
 
@@ -76,18 +82,19 @@ fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
 }
 
 fn not_ready_error(
-    named: &str,
+    names_text: &str,
     timeout: Duration,
-    nearest: Option<(NotReadyReason, &IfName)>,
+    most_advanced: Option<(NotReadyReason, &IfName)>,
 ) -> Error {
-    let Some((lacks, ifname)) = nearest else {
+    let Some((reason, ifname)) = most_advanced else {
         return Error::usage("no interface is named");
     };
+
     let error = Error::failed(match timeout.as_secs() {
-        0 => format!("{named} is not ready: {lacks}"),
-        seconds => format!("{named} was not ready within {seconds} s: {lacks}"),
+        0 => format!("{names_text} is not ready: {reason}"),
+        seconds => format!("{names_text} was not ready within {seconds} s: {reason}"),
     });
-    match lacks {
+    match reason {
         NotReadyReason::Link => error.with_hint(format!(
             "on the host: netpipe attach CONTAINER LINK --ifname {ifname}"
         )),

@@ -6,8 +6,8 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachmentSearchTerm, Target};
 
-/// Whether the name is the attachment's address, MAC or end on the host. Those name one interface,
-/// while a link or a network names all that are connected to it.
+/// Returns whether `name` is the attachment's IP address, MAC or host end. Each of these identifies
+/// one interface, whereas a link or a network matches everything connected to it.
 pub fn matches_ip_mac_or_host_ifname(
     record: &AttachmentRecord,
     name: &AttachmentSearchTerm,
@@ -23,21 +23,25 @@ fn attachment_has_ip(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> 
         record
             .static_and_leased_addresses()
             .iter()
-            .any(|own| own.ip() == ip)
+            .any(|address| address.ip() == ip)
     };
     name.to_ip().is_some_and(has_ip)
 }
 
-/// Whether the name is one of those that mean the same on all hosts.
+/// Returns whether `name` is the attachment's IP address, network or tenant, which mean the same on
+/// all hosts.
 fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
     let text = name.as_str();
     let network = text.strip_prefix("net:").unwrap_or(text);
     attachment_has_ip(record, name)
-        || record.network.iter().any(|own| own.as_str() == network)
-        || record.tenant.iter().any(|own| own.as_str() == text)
+        || record
+            .network
+            .iter()
+            .any(|own_network| own_network.as_str() == network)
+        || record.tenant.iter().any(|tenant| tenant.as_str() == text)
 }
 
-/// Whether the attachment has this name, apart from the name of its target.
+/// Returns whether `name` matches the attachment by anything other than its target's name.
 fn matches_link_address_network_or_alias(
     record: &AttachmentRecord,
     name: &AttachmentSearchTerm,
@@ -56,14 +60,16 @@ fn matches_link_address_network_or_alias(
         || record.owner.target != container && matches_name_or_alias(record, &container)
 }
 
-/// An attachment as each of its ends sees it. Only a veth pair between two targets has two.
+/// Returns an attachment as seen from each of its ends. Only a veth pair between two targets has
+/// two ends.
 fn record_to_both_end_views(record: AttachmentRecord) -> impl Iterator<Item = AttachmentRecord> {
-    let far = record.peer_view();
-    std::iter::once(record).chain(far)
+    let peer = record.peer_view();
+    std::iter::once(record).chain(peer)
 }
 
 impl Context {
-    /// The target as another kind of name, if it is a bare word that no container has.
+    /// Reinterprets a target as a search term, such as a network or an alias, if it is a bare name
+    /// that no container has.
     pub fn unknown_target_as_listed_name(
         &self,
         target: &Target,
@@ -77,6 +83,7 @@ impl Context {
         {
             return Ok(None);
         }
+
         let failure = self
             .resolve_target(target, None)
             .err()
@@ -84,30 +91,36 @@ impl Context {
         Ok(matches!(failure, Some(ErrorKind::NotFound | ErrorKind::Unreachable)).then_some(name))
     }
 
-    /// Adds a hint to "target not found" if the word is a container's address, alias or service.
-    pub fn add_owning_target_hint(&self, word: &Target, error: Error) -> Error {
+    /// Adds a hint to a "target not found" error if the name is a container's address, alias or
+    /// service.
+    pub fn add_owning_target_hint(&self, target: &Target, error: Error) -> Error {
         let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-        let name = AttachmentSearchTerm::from_target(word);
-        let Some(name) = name.filter(|_| is_unknown && self.records.store_exists()) else {
+        if !is_unknown || !self.records.store_exists() {
+            return error;
+        }
+        let Some(name) = AttachmentSearchTerm::from_target(target) else {
             return error;
         };
 
-        let mut all = self
+        let mut attachments = self
             .find_local_attachments(&name)
             .unwrap_or_default()
             .into_iter();
-        let found = all.find(|end| {
-            matches_ip_mac_or_host_ifname(end, &name) || matches_name_or_alias(end, word)
+        let matching = attachments.find(|end| {
+            matches_ip_mac_or_host_ifname(end, &name) || matches_name_or_alias(end, target)
         });
-        match found.map(|end| end.owner.target).filter(|it| it != word) {
+        match matching
+            .map(|end| end.owner.target)
+            .filter(|owner| owner != target)
+        {
             Some(owner) => error.with_hint(format!(
-                "`{word}` belongs to `{owner}`: specify that as the target"
+                "`{target}` belongs to `{owner}`: specify that as the target"
             )),
             None => error,
         }
     }
 
-    /// The ends of this host's attachments that have the name.
+    /// Returns the ends of this host's attachments that match `name`.
     pub fn find_local_attachments(
         &self,
         name: &AttachmentSearchTerm,
@@ -119,7 +132,8 @@ impl Context {
             .collect())
     }
 
-    /// The ends of other hosts' attachments with this address, network or tenant. Reads all records.
+    /// Returns the ends of other hosts' attachments that have this address, network or tenant.
+    /// Reads all records.
     pub fn find_remote_attachments(
         &self,
         name: &AttachmentSearchTerm,
@@ -136,18 +150,20 @@ impl Context {
             .collect())
     }
 
-    /// The interfaces of a target: its attachments, and the far ends of other targets' veth pairs.
+    /// Returns the interfaces of a target: its attachments, and the peer ends of other targets'
+    /// veth pairs.
     pub fn list_target_interfaces(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let registry = self.registry()?;
         let target = self.recorded_target_name(target)?;
-        let mut all = registry.attachment_list_of_target(&target)?.records;
+        let mut interfaces = registry.attachment_list_of_target(&target)?.records;
         let pairs = registry.attachments_with_peer_in(&target)?;
-        all.extend(pairs.iter().filter_map(AttachmentRecord::peer_view));
-        Ok(all)
+        interfaces.extend(pairs.iter().filter_map(AttachmentRecord::peer_view));
+        Ok(interfaces)
     }
 }
 
-/// Keeps the interfaces of that name, or else the attachments that have it as another name.
+/// Keeps the records whose interface is called `name`. If there are none, keeps the records that
+/// match `name` in another field.
 pub fn filter_by_ifname_else_other_fields(
     records: &mut Vec<AttachmentRecord>,
     name: &AttachmentSearchTerm,

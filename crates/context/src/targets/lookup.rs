@@ -13,26 +13,38 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{HOST_KEYWORD, HOST_NETNS_PATH, IfName, Target, TargetArg};
 
 impl Context {
-    /// The record's engine if it is listening, and otherwise this command's.
+    /// Connects to the engine named in the record if that engine is listening, and otherwise to
+    /// this command's engine.
     pub fn connect_engine_for_record(&self, record: &AttachmentRecord) -> Result<EngineClient> {
-        let own = self.connect_engine();
-        let is_own = |made: &&str| own.as_ref().is_ok_and(|own| own.is_at_socket(made));
-        // A hook can only read its own engine's files, which either describe the container or prove
-        // nothing.
-        let made = record.engine.as_deref();
-        let made = made.filter(|made| !self.origin.blocks_engine_api() && !is_own(made));
-        match made.map(|made| EngineClient::from_url(Some(made))) {
-            Some(Ok(made)) if made.is_listening(&self.interrupt) => Ok(made),
-            _ => own,
+        let default_engine = self.connect_engine();
+        let is_default_engine = |socket: &str| {
+            default_engine
+                .as_ref()
+                .is_ok_and(|engine| engine.is_at_socket(socket))
+        };
+
+        // A hook never switches engines: it can read only its own engine's files, which either describe
+        // the container or prove nothing.
+        if let Some(socket) = record.engine.as_deref()
+            && !self.origin.blocks_engine_api()
+            && !is_default_engine(socket)
+            && let Ok(recorded_engine) = EngineClient::from_url(Some(socket))
+            && recorded_engine.is_listening(&self.interrupt)
+        {
+            return Ok(recorded_engine);
         }
+        default_engine
     }
 
-    /// The path at which this process reaches a recorded engine.
+    /// Returns the socket path at which this process reaches a recorded engine.
     pub fn resolve_engine_socket(&self, recorded: &str) -> String {
-        match (!Path::new(recorded).exists()).then(|| self.connect_engine()) {
-            Some(Ok(own)) if own.is_at_socket(recorded) => own.canonical_socket_path(),
-            _ => recorded.into(),
+        if !Path::new(recorded).exists()
+            && let Ok(engine) = self.connect_engine()
+            && engine.is_at_socket(recorded)
+        {
+            return engine.canonical_socket_path();
         }
+        recorded.into()
     }
 
     pub fn connect_engine(&self) -> Result<EngineClient> {
@@ -43,7 +55,8 @@ impl Context {
         }
     }
 
-    /// The target that the user means. If `host` is a container beside the member, a warning says so.
+    /// Resolves a `TARGET` argument. The word `host` means this host, unless a container has that
+    /// name; a warning is printed if the host itself has attachments too.
     pub fn resolve_target_arg(&self, arg: &TargetArg) -> Result<Target> {
         if *arg == TargetArg::HostWord {
             if !self.has_container_named_host()? {
@@ -53,9 +66,10 @@ impl Context {
                 self.warn_container_named_host();
             }
         }
+
         let target = self.resolve_compose_service(&arg.clone().into_target_as_container())?;
-        let is_own = target.to_stored_text().strip_prefix("host@") == Some(&self.host);
-        Ok(if is_own { Target::Host } else { target })
+        let is_this_host = target.to_stored_text().strip_prefix("host@") == Some(&self.host);
+        Ok(if is_this_host { Target::Host } else { target })
     }
 
     pub fn warn_container_named_host(&self) {
@@ -64,21 +78,24 @@ impl Context {
         ));
     }
 
-    /// Whether the records or the engine have a container named `host`.
+    /// Returns whether the records or the engine have a container named `host`.
     pub fn has_container_named_host(&self) -> Result<bool> {
         let registry = self.registry()?;
         if registry.target_has_attachments(&TargetArg::HostWord.into_target_as_container())? {
             return Ok(true);
         }
+
         let engine = self.connect_engine().ok();
-        let Some(mut engine) = engine.filter(|it| Path::new(&it.canonical_socket_path()).exists())
+        let Some(mut engine) =
+            engine.filter(|engine| Path::new(&engine.canonical_socket_path()).exists())
         else {
             return Ok(false);
         };
+
         match engine.find_container(HOST_KEYWORD, &self.interrupt) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            // The member must stay manageable while the engine is down.
+            // The host's own attachments must stay manageable while the engine is down.
             Err(error)
                 if error.kind() == ErrorKind::Unreachable
                     && registry.target_has_attachments(&Target::Host)? =>
@@ -91,14 +108,14 @@ impl Context {
         }
     }
 
-    /// Finds a target's namespace, and waits for the target for at most `patience`.
+    /// Finds a target's namespace, waiting at most `timeout` for the target to start.
     pub fn resolve_target(
         &self,
         target: &Target,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<ResolvedTarget> {
         let wait = ContainerWaitOptions {
-            patience,
+            patience: timeout,
             interrupt: self.interrupt.clone(),
         };
         if let Some(call) = self
@@ -111,47 +128,50 @@ impl Context {
                 None => ResolvedTarget::in_host_netns(target),
             };
         }
-        let found = ResolvedTarget::resolve(target, &|| self.connect_engine(), &wait, &|| {
+
+        let result = ResolvedTarget::resolve(target, &|| self.connect_engine(), &wait, &|| {
             self.records.preopen_embedded_store();
         });
-        match found {
+        match result {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
                 let sandbox = self.find_recorded_sandbox(target).ok_or(error)?;
                 ResolvedTarget::from_sandbox(target, &sandbox, &wait)
             }
-            found => found,
+            result => result,
         }
     }
 
-    /// The recorded namespace of a container that no engine here knows.
+    /// Returns the recorded namespace of a container that no local engine knows.
     fn find_recorded_sandbox(&self, target: &Target) -> Option<Target> {
         if !self.records.store_exists() || !matches!(target, Target::Container(_)) {
             return None;
         }
         let records = self
             .registry()
-            .and_then(|all| all.attachments_of_target(target));
+            .and_then(|registry| registry.attachments_of_target(target));
         records.ok()?.into_iter().find_map(|record| record.sandbox)
     }
 
-    /// The name under which a target is recorded: its own, or that of the container with this id,
-    /// id prefix or new name. The target need not exist any more.
+    /// Returns the name under which a target is recorded: its own name, or the recorded name of the
+    /// container with this ID, ID prefix or new name. The target need not exist any more.
     pub fn recorded_target_name(&self, target: &Target) -> Result<Target> {
         let Target::Container(text) = target else {
             return Ok(canonicalize_netns_path(target));
         };
+
         if self.registry()?.target_has_attachments(target)? {
             return Ok(target.clone());
         }
         if text.len() >= 4
-            && let Some(found) = self.find_target_by_container_id(text)?
+            && let Some(recorded) = self.find_target_by_container_id(text)?
         {
-            return Ok(found);
+            return Ok(recorded);
         }
-        let known = self
+
+        let lookup = self
             .connect_engine()
             .and_then(|mut engine| engine.find_container(text, &self.interrupt));
-        Ok(match known {
+        Ok(match lookup {
             Ok(container) => self.find_target_by_container_id(&container.id)?,
             Err(_) => None,
         }
@@ -159,7 +179,7 @@ impl Context {
     }
 
     pub fn recorded_name_of_resolved(&self, resolved_target: &ResolvedTarget) -> Result<Target> {
-        let unnamed = || {
+        let has_no_records = || {
             Ok::<_, Error>(
                 !self
                     .registry()?
@@ -167,32 +187,32 @@ impl Context {
             )
         };
         Ok(match &resolved_target.container {
-            Some(id) if unnamed()? => self.find_target_by_container_id(id)?,
+            Some(id) if has_no_records()? => self.find_target_by_container_id(id)?,
             _ => None,
         }
         .unwrap_or_else(|| resolved_target.target.clone()))
     }
 
-    /// The name under which the container of that id or id prefix is recorded.
+    /// Returns the name under which the container with this ID or ID prefix is recorded.
     fn find_target_by_container_id(&self, prefix: &str) -> Result<Option<Target>> {
-        let mut found: Option<AttachmentRecord> = None;
+        let mut matching: Option<AttachmentRecord> = None;
         for record in self
             .registry()?
             .find_attachments(&[AttachmentFilter::ContainerId(prefix)])?
         {
-            let other = found.as_ref();
-            if other.is_some_and(|other| other.container != record.container) {
+            let previous = matching.as_ref();
+            if previous.is_some_and(|previous| previous.container != record.container) {
                 return Err(Error::usage(format!(
                     "`{prefix}` matches the ids of several containers"
                 ))
                 .with_hint("specify a longer prefix, or a name"));
             }
-            found = Some(record);
+            matching = Some(record);
         }
-        Ok(found.map(|record| record.owner.target))
+        Ok(matching.map(|record| record.owner.target))
     }
 
-    /// The record owner for a target's interface on this host.
+    /// Returns the ID of the attachment that a target's interface has on this host.
     pub fn attachment_id(&self, target: &Target, ifname: &IfName) -> AttachmentId {
         AttachmentId {
             host: self.host.clone(),

@@ -15,23 +15,26 @@ use netpipe_sys::process;
 /// warnings.
 pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
     with_error_context(&format!("cannot run a program in `{target}`"), || {
-        let place = ctx.resolve_target(target, None).or_else(|error| {
+        let resolved_target = ctx.resolve_target(target, None).or_else(|error| {
             match ctx.resolve_single_local_target(target)? {
-                other if other != *target => ctx.resolve_target(&other, None),
+                replica if replica != *target => ctx.resolve_target(&replica, None),
                 _ => Err(error),
             }
         });
-        let place = place.map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
-        let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&place.netns)?;
-        place.require_alive()?;
-        if let Target::Netns(name) = &place.target {
+        let resolved_target =
+            resolved_target.map_err(|error| add_start_or_spelling_hint(ctx, target, error))?;
+
+        let mut warnings = netns_exec::enter_netns_and_remount_sysfs(&resolved_target.netns)?;
+        resolved_target.require_alive()?;
+        if let Target::Netns(name) = &resolved_target.target {
             warnings.extend(netns_exec::bind_mount_etc_netns(name));
         }
         Ok(warnings)
     })
 }
 
-/// Replaces the hint to give `--wait`, which this command does not have.
+/// Improves the error of a failed target lookup: suggests a similar name, or replaces the hint to
+/// pass `--wait`, which `netpipe exec` does not have.
 fn add_start_or_spelling_hint(ctx: &Context, target: &Target, error: Error) -> Error {
     match error.kind() {
         ErrorKind::Failed if error.hints().iter().any(|hint| hint.contains("--wait")) => {
@@ -47,6 +50,7 @@ pub fn exec_program(command: &[OsString]) -> Error {
     let Some((program, arguments)) = command.split_first() else {
         return Error::usage("no program is given");
     };
+
     let error = process::exec_program(program, arguments);
     let name = program.to_string_lossy();
     let name = name.escape_debug();

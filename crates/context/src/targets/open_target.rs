@@ -6,7 +6,7 @@ use crate::{Context, links};
 use netpipe_base::{Error, Result};
 use netpipe_exec::Executor;
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
-use netpipe_plan::addressing::{self, IpFamilySet};
+use netpipe_plan::addressing::{self, IpFamilySet, TargetLinkPresence};
 use netpipe_plan::link_kind::veth::VethPeerTarget;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, NetworkName, StaticAddress};
@@ -21,38 +21,41 @@ pub struct OpenTarget<'a> {
     pub target: NetlinkSocket,
     pub host: NetlinkSocket,
     pub far: Option<OpenVethPeerTarget>,
-    /// The far ends of veth pairs in it, each with its near end. Read only for new attachments.
+    /// The interfaces in this target that are peer ends of veth pairs, each with the ID of the
+    /// pair's recorded end. Read only for new attachments.
     pub veths: Vec<(IfName, AttachmentId)>,
-    /// How often another process took an `auto` address first.
+    /// How often another process took a chosen `auto` address first.
     pub lost: u32,
-    /// The address spaces in which `auto` found no free address.
+    /// The networks in which `auto` found no free address.
     pub full: Vec<NetworkName>,
-    /// The removed record of an earlier run, whose leases a new attachment may fall back on.
+    /// The deleted record from the target's previous run, whose DHCP leases a new attachment may
+    /// fall back on.
     pub earlier: Option<Box<AttachmentRecord>>,
 }
 
 impl<'a> OpenTarget<'a> {
-    /// Opens a target, and reads its state with the named sysctls.
+    /// Opens a target and reads its state, including the sysctls that `sysctl_keys` names.
     pub fn open(
         ctx: &Context,
         resolved_target: &'a ResolvedTarget,
-        settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
+        sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (mut inside, target) = if ctx.origin.leaves_link_on_host() {
+        let (mut netns_state, target_netlink) = if ctx.origin.leaves_link_on_host() {
             (
-                build_placeholder_netns_snapshot(ctx, settings)?,
+                build_placeholder_netns_snapshot(ctx, sysctl_keys)?,
                 ctx.open_host_netlink()?,
             )
         } else {
-            NetnsSnapshot::read(&resolved_target.netns, settings)?
+            NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?
         };
         if let Some(starting) = ctx.origin.starting_container() {
-            inside.reserve_engine_ifnames(starting.container.networks);
+            netns_state.reserve_engine_ifnames(starting.container.networks);
         }
+
         Ok(Self {
             place: resolved_target,
-            inside,
-            target,
+            inside: netns_state,
+            target: target_netlink,
             host: ctx.open_host_netlink()?,
             far: None,
             veths: Vec::new(),
@@ -68,25 +71,27 @@ impl<'a> OpenTarget<'a> {
         resolved_target: &'a ResolvedTarget,
         record: &AttachmentRecord,
     ) -> Result<Self> {
-        Self::open(ctx, resolved_target, |inside| {
-            addressing::sysctl_keys_to_read_for_attachment(record, inside)
+        Self::open(ctx, resolved_target, |netns_state| {
+            addressing::sysctl_keys_to_read_for_attachment(record, netns_state)
         })
     }
 
-    /// An executor for steps in this target, on the host and at the far end.
+    /// Returns an executor for steps in this target, on the host and in the veth peer's target.
     pub fn executor<'s>(&'s mut self, ctx: &'s Context) -> Executor<'s> {
-        let far = self.far.as_mut();
-        let far = far.map(|far| (&far.place.netns, &mut far.netlink));
+        let peer = self
+            .far
+            .as_mut()
+            .map(|peer| (&peer.place.netns, &mut peer.netlink));
         let target = Some((&self.place.netns, &mut self.target));
-        Executor::new(&mut self.host, target, &ctx.interrupt).with_peer_netns(far)
+        Executor::new(&mut self.host, target, &ctx.interrupt).with_peer_netns(peer)
     }
 }
 
-/// The open target at the far end of a veth pair.
+/// The open target at the peer end of a veth pair.
 #[derive(Debug)]
 pub struct OpenVethPeerTarget {
     pub place: ResolvedTarget,
-    /// The command prefix that runs a program there, for users.
+    /// The command prefix that runs a program in the peer's namespace, shown to users.
     pub enter: String,
     pub inside: NetnsSnapshot,
     pub netlink: NetlinkSocket,
@@ -95,52 +100,62 @@ pub struct OpenVethPeerTarget {
 impl OpenVethPeerTarget {
     fn open(
         resolved_target: ResolvedTarget,
-        settings: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
+        sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String> + Send,
     ) -> Result<Self> {
-        let (inside, netlink) = NetnsSnapshot::read(&resolved_target.netns, settings)?;
+        let (netns_state, netlink) = NetnsSnapshot::read(&resolved_target.netns, sysctl_keys)?;
         Ok(Self {
             enter: resolved_target.nsenter_command(),
             place: resolved_target,
-            inside,
+            inside: netns_state,
             netlink,
         })
     }
 
-    /// Opens the far target of a requested veth pair.
+    /// Opens the peer target of a requested veth pair.
     pub fn open_for_request(
         resolved_target: ResolvedTarget,
         addresses: &[StaticAddress],
     ) -> Result<Self> {
         let families = IpFamilySet::from_addresses(addresses.iter().map(|address| address.ip));
-        let any = IfName::eth_numbered(0);
-        Self::open(resolved_target, |inside| {
-            addressing::sysctl_keys_to_read(&any, families, &[], inside, false)
+        let placeholder_ifname = IfName::eth_numbered(0);
+        Self::open(resolved_target, |netns_state| {
+            addressing::sysctl_keys_to_read(
+                &placeholder_ifname,
+                families,
+                &[],
+                netns_state,
+                TargetLinkPresence::ToBeCreated,
+            )
         })
     }
 
-    /// Opens the far target of a recorded veth pair.
+    /// Opens the peer target of a recorded veth pair. Returns `None` if the record is no veth pair.
     pub fn open_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
-        let Some(far) = record.peer_view() else {
+        let Some(peer) = record.peer_view() else {
             return Ok(None);
         };
-        let target = &far.owner.target;
-        let place = match target_state::query_for_record(ctx, &far)? {
-            TargetState::Here(place)
-            | TargetState::Renewed(place)
-            | TargetState::Recreated(place) => place,
+
+        let target = &peer.owner.target;
+        let resolved_target = match target_state::query_for_record(ctx, &peer)? {
+            TargetState::Here(resolved_target)
+            | TargetState::Renewed(resolved_target)
+            | TargetState::Recreated(resolved_target) => resolved_target,
             TargetState::Stopped => {
                 return Err(Error::failed(format!(
                     "container `{target}`, the other end, is not running"
                 ))
                 .with_hint("start it"));
             }
-            TargetState::Gone(why) => {
-                return Err(Error::failed(format!("the other end is not there: {why}"))
-                    .with_hint("`netpipe gc` removes what was recorded"));
+            TargetState::Gone(reason) => {
+                return Err(
+                    Error::failed(format!("the other end is not there: {reason}"))
+                        .with_hint("`netpipe gc` removes what was recorded"),
+                );
             }
         };
-        Self::open(*place, |inside| {
-            addressing::sysctl_keys_to_read_for_attachment(&far, inside)
+
+        Self::open(*resolved_target, |netns_state| {
+            addressing::sysctl_keys_to_read_for_attachment(&peer, netns_state)
         })
         .map(Some)
     }
@@ -153,20 +168,21 @@ impl OpenVethPeerTarget {
     }
 }
 
-/// A stand-in snapshot for a namespace that does not exist yet, or is unknown.
+/// Builds a placeholder snapshot for a namespace that does not exist yet, or is unknown.
 fn build_placeholder_netns_snapshot(
     ctx: &Context,
-    settings: impl FnOnce(&NetnsSnapshot) -> Vec<String>,
+    sysctl_keys: impl FnOnce(&NetnsSnapshot) -> Vec<String>,
 ) -> Result<NetnsSnapshot> {
     let lo = links::find(&mut ctx.open_host_netlink()?, &"lo".parse()?)?;
-    let mut inside = NetnsSnapshot {
+    let mut netns_state = NetnsSnapshot {
         links: Vec::from_iter(lo),
         ..NetnsSnapshot::default()
     };
-    // The host's sysctls at least show which ones exist.
-    let known = settings(&inside).into_iter();
-    inside.sysctls = known
+
+    // Use the host's sysctls, which at least show which keys exist.
+    let keys = sysctl_keys(&netns_state).into_iter();
+    netns_state.sysctls = keys
         .filter_map(|key| Some((key.clone(), sysctl::get(&key)?)))
         .collect();
-    Ok(inside)
+    Ok(netns_state)
 }

@@ -1,5 +1,5 @@
 //! Containers that were renamed after an attach. Their records keep the old name, which another
-//! container may have now.
+//! container may have taken since.
 
 use crate::Context;
 use netpipe_containers::EngineClient;
@@ -11,25 +11,30 @@ pub fn warn_of_renamed_containers<'r>(
     ctx: &Context,
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) {
-    let of_container = records.into_iter().filter_map(|it| match &it.owner.target {
-        Target::Container(name) => Some((it.container.as_deref()?, name.as_str())),
-        _ => None,
-    });
-    let mut recorded: Vec<_> = of_container.collect();
+    let mut recorded: Vec<_> = records
+        .into_iter()
+        .filter_map(|record| match &record.owner.target {
+            Target::Container(name) => Some((record.container.as_deref()?, name.as_str())),
+            _ => None,
+        })
+        .collect();
     recorded.sort_unstable();
     recorded.dedup();
     if recorded.is_empty() {
         return;
     }
-    let engine = EngineClient::from_url(ctx.engine.as_deref()).ok();
-    let now = engine.and_then(|mut engine| engine.try_list_containers(&ctx.interrupt));
-    let now = now.unwrap_or_default();
+
+    let containers = EngineClient::from_url(ctx.engine.as_deref())
+        .ok()
+        .and_then(|mut engine| engine.try_list_containers(&ctx.interrupt))
+        .unwrap_or_default();
     for (id, name) in recorded {
-        let same = now.iter().find(|other| other.id == id);
-        if let Some(new) = same.map(|one| &one.name).filter(|new| *new != name) {
+        if let Some(container) = containers.iter().find(|container| container.id == id)
+            && container.name != name
+        {
             ctx.warn(format!(
                 "what is recorded of `{name}` is of the container that is now called `{}`",
-                escape_and_truncate(new)
+                escape_and_truncate(&container.name)
             ));
         }
     }

@@ -1,5 +1,5 @@
-//! Whether a record's target still exists. A container is identified by its id, because it may have
-//! been renamed, and its name reused.
+//! Determines whether a record's target still exists. A container is identified by its ID, because
+//! it may have been renamed and its name reused.
 
 use crate::locks::TargetLock;
 use crate::{Context, links};
@@ -13,46 +13,51 @@ use netpipe_sys::netns::Netns;
 /// The current state of a record's target.
 #[derive(Debug)]
 pub enum TargetState {
+    /// The target exists and is the one that was recorded.
     Here(Box<ResolvedTarget>),
     /// The target's name or path now refers to another namespace.
     Renewed(Box<ResolvedTarget>),
-    /// The container is gone and a new one runs under its name, perhaps of another image. A repair
-    /// attaches it.
+    /// The container was removed, and a new container runs under its name, perhaps from another
+    /// image. A repair attaches the new container.
     Recreated(Box<ResolvedTarget>),
-    /// The container is not running. Its attachments wait for it.
+    /// The container is not running. Its attachments are restored when it starts.
     Stopped,
-    /// The target is gone for good, for this reason.
+    /// The target no longer exists and will not return. The string gives the reason.
     Gone(String),
 }
 
 impl TargetState {
     pub fn into_resolved(self) -> Option<Box<ResolvedTarget>> {
         match self {
-            Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Some(place),
+            Self::Here(resolved_target)
+            | Self::Renewed(resolved_target)
+            | Self::Recreated(resolved_target) => Some(resolved_target),
             Self::Stopped | Self::Gone(_) => None,
         }
     }
 
-    /// The place, or why there is none.
+    /// Returns the resolved target, or the reason why it is unavailable.
     pub fn into_resolved_or_reason(
         self,
         target: &Target,
     ) -> std::result::Result<Box<ResolvedTarget>, String> {
         match self {
-            Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Ok(place),
+            Self::Here(resolved_target)
+            | Self::Renewed(resolved_target)
+            | Self::Recreated(resolved_target) => Ok(resolved_target),
             Self::Stopped => Err(format!("container `{target}` is not running")),
-            Self::Gone(why) => Err(why),
+            Self::Gone(reason) => Err(reason),
         }
     }
 
-    /// The place, or an error with a hint.
+    /// Returns the resolved target, or an error with a hint.
     pub fn into_resolved_or_error(self, target: &Target) -> Result<Box<ResolvedTarget>> {
         let is_gone = matches!(self, Self::Gone(_));
-        self.into_resolved_or_reason(target).map_err(|why| {
+        self.into_resolved_or_reason(target).map_err(|reason| {
             if is_gone {
-                Error::not_found(why).with_hint("`netpipe gc` removes what was recorded")
+                Error::not_found(reason).with_hint("`netpipe gc` removes what was recorded")
             } else {
-                Error::failed(why).with_hint("start it")
+                Error::failed(reason).with_hint("start it")
             }
         })
     }
@@ -61,15 +66,15 @@ impl TargetState {
 /// Whether a target exists, as far as is known.
 #[derive(Debug, Clone, Copy)]
 pub enum TargetPresence<'a> {
-    /// It exists, with this namespace.
+    /// The target exists, with this namespace.
     Here(&'a ResolvedTarget),
-    /// It is gone or not running.
+    /// The target no longer exists, or is not running.
     Gone,
-    /// Its engine is unreachable.
+    /// The target's engine is unreachable.
     Unknown,
 }
 
-/// The current state of a record's target.
+/// Queries the current state of a record's target.
 ///
 /// # Errors
 /// The state is unknown, so the record must be left alone.
@@ -82,12 +87,14 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
             TargetState::Gone("its engine did not come to connect it".into())
         });
     }
+
     if let Some(sandbox) = &record.sandbox {
         return query_by_sandbox_netns(ctx, record, sandbox);
     }
+
     match &record.owner.target {
         Target::Container(name) => query_container_state(ctx, record, name),
-        // The host outlasts its boots.
+        // The host always exists, even after a reboot.
         Target::Host => Ok(TargetState::Here(Box::new(
             ctx.resolve_target(&Target::Host, None)?,
         ))),
@@ -95,62 +102,67 @@ pub fn query_for_record(ctx: &Context, record: &AttachmentRecord) -> Result<Targ
     }
 }
 
-/// A record under the locks of its ends, with its target's state.
+/// A record and its target's state, with the locks of both of the record's ends held.
 pub struct LockedAttachment {
     pub record: AttachmentRecord,
     pub target_state: TargetState,
     pub locks: Vec<TargetLock>,
 }
 
-/// Like [`query_for_record`], for a record whose ends are about to be locked. While an engine starts a container,
-/// it answers only after the hook has ended, and the hook waits for the same lock. So both ends are
-/// queried first, and the answers are cached for use under the locks.
+/// Like [`query_for_record`], for a record whose ends are about to be locked. An engine that is
+/// starting a container responds only after the hook has ended, and the hook waits for the same
+/// lock. So both ends are queried before locking, and the responses are cached for use under the
+/// locks.
 pub fn query_both_ends_before_locking(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<TargetState> {
-    if let Some(far) = record.peer_view() {
-        query_for_record(ctx, &far)?;
+    if let Some(peer) = record.peer_view() {
+        query_for_record(ctx, &peer)?;
     }
     query_for_record(ctx, record)
 }
 
-/// Finds the target's state and locks the record's ends; none if the record is gone by then.
+/// Queries the target's state and locks the record's ends, retrying if the record changed
+/// meanwhile. Returns `None` if the record was deleted.
 pub fn query_and_lock_attachment(
     ctx: &Context,
-    seen: &AttachmentRecord,
+    expected: &AttachmentRecord,
 ) -> Result<Option<LockedAttachment>> {
-    let mut seen = seen.clone();
+    let mut expected = expected.clone();
     loop {
-        let target_state = query_both_ends_before_locking(ctx, &seen)?;
-        let locks = ctx.lock_target_and_peer(&seen)?;
-        let Some(record) = ctx.registry()?.attachment(&seen.owner)? else {
+        let target_state = query_both_ends_before_locking(ctx, &expected)?;
+        let locks = ctx.lock_target_and_peer(&expected)?;
+        let Some(record) = ctx.registry()?.attachment(&expected.owner)? else {
             return Ok(None);
         };
-        let made = |one: &AttachmentRecord| {
-            let of = (one.container.clone(), one.boot_id.clone());
-            let far = one.peer.as_ref().map(|peer| peer.target.clone());
-            (of, one.netns_cookie, far)
+
+        let identity = |record: &AttachmentRecord| {
+            let container_and_boot = (record.container.clone(), record.boot_id.clone());
+            let peer = record.peer.as_ref().map(|peer| peer.target.clone());
+            (container_and_boot, record.netns_cookie, peer)
         };
         let is_current = match &target_state {
-            TargetState::Here(place)
-            | TargetState::Renewed(place)
-            | TargetState::Recreated(place) => place.still_has_same_netns(),
+            TargetState::Here(resolved_target)
+            | TargetState::Renewed(resolved_target)
+            | TargetState::Recreated(resolved_target) => resolved_target.still_has_same_netns(),
             TargetState::Stopped | TargetState::Gone(_) => true,
         };
-        if is_current && made(&record) == made(&seen) {
+        if is_current && identity(&record) == identity(&expected) {
             return Ok(Some(LockedAttachment {
                 record,
                 target_state,
                 locks,
             }));
         }
+
         ctx.interrupt.fail_if_interrupted()?;
-        seen = record;
+        expected = record;
     }
 }
 
-/// Refuses a record from another host network namespace, whose target may look gone from here.
+/// Rejects a record that was created from another host network namespace, whose target may wrongly
+/// appear to be missing from this one.
 pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if !ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
         return Ok(());
@@ -162,8 +174,8 @@ pub fn reject_other_host_netns(ctx: &Context, record: &AttachmentRecord) -> Resu
     .with_hint("run netpipe there, or pass another --state-dir here"))
 }
 
-/// The state of a container whose engine supplied the namespace. After a restart it has another
-/// one.
+/// Queries the state of a container whose namespace the engine supplied. After a restart, the
+/// container has a different namespace.
 fn query_by_sandbox_netns(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -171,15 +183,18 @@ fn query_by_sandbox_netns(
 ) -> Result<TargetState> {
     let wait = ContainerWaitOptions::default();
     match ResolvedTarget::from_sandbox(&record.owner.target, sandbox, &wait) {
-        Ok(place) if record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) => {
-            Ok(TargetState::Here(Box::new(place)))
+        Ok(resolved_target)
+            if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) =>
+        {
+            Ok(TargetState::Here(Box::new(resolved_target)))
         }
         Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
-            let is_there = record.boot_id == ctx.boot_id()?
+            let netns_exists = record.boot_id == ctx.boot_id()?
                 && ctx.find_netns_path(record.netns_cookie).is_some();
-            if is_there {
-                // A netpipe in a container may not see later mounts.
+            if netns_exists {
+                // The state is unknown: a netpipe that runs in a container may not see mounts
+                // created after its start.
                 Err(Error::failed(format!(
                     "its network namespace is there, but not at `{sandbox}`"
                 )))
@@ -191,27 +206,29 @@ fn query_by_sandbox_netns(
     }
 }
 
-/// Asks an engine about a target's container. Under the target's lock, a cached answer is used.
+/// Queries an engine for a target's container. While the target's lock is held, a cached response
+/// is used.
 fn inspect_container_cached(
     ctx: &Context,
     target: &Target,
     engine: &mut EngineClient,
-    asked: &str,
+    name_or_id: &str,
 ) -> Result<Option<Container>> {
-    let question = (engine.canonical_socket_path(), asked.to_owned());
+    let cache_key = (engine.canonical_socket_path(), name_or_id.to_owned());
     if ctx.holds_target_lock(target)
-        && let Some(known) = ctx.engine_answers.borrow().get(&question)
+        && let Some(cached) = ctx.engine_answers.borrow().get(&cache_key)
     {
-        return Ok(known.clone());
+        return Ok(cached.clone());
     }
-    let found = match engine.find_container(asked, &ctx.interrupt) {
+
+    let container = match engine.find_container(name_or_id, &ctx.interrupt) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        found => Some(found?),
+        result => Some(result?),
     };
     ctx.engine_answers
         .borrow_mut()
-        .insert(question, found.clone());
-    Ok(found)
+        .insert(cache_key, container.clone());
+    Ok(container)
 }
 
 fn query_container_state(
@@ -220,30 +237,35 @@ fn query_container_state(
     name: &str,
 ) -> Result<TargetState> {
     let target = &record.owner.target;
-    let asked = record.container.as_deref().unwrap_or(name);
+    let name_or_id = record.container.as_deref().unwrap_or(name);
     let mut engine = ctx.connect_engine_for_record(record)?;
-    // A netpipe that runs in a container may not see the directory.
+
+    // Ignore a directory that is not visible, as when netpipe runs in a container.
     let directory = record.described_in.as_ref().filter(|path| path.is_dir());
-    let found = match (
-        inspect_container_cached(ctx, target, &mut engine, asked)?,
+    let container = match (
+        inspect_container_cached(ctx, target, &mut engine, name_or_id)?,
         directory,
     ) {
-        (None, Some(directory)) => starting::find_container_on_disk(directory, asked)?,
-        (found, _) => found,
+        (None, Some(directory)) => starting::find_container_on_disk(directory, name_or_id)?,
+        (container, _) => container,
     };
-    if let Some(found) = found {
-        return classify_running_or_stopped(ctx, record, &mut engine, found);
+    if let Some(container) = container {
+        return classify_running_or_stopped(ctx, record, &mut engine, container);
     }
-    let heir = match directory {
-        // Another engine may have a container of the same name.
+
+    let replacement = match directory {
+        // Look in the recorded engine's directory, because another engine may have a container of
+        // the same name.
         Some(directory) => starting::find_container_on_disk(directory, name),
         None => {
             reject_not_found_from_wrong_engine(ctx, record, &engine)?;
             inspect_container_cached(ctx, target, &mut engine, name)
         }
     };
-    match heir? {
-        Some(heir) => state_given_same_name_replacement(ctx, record, &mut engine, heir),
+    match replacement? {
+        Some(replacement) => {
+            state_given_same_name_replacement(ctx, record, &mut engine, replacement)
+        }
         None => {
             reject_if_engine_lost_data(ctx, record, &mut engine)?;
             Ok(TargetState::Gone(format!("there is no container `{name}`")))
@@ -251,35 +273,37 @@ fn query_container_state(
     }
 }
 
-/// Refuses an engine's word that a container is gone if the engine may have lost its data, as when it has
-/// started before their disk was mounted.
+/// Rejects an engine's claim that a container no longer exists if the engine may have lost its
+/// data, as when it started before its disk was mounted.
 fn reject_if_engine_lost_data(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
 ) -> Result<()> {
-    let why = if has_link_and_container_process(ctx, record)? {
+    let reason = if has_link_and_container_process(ctx, record)? {
         "its processes still run"
     } else if !ctx.origin.blocks_engine_api()
         && engine
             .query_info(&ctx.interrupt)
-            .is_ok_and(|it| it.has_no_images_or_containers())
+            .is_ok_and(|info| info.has_no_images_or_containers())
     {
         "it has no images and no containers at all, as with an empty data directory"
     } else {
         return Ok(());
     };
+
     let address = engine.canonical_socket_path();
     let target = &record.owner.target;
     Err(Error::failed(format!(
-        "the engine at {address} has no container `{target}`, but {why}"
+        "the engine at {address} has no container `{target}`, but {reason}"
     ))
     .with_hint(format!(
         "start it with its data; if the container no longer exists: netpipe detach {target} --all"
     )))
 }
 
-/// Whether the link is there, beside a process in a control group that is named after the container.
+/// Returns whether the attachment's link still exists, and a process in its namespace is in a
+/// cgroup named after the container.
 fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(id) = record.container.as_deref() else {
         return Ok(false);
@@ -288,33 +312,37 @@ fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> R
     if has_no_link || record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
-    let file = ctx.find_netns_path(record.netns_cookie);
-    let process = file.as_ref().and_then(|file| file.ancestors().nth(2));
-    let groups = process.and_then(|it| std::fs::read_to_string(it.join("cgroup")).ok());
-    Ok(groups.is_some_and(|groups| groups.contains(id)))
+
+    let netns_path = ctx.find_netns_path(record.netns_cookie);
+    let process = netns_path
+        .as_ref()
+        .and_then(|netns_path| netns_path.ancestors().nth(2));
+    let cgroups = process.and_then(|process| std::fs::read_to_string(process.join("cgroup")).ok());
+    Ok(cgroups.is_some_and(|cgroups| cgroups.contains(id)))
 }
 
 fn classify_running_or_stopped(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
-    found: Container,
+    container: Container,
 ) -> Result<TargetState> {
     let recorded = record.container.as_ref();
-    if let Some(id) = recorded.filter(|id| **id != found.id) {
+    if let Some(id) = recorded.filter(|id| **id != container.id) {
         return Err(Error::unreachable(format!(
             "the engine at {} answered with another container than `{id}`",
             engine.canonical_socket_path()
         )));
     }
-    if found.pid.is_none() {
+    if container.pid.is_none() {
         return Ok(TargetState::Stopped);
     }
-    match ResolvedTarget::from_container(engine, found, &ctx.interrupt) {
-        Ok(mut place) => {
-            // Records and locks keep their name, even if the container was renamed.
-            place.target.clone_from(&record.owner.target);
-            Ok(TargetState::Here(Box::new(place)))
+
+    match ResolvedTarget::from_container(engine, container, &ctx.interrupt) {
+        Ok(mut resolved_target) => {
+            // Keep the recorded name for records and locks, even if the container was renamed.
+            resolved_target.target.clone_from(&record.owner.target);
+            Ok(TargetState::Here(Box::new(resolved_target)))
         }
         // The container has just stopped.
         Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
@@ -324,31 +352,37 @@ fn classify_running_or_stopped(
     }
 }
 
-/// The state of a record whose container is gone, given the container that has its name now.
+/// Determines the state of a record whose container was removed, given the container that now has
+/// its name.
 fn state_given_same_name_replacement(
     ctx: &Context,
     record: &AttachmentRecord,
     engine: &mut EngineClient,
-    heir: Container,
+    replacement: Container,
 ) -> Result<TargetState> {
-    // A container that was found by its id or id prefix has another name.
-    let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
-    let is_update = same_name && record.at_start.is_none() && heir.compose_identity().is_some();
-    let place = if same_name {
-        ResolvedTarget::from_container(engine, heir, &ctx.interrupt)
+    // The name can differ, because the lookup also matches IDs and ID prefixes.
+    let same_name =
+        matches!(&record.owner.target, Target::Container(name) if *name == replacement.name);
+    let is_compose_update =
+        same_name && record.at_start.is_none() && replacement.compose_identity().is_some();
+    let resolved = if same_name {
+        ResolvedTarget::from_container(engine, replacement, &ctx.interrupt)
     } else {
         Err(Error::not_found("it is not running"))
     };
-    match place {
-        // Had it asked for the link, its hook would have made the record its own.
+
+    match resolved {
+        // If the new container had requested the link, its hook would have taken over the record.
         Ok(_) if record.at_start.is_some() && ctx.origin.starting_container().is_none() => {
             Ok(TargetState::Gone(
                 "another container has its name now, and has not asked for it".into(),
             ))
         }
-        Ok(mut place) => {
-            place.described_in.clone_from(&record.described_in);
-            Ok(TargetState::Recreated(Box::new(place)))
+        Ok(mut resolved_target) => {
+            resolved_target
+                .described_in
+                .clone_from(&record.described_in);
+            Ok(TargetState::Recreated(Box::new(resolved_target)))
         }
         Err(error)
             if matches!(
@@ -358,8 +392,9 @@ fn state_given_same_name_replacement(
         {
             Err(error)
         }
-        // A Compose service may crash after an update, and no hook runs for the next update.
-        Err(_) if is_update => Ok(TargetState::Stopped),
+        // Keep the record: a Compose service may crash after an update, and no hook runs for the
+        // next update.
+        Err(_) if is_compose_update => Ok(TargetState::Stopped),
         Err(_) => Ok(TargetState::Gone(
             "another container has its name now, and is not running: start it".into(),
         )),
@@ -373,14 +408,14 @@ fn reject_not_found_from_wrong_engine(
     record: &AttachmentRecord,
     engine: &EngineClient,
 ) -> Result<()> {
-    let asked = engine.canonical_socket_path();
+    let queried_socket = engine.canonical_socket_path();
     match &record.engine {
-        Some(made) if !engine.is_at_socket(made) => Err(Error::failed(format!(
-            "its container belongs to the engine at {made}, but only the one at {asked} answers"
+        Some(recorded_socket) if !engine.is_at_socket(recorded_socket) => Err(Error::failed(format!(
+            "its container belongs to the engine at {recorded_socket}, but only the one at {queried_socket} answers"
         ))
         .with_hint("start it, or pass --engine if it has another socket now")),
         None if host_end_exists(ctx, record)? => Err(Error::failed(format!(
-            "the engine at {asked} has no such container, but its link for `{}` still exists, and \
+            "the engine at {queried_socket} has no such container, but its link for `{}` still exists, and \
              the record does not name the engine",
             record.owner.ifname
         ))
@@ -393,7 +428,8 @@ fn reject_not_found_from_wrong_engine(
     }
 }
 
-/// Whether the host end still exists, and therefore the namespace of its peer.
+/// Returns whether the attachment's host end still exists, which proves that its peer's namespace
+/// exists too.
 fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.boot_id != ctx.boot_id()? {
         return Ok(false);
@@ -401,27 +437,42 @@ fn host_end_exists(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Ok((name, mac)) = record.host_end() else {
         return Ok(false);
     };
-    let found = links::find(&mut ctx.open_host_netlink()?, name)?;
-    Ok(found
+
+    let link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    Ok(link
         .is_some_and(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&record.owner_mark()))))
 }
 
-/// Whether others may take a record's addresses and ports. A namespace that is not found by its name may
-/// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
-/// link's end on the host proves the opposite.
+/// Returns whether other attachments may take a record's addresses and ports. A namespace that
+/// cannot be found by name may still exist: a process may hold it, or an engine may call netpipe in
+/// another mount namespace. Then only the disappearance of the link's host end proves that it was
+/// deleted.
 pub fn may_reclaim_addresses_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
     state: &TargetState,
 ) -> Result<bool> {
-    is_target_provably_gone(ctx, record, state, ctx.origin.is_from_engine())
+    let requester = if ctx.origin.is_from_engine() {
+        ReclaimRequester::Engine
+    } else {
+        ReclaimRequester::Other
+    };
+    is_target_provably_gone(ctx, record, state, requester)
+}
+
+/// Who wants to reuse the addresses and ports of a target that seems to have ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReclaimRequester {
+    /// A container engine, which may call netpipe in another mount namespace.
+    Engine,
+    Other,
 }
 
 fn is_target_provably_gone(
     ctx: &Context,
     record: &AttachmentRecord,
     state: &TargetState,
-    is_engines_call: bool,
+    requester: ReclaimRequester,
 ) -> Result<bool> {
     let TargetState::Gone(_) = state else {
         return Ok(false);
@@ -429,13 +480,15 @@ fn is_target_provably_gone(
     if record.boot_id != ctx.boot_id()? {
         return Ok(true);
     }
+
     Ok(match &record.owner.target {
-        // The sandbox of another engine is found by its path too.
+        // A hook may not see the namespace path of another engine's container, so require that the
+        // host end has disappeared.
         Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine_api() => {
             !host_end_exists(ctx, record)?
         }
         Target::Container(_) => true,
-        target if is_engines_call && !target.is_pid_based() => {
+        target if requester == ReclaimRequester::Engine && !target.is_pid_based() => {
             matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
                 && !host_end_exists(ctx, record)?
         }
@@ -443,28 +496,33 @@ fn is_target_provably_gone(
     })
 }
 
-/// Whether an engine's call could take a record's addresses now.
+/// Returns whether a plugin call from an engine could reuse a record's addresses now.
 pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    is_target_provably_gone(ctx, record, &query_for_record(ctx, record)?, true)
+    is_target_provably_gone(
+        ctx,
+        record,
+        &query_for_record(ctx, record)?,
+        ReclaimRequester::Engine,
+    )
 }
 
 fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     match ctx.resolve_target(&record.owner.target, None) {
-        Ok(place) => {
-            let cookie = place.netns.cookie()?;
+        Ok(resolved_target) => {
+            let cookie = resolved_target.netns.cookie()?;
             Ok(if record.is_in_netns(ctx.boot_id()?, cookie) {
-                TargetState::Here(Box::new(place))
+                TargetState::Here(Box::new(resolved_target))
             } else if record.owner.target.is_pid_based() {
                 TargetState::Gone("another process has its id now, or it left its namespace".into())
             } else {
-                TargetState::Renewed(Box::new(place))
+                TargetState::Renewed(Box::new(resolved_target))
             })
         }
         Err(error) if error.kind() == ErrorKind::Usage && is_target_in_host_netns(record)? => {
             // A reused process id may belong to a host process. For any other target, this means
             // that netpipe is not running where the record was created.
-            let sure = record.owner.target.is_pid_based() && record.host_cookie != 0;
-            if sure {
+            let is_certain = record.owner.target.is_pid_based() && record.host_cookie != 0;
+            if is_certain {
                 Ok(TargetState::Gone(error.to_string()))
             } else {
                 Err(error)
@@ -477,25 +535,32 @@ fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<
     }
 }
 
-/// Whether the record's target refers to netpipe's own namespace.
+/// Returns whether the record's target refers to netpipe's own namespace.
 fn is_target_in_host_netns(record: &AttachmentRecord) -> Result<bool> {
-    let there = record
+    match record
         .owner
         .target
         .netns_path()
-        .map(|path| Netns::open(&path));
-    let there = there.and_then(Result::ok);
-    there.map_or(Ok(false), |it| it.is_current())
+        .map(|path| Netns::open(&path))
+    {
+        Some(Ok(netns)) => netns.is_current(),
+        _ => Ok(false),
+    }
 }
 
-/// Refuses to drop a record while its container still exists.
+/// Fails if the record's container still exists, so that its record is not dropped.
 pub fn reject_if_container_exists(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     if let TargetState::Gone(_) | TargetState::Recreated(_) = query_for_record(ctx, record)? {
         return Ok(());
     }
+
     let target = &record.owner.target;
-    let id = record.container.iter().flat_map(|id| id.chars());
-    let id: String = id.take(12).collect();
+    let id: String = record
+        .container
+        .iter()
+        .flat_map(|id| id.chars())
+        .take(12)
+        .collect();
     Err(Error::conflict(format!(
         "`{target}` is recorded for container {id}, which still exists under another name"
     ))
