@@ -1,5 +1,6 @@
-//! The search of `scripts/fuzz`: an input that takes a new way through the code is kept, and changed
-//! further. The compiler counts the ways (LLVM's SanitizerCoverage, "Inline 8bit-counters").
+//! The coverage-guided search of `scripts/fuzz`: an input that takes a new path through the code is
+//! kept and mutated further. The compiler inserts the edge counters (LLVM's SanitizerCoverage,
+//! "Inline 8bit-counters").
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use crate::{PropertyFn, mutate_input, panics_on_input};
 
-/// Most counters are zero, so they are compared with zeros in blocks, by the C library.
+/// A block of zeros. Most counters are zero, so whole blocks are skipped by a fast `memcmp` against
+/// this block.
 static ZERO_COUNTER_BLOCK: [u8; 512] = [0; 512];
 
 static EDGE_COUNTERS: AtomicPtr<u8> = AtomicPtr::new(std::ptr::null_mut());
@@ -27,7 +29,7 @@ extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, end: *mut u8) {
 pub(super) struct GuidedFuzzer {
     corpus: PathBuf,
     end: Instant,
-    /// How often the last input took each edge.
+    /// How often the last input took each edge of the control flow graph.
     counts: Vec<u8>,
     /// For each edge, a bit for each power of two that its count has reached.
     seen: Vec<u8>,
@@ -47,7 +49,7 @@ impl GuidedFuzzer {
         })
     }
 
-    /// The first input that fails before the time is up.
+    /// Fuzzes until the time is up, and returns the first input that fails.
     pub fn fuzz_until_failure(
         mut self,
         samples: &[Vec<u8>],
@@ -55,21 +57,25 @@ impl GuidedFuzzer {
     ) -> Option<Vec<u8>> {
         let saved = fs::read_dir(&self.corpus).unwrap();
         let saved = saved.map(|entry| fs::read(entry.unwrap().path()).unwrap());
-        let mut waiting: Vec<_> = saved.chain(samples.iter().cloned()).collect();
-        // After a failure, also a hang or an abort, the input is in this file for the next run.
-        let last = self.corpus.join("last");
-        let file = File::create(&last).unwrap();
-        let mut kept = samples.to_vec();
+        let mut pending: Vec<_> = saved.chain(samples.iter().cloned()).collect();
+
+        // Each input is written to this file first, so that the next run finds it after a failure,
+        // a hang or an abort.
+        let last_input_path = self.corpus.join("last");
+        let file = File::create(&last_input_path).unwrap();
+        let mut corpus = samples.to_vec();
         let mut tried = 0;
         let mut random = fastrand::Rng::new();
-        while !waiting.is_empty() || Instant::now() < self.end {
-            let input = waiting.pop().unwrap_or_else(|| {
-                let mut input = kept[random.usize(..kept.len())].clone();
+
+        while !pending.is_empty() || Instant::now() < self.end {
+            let input = pending.pop().unwrap_or_else(|| {
+                let mut input = corpus[random.usize(..corpus.len())].clone();
                 for _ in 0..1u8 << random.u8(..3) {
-                    mutate_input(&mut input, &kept, &mut random);
+                    mutate_input(&mut input, &corpus, &mut random);
                 }
                 input
             });
+
             file.write_all_at(&input, 0).unwrap();
             file.set_len(input.len() as u64).unwrap();
             tried += 1;
@@ -80,16 +86,18 @@ impl GuidedFuzzer {
                 let mut hash = DefaultHasher::new();
                 input.hash(&mut hash);
                 fs::write(self.corpus.join(format!("{:016x}", hash.finish())), &input).unwrap();
-                kept.push(input);
+                corpus.push(input);
             }
         }
-        fs::remove_file(last).unwrap();
-        let edges = self.seen.iter().filter(|seen| **seen != 0).count();
-        eprintln!("fuzz: {tried} inputs, {} kept, {edges} edges", kept.len());
+
+        fs::remove_file(last_input_path).unwrap();
+        let edges = self.seen.iter().filter(|bits| **bits != 0).count();
+        eprintln!("fuzz: {tried} inputs, {} kept, {edges} edges", corpus.len());
         None
     }
 
-    /// Whether the input fails. The counters are copied at once, for this loop is counted too.
+    /// Runs the property and returns whether it failed. The counters are copied immediately,
+    /// because the fuzzer's own code is instrumented too.
     #[allow(unsafe_code)]
     fn run_with_coverage(&mut self, property: PropertyFn<'_>, input: &[u8]) -> bool {
         let counters = EDGE_COUNTERS.load(Relaxed);
@@ -109,16 +117,17 @@ impl GuidedFuzzer {
             if *counts == ZERO_COUNTER_BLOCK[..counts.len()] {
                 continue;
             }
-            // No iterator: each step of one is a call in a build that is not optimised.
-            let mut at = 0;
+            // Use an index loop, because each iterator step is a function call in an unoptimised
+            // build.
+            let mut index = 0;
             let end = counts.len();
-            while at < end {
-                if counts[at] != 0 {
-                    let bit = 0x80u8 >> counts[at].leading_zeros();
-                    is_new |= seen[at] & bit == 0;
-                    seen[at] |= bit;
+            while index < end {
+                if counts[index] != 0 {
+                    let bit = 0x80u8 >> counts[index].leading_zeros();
+                    is_new |= seen[index] & bit == 0;
+                    seen[index] |= bit;
                 }
-                at += 1;
+                index += 1;
             }
         }
         is_new

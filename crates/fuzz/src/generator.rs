@@ -1,10 +1,11 @@
-//! Makes values from bytes, so that a change of the bytes is a change of a well-formed value.
+//! Generates values from bytes, so that mutating the bytes always yields another well-formed value.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-/// The choices that are left. Behind their end, each choice is the first one.
+/// A generator that consumes the remaining input bytes as choices. Once they are used up, every
+/// choice is the first option.
 #[derive(Default)]
 pub struct ValueGenerator<'a>(pub(super) &'a [u8]);
 
@@ -24,15 +25,15 @@ impl ValueGenerator<'_> {
         }
     }
 
-    pub fn pick_one<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.gen_below(all.len())]
+    pub fn pick_one<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.gen_below(choices.len())]
     }
 
     pub fn gen_byte_array<const N: usize>(&mut self) -> [u8; N] {
         std::array::from_fn(|_| self.gen_byte())
     }
 
-    /// A number, often a small one or one at a limit.
+    /// Generates a number that is often small or at a boundary.
     pub fn gen_u32(&mut self) -> u32 {
         match self.gen_below(4) {
             0 => self.gen_byte().into(),
@@ -41,18 +42,24 @@ impl ValueGenerator<'_> {
         }
     }
 
-    pub fn gen_option<T>(&mut self, one: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        self.gen_bool().then(|| one(self))
+    pub fn gen_option<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        self.gen_bool().then(|| generate(self))
     }
 
-    pub fn gen_vec<T>(&mut self, most: usize, mut one: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        (0..self.gen_below(most + 1)).map(|_| one(self)).collect()
+    pub fn gen_vec<T>(
+        &mut self,
+        max_len: usize,
+        mut generate: impl FnMut(&mut Self) -> T,
+    ) -> Vec<T> {
+        (0..self.gen_below(max_len + 1))
+            .map(|_| generate(self))
+            .collect()
     }
 
-    /// A text of 1 to `most` characters of an alphabet.
-    pub fn gen_string(&mut self, most: usize, alphabet: &str) -> String {
+    /// Generates a string of 1 to `max_len` characters from `alphabet`.
+    pub fn gen_string(&mut self, max_len: usize, alphabet: &str) -> String {
         let alphabet: Vec<char> = alphabet.chars().collect();
-        let length = 1 + self.gen_below(most);
+        let length = 1 + self.gen_below(max_len);
         (0..length).map(|_| self.pick_one(&alphabet)).collect()
     }
 
@@ -68,7 +75,7 @@ impl ValueGenerator<'_> {
         }
     }
 
-    /// A subnet around an address, with a prefix of at least one bit.
+    /// Generates a subnet that contains `ip`, with a prefix of at least one bit.
     pub fn gen_subnet_around(&mut self, ip: IpAddr) -> IpNetwork {
         let length = 1 + self.gen_below(if ip.is_ipv4() { 32 } else { 128 }) as u8;
         let first = IpNetwork::new(ip, length).unwrap().network();

@@ -1,8 +1,8 @@
-//! Runs properties: functions that panic on an input for which a claim is false. Only tests use it, and it must not
-//! know the code that they test.
+//! Runs properties: functions that panic on an input for which a claim is false. Only tests use
+//! this crate, and it must not know the code that they test. Start reading at `fuzz_bytes`.
 //!
-//! In a test, proptest gives a property some hundred inputs from a fixed seed. Under `scripts/fuzz`
-//! the same property gets inputs until the time is up, guided by coverage.
+//! In a normal test run, proptest gives a property a few hundred inputs from a fixed seed. Under
+//! `scripts/fuzz`, the property gets coverage-guided inputs until the time is up.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,17 +28,19 @@ use mutate::mutate_input;
 
 type PropertyFn<'a> = &'a dyn Fn(&[u8]);
 
-/// Tries the samples, then `cases` inputs: mostly samples with a few changes, else random bytes.
+/// Tests a property with the samples, and then with `cases` more inputs: mostly mutated samples,
+/// otherwise random bytes.
 pub fn fuzz_bytes(cases: u32, samples: &[Vec<u8>], property: PropertyFn<'_>) {
-    let failed = samples
+    let failing_input = samples
         .iter()
-        .find(|one| panics_on_input(property, one))
+        .find(|sample| panics_on_input(property, sample))
         .cloned();
-    let failed = failed.or_else(|| match coverage_guided::GuidedFuzzer::from_env() {
-        Some(run) => run.fuzz_until_failure(samples, property),
+    let failing_input = failing_input.or_else(|| match coverage_guided::GuidedFuzzer::from_env() {
+        Some(fuzzer) => fuzzer.fuzz_until_failure(samples, property),
         None => find_failure_with_proptest(cases, samples, property),
     });
-    if let Some(input) = failed {
+
+    if let Some(input) = failing_input {
         let input = shrink_failing_input(input, property);
         eprintln!("the failing input: b\"{}\"", input.escape_ascii());
         property(&input);
@@ -46,7 +48,7 @@ pub fn fuzz_bytes(cases: u32, samples: &[Vec<u8>], property: PropertyFn<'_>) {
     }
 }
 
-/// As [`fuzz_bytes`], for a property of texts.
+/// Like [`fuzz_bytes`], for a property of text.
 pub fn fuzz_text(cases: u32, samples: &[&str], property: &dyn Fn(&str)) {
     let samples: Vec<Vec<u8>> = samples.iter().map(|&text| text.into()).collect();
     fuzz_bytes(cases, &samples, &|input| {
@@ -54,37 +56,42 @@ pub fn fuzz_text(cases: u32, samples: &[&str], property: &dyn Fn(&str)) {
     });
 }
 
-/// For a property that makes its own values: the input is the list of its choices.
+/// Tests a property that generates its own values. The fuzzed input supplies the generator's
+/// choices.
 pub fn fuzz_generated(cases: u32, property: &dyn Fn(&mut ValueGenerator<'_>)) {
-    let samples = generate_samples(cases / 2, &|draw| draw.0.to_vec());
+    let samples = generate_samples(cases / 2, &|generator| generator.0.to_vec());
     fuzz_bytes(cases / 2, &samples, &|input| {
         property(&mut ValueGenerator(input));
     });
 }
 
-/// Samples that a function makes from random choices.
+/// Returns `count` samples that `sample` builds from random choices.
 pub fn generate_samples(
     count: u32,
     sample: &dyn Fn(&mut ValueGenerator<'_>) -> Vec<u8>,
 ) -> Vec<Vec<u8>> {
     let mut random = fastrand::Rng::with_seed(rng_seed_from_env());
     let mut choices = [0; 512];
-    let one = |_| {
+    let next_sample = |_| {
         random.fill(&mut choices);
         sample(&mut ValueGenerator(&choices))
     };
-    (0..count).map(one).collect()
+    (0..count).map(next_sample).collect()
 }
 
-/// Claims that a message is fit for a terminal and a log, whatever input it quotes.
+/// Asserts that a message is safe for a terminal and a log, whatever input it quotes.
 #[track_caller]
 pub fn assert_printable(message: &str) {
-    let is_odd = |c: char| c.is_control() && c != '\n';
+    let is_unprintable = |c: char| c.is_control() && c != '\n';
     assert!(!message.is_empty(), "an empty message");
-    assert!(!message.contains(is_odd), "not escaped: {message:?}");
+    assert!(
+        !message.contains(is_unprintable),
+        "not escaped: {message:?}"
+    );
 }
 
-/// Claims the same of an error and its hints, and that the error is one line.
+/// Asserts that an error is one line, and that the error and its hints are safe for a terminal and
+/// a log.
 #[track_caller]
 pub fn assert_error_printable(error: &netpipe_base::Error) {
     let message = error.to_string();
@@ -104,18 +111,19 @@ fn find_failure_with_proptest(
     samples: &[Vec<u8>],
     property: PropertyFn<'_>,
 ) -> Option<Vec<u8>> {
-    let changed = (0..samples.len(), vec(any::<u64>(), 1..5));
-    let inputs = (0..8u8, changed, vec(any::<u8>(), 0..96));
-    let inputs = inputs.prop_map(|(kind, (nth, changes), random)| {
+    let mutations = (0..samples.len(), vec(any::<u64>(), 1..5));
+    let inputs = (0..8u8, mutations, vec(any::<u8>(), 0..96));
+    let inputs = inputs.prop_map(|(kind, (sample_index, seeds), random)| {
         if kind == 0 {
             return random;
         }
-        let mut input = samples[nth].clone();
-        for change in changes {
-            mutate_input(&mut input, samples, &mut fastrand::Rng::with_seed(change));
+        let mut input = samples[sample_index].clone();
+        for seed in seeds {
+            mutate_input(&mut input, samples, &mut fastrand::Rng::with_seed(seed));
         }
         input
     });
+
     let mut runner = TestRunner::new(Config {
         cases,
         rng_seed: RngSeed::Fixed(rng_seed_from_env()),
@@ -133,39 +141,41 @@ fn find_failure_with_proptest(
     match outcome {
         Ok(()) => None,
         Err(TestError::Fail(_, input)) => Some(input),
-        Err(TestError::Abort(why)) => panic!("{why}"),
+        Err(TestError::Abort(reason)) => panic!("{reason}"),
     }
 }
 
-/// Whether the property panics. The panic prints nothing: only that of the shortest input does.
+/// Returns whether the property panics on an input. The panic message is suppressed, so that only
+/// the shrunk input's panic is printed.
 fn panics_on_input(property: PropertyFn<'_>, input: &[u8]) -> bool {
     thread_local!(static SUPPRESS_PANIC_OUTPUT: Cell<bool> = const { Cell::new(false) });
     static INSTALL_PANIC_HOOK: Once = Once::new();
     INSTALL_PANIC_HOOK.call_once(|| {
-        let usual = panic::take_hook();
-        panic::set_hook(Box::new(move |about| {
+        let previous_hook = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
             if !SUPPRESS_PANIC_OUTPUT.get() {
-                usual(about);
+                previous_hook(info);
             }
         }));
     });
+
     SUPPRESS_PANIC_OUTPUT.set(true);
     let outcome = panic::catch_unwind(AssertUnwindSafe(|| property(input)));
     SUPPRESS_PANIC_OUTPUT.set(false);
     outcome.is_err()
 }
 
-/// A failing input without the pieces that it fails without.
+/// Shrinks a failing input by removing every piece that is not needed for the failure.
 fn shrink_failing_input(mut input: Vec<u8>, property: PropertyFn<'_>) -> Vec<u8> {
     let mut size = input.len();
     while size > 0 {
-        let mut at = 0;
-        while at + size <= input.len() {
-            let shorter = [&input[..at], &input[at + size..]].concat();
+        let mut offset = 0;
+        while offset + size <= input.len() {
+            let shorter = [&input[..offset], &input[offset + size..]].concat();
             if panics_on_input(property, &shorter) {
                 input = shorter
             } else {
-                at += size
+                offset += size
             }
         }
         size /= 2;
@@ -177,10 +187,10 @@ fn shrink_failing_input(mut input: Vec<u8>, property: PropertyFn<'_>) -> Vec<u8>
 fn a_false_claim_is_found_and_shrunk_in_the_same_way_each_time() {
     let property: PropertyFn<'_> = &|input| assert!(!input.contains(&0xff));
     let samples = [b"a sample for which it holds".to_vec()];
-    let found = find_failure_with_proptest(256, &samples, property).unwrap();
+    let failing_input = find_failure_with_proptest(256, &samples, property).unwrap();
     assert_eq!(
         find_failure_with_proptest(256, &samples, property).as_ref(),
-        Some(&found)
+        Some(&failing_input)
     );
-    assert_eq!(shrink_failing_input(found, property), [0xff]);
+    assert_eq!(shrink_failing_input(failing_input, property), [0xff]);
 }
