@@ -1,4 +1,4 @@
-//! The state directory, and the journals in /run.
+//! Removes netpipe's files: the state directory, the settings, and the journals in /run.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,7 +8,8 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::HostGlobalOptions;
 use netpipe_context::records::membership;
 
-/// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
+/// Returns whether this is the default state directory, which belongs to netpipe alone. Any other
+/// state directory may also contain the user's files.
 fn is_default_state_dir(state_dir: &Path) -> bool {
     state_dir == HostGlobalOptions::default().state_dir_or_default()
 }
@@ -28,51 +29,61 @@ pub(super) fn remove_state_and_journals(
 ) -> Result<()> {
     for journal in journals {
         let _ = fs::remove_file(journal);
-        // The directories stay while another state directory has its journal there.
+        // This fails harmlessly while the directory still has the journal of another state
+        // directory.
         for directory in journal.ancestors().skip(1).take(2) {
             let _ = fs::remove_dir(directory);
         }
     }
-    let keep =
-        |path: &Path, why: &str| warn(&format!("`{}` is kept, because {why}", path.display()));
-    let Ok(own) = fs::metadata(state_dir) else {
+
+    let warn_kept = |path: &Path, reason: &str| {
+        warn(&format!("`{}` is kept, because {reason}", path.display()))
+    };
+    let Ok(state_dir_metadata) = fs::metadata(state_dir) else {
         return Ok(());
     };
     if !is_default_state_dir(state_dir) {
-        keep(state_dir, "it may contain files that are not netpipe's");
+        warn_kept(state_dir, "it may contain files that are not netpipe's");
         return Ok(());
     }
+
     let entries = fs::read_dir(state_dir).or_file_error("remove", state_dir)?;
     for entry in entries.flatten() {
         let path = entry.path();
-        let about = entry.metadata().or_file_error("remove", &path)?;
-        if !about.is_dir() {
+        let metadata = entry.metadata().or_file_error("remove", &path)?;
+        if !metadata.is_dir() {
             fs::remove_file(&path).or_file_error("remove", &path)?;
-        } else if about.dev() != own.dev() {
-            keep(&path, "it is a mount point");
+        } else if metadata.dev() != state_dir_metadata.dev() {
+            warn_kept(&path, "it is a mount point");
         } else if has_raft_member_data(&path) {
-            keep(&path, "it has the data of a member");
+            warn_kept(&path, "it has the data of a member");
         } else {
             fs::remove_dir_all(&path).or_file_error("remove", &path)?;
         }
     }
-    // It may be a mount point, or a link to one.
+
+    // Ignore errors: the state directory may be a mount point or a symlink to one, or may not be
+    // empty.
     let _ = fs::remove_dir(state_dir);
     Ok(())
 }
 
-/// Removes the backups, with the copies of the store that former members have left there.
+/// Removes the backups, including the copies of the store that former store members left there.
 pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
     let path = membership::backup_dir_path(state_dir);
-    let device = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.dev());
+    let device = |path: &Path| {
+        fs::symlink_metadata(path)
+            .ok()
+            .map(|metadata| metadata.dev())
+    };
     if is_default_state_dir(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
         fs::remove_dir_all(&path).or_file_error("remove", &path)?;
     }
     Ok(())
 }
 
-/// Whether a directory has a member's data, also such that `fabric leave --force` has set aside. It may be the
-/// last copy of other hosts' records.
+/// Returns whether a directory has a store member's data, including data that
+/// `fabric leave --force` set aside. That may be the last copy of other hosts' records.
 fn has_raft_member_data(path: &Path) -> bool {
     let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
     path.ends_with("cluster")
@@ -84,7 +95,7 @@ pub(super) fn remove_settings_file(path: &Path) -> Result<()> {
     if path.exists() {
         fs::remove_file(path).or_file_error("remove", path)?;
     }
-    // The directory stays if it has the user's keys.
+    // Remove the directory only if it is empty: it may contain the user's keys.
     let _ = path.parent().map(fs::remove_dir);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The links, routes and networks that netpipe has made on this host.
+//! Removes the links, routes and networks that netpipe has created on this host.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -48,35 +48,42 @@ impl fmt::Display for ObjectToRemove {
     }
 }
 
-/// All objects, each before those that it needs. The networks of a shared store are left to the other hosts.
+/// Lists all objects, each before the objects that it depends on. The networks of a shared store
+/// are kept for the other hosts.
 pub(super) fn list_in_removal_order(ctx: &Context) -> Result<Vec<ObjectToRemove>> {
     let registry = ctx.registry()?;
-    let mut all = Vec::new();
+    let mut objects = Vec::new();
+
     let attachments = registry.attachments()?.records.into_iter();
-    all.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
+    objects.extend(attachments.map(|record| ObjectToRemove::Attachment(record.into())));
     let routes = direct_route::list_readable_records(ctx)?.into_iter();
-    all.extend(routes.map(|record| ObjectToRemove::Route(record.subnet)));
+    objects.extend(routes.map(|record| ObjectToRemove::Route(record.subnet)));
     let tunnels = registry.tunnel_record_results()?.into_iter().flatten();
-    all.extend(tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
-    let of_switch = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
-    all.extend(of_switch.map(|record| ObjectToRemove::Tunnel(record.name)));
+    objects.extend(tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
+    let ovs_tunnels = ovs_tunnel::list_unrecorded(ctx)?.into_iter();
+    objects.extend(ovs_tunnels.map(|record| ObjectToRemove::Tunnel(record.name)));
+
     let mut bridges = list_netpipe_bridges(ctx)?;
     for (name, spec) in registry.readable_networks()? {
         if !ctx.records.is_shared() {
-            all.push(ObjectToRemove::Network(name));
+            objects.push(ObjectToRemove::Network(name));
         } else if spec.is_managed() && ctx.membership.is_none() {
-            // The bridge has the network's gateway for as long as the host follows this store.
+            // Keep the bridge: it has the network's gateway for as long as the host uses this
+            // store.
             bridges.retain(|bridge| spec.bridge.as_ref() != Some(bridge));
         }
     }
+
     let ports = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
     let ports = ports.into_iter().flatten();
-    all.extend(ports.map(|NicPortRecord { bridge, nic, .. }| ObjectToRemove::Port { bridge, nic }));
-    all.extend(bridges.into_iter().map(ObjectToRemove::Bridge));
-    Ok(all)
+    objects.extend(
+        ports.map(|NicPortRecord { bridge, nic, .. }| ObjectToRemove::Port { bridge, nic }),
+    );
+    objects.extend(bridges.into_iter().map(ObjectToRemove::Bridge));
+    Ok(objects)
 }
 
-/// The bridges that have a record or netpipe's mark.
+/// Lists the bridges that have a record or netpipe's owner mark.
 fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let recorded = ctx
         .registry()?
@@ -85,21 +92,24 @@ fn list_netpipe_bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
         .into_iter()
         .flatten()
         .filter(BridgeRecord::records_bridge_itself);
-    let mut all = BTreeSet::from_iter(recorded.map(|record| record.name));
+    let mut names = BTreeSet::from_iter(recorded.map(|record| record.name));
+
     let mut marked = links::list(&mut ctx.open_host_netlink()?)?;
     marked.retain(|link| {
         link.is_bridge() && link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK)
     });
-    all.extend(marked.iter().filter_map(|link| link.name.parse().ok()));
+    names.extend(marked.iter().filter_map(|link| link.name.parse().ok()));
+
     if ctx.has_ovs() {
-        let mut own = ovs_bridge::list(ctx)?;
-        own.retain(|found| ovs_port_owner::is_netpipe_bridge(&found.bridge));
-        all.extend(
-            own.iter()
-                .filter_map(|found| found.bridge.name.parse().ok()),
+        let mut ovs_bridges = ovs_bridge::list(ctx)?;
+        ovs_bridges.retain(|state| ovs_port_owner::is_netpipe_bridge(&state.bridge));
+        names.extend(
+            ovs_bridges
+                .iter()
+                .filter_map(|state| state.bridge.name.parse().ok()),
         );
     }
-    Ok(all)
+    Ok(names)
 }
 
 pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
@@ -110,7 +120,7 @@ pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
             ObjectToRemove::Route(subnet) => direct_route::delete_route_to_host_subnet(ctx, subnet),
             ObjectToRemove::Tunnel(name) => tunnel::delete(ctx, &name),
             ObjectToRemove::Network(name) => {
-                // Reservations would keep the network.
+                // Delete the network's reservations first, because they would prevent its removal.
                 let addresses = Op::delete_prefix(keys::network_addresses_prefix(&name));
                 ctx.records.kv()?.txn(&Txn::unconditional([addresses]))?;
                 network::delete(ctx, &name)
@@ -124,26 +134,29 @@ pub(super) fn remove_all_netpipe_objects(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Removes an attachment, also one that an engine manages.
+/// Removes an attachment, even one that a container engine manages.
 fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let target = &record.owner.target;
-    let which = InterfaceSelector::Named(record.owner.ifname.clone());
+    let selector = InterfaceSelector::Named(record.owner.ifname.clone());
     let Some(network) = &record.engine_network else {
-        return detach::detach_interfaces(ctx, target, &which).map(drop);
+        return detach::detach_interfaces(ctx, target, &selector).map(drop);
     };
-    // Podman cannot stop a container whose network has lost its plugin, and it has no daemon to ask.
+
+    // Disconnect the container through the `podman` command, since Podman has no daemon. Podman
+    // cannot stop a container whose network has lost its plugin.
     if let EngineNetworkName::Podman(name) = &network.name {
         let mut podman = Command::new("podman");
         podman.args(["network", "disconnect", "--force", "--"]);
         podman.arg(name).arg(&network.container);
-        let ended = podman.stdin(Stdio::null()).output();
-        if !ended.is_ok_and(|ended| ended.status.success()) {
+        let output = podman.stdin(Stdio::null()).output();
+        if !output.is_ok_and(|output| output.status.success()) {
             let name = escape_and_truncate(name);
             ctx.warn(format!(
                 "Podman has not disconnected `{target}` from `{name}`: remove that container"
             ));
         }
     }
+
     let call = NetworkDriverCall {
         target: target.clone(),
         sandbox: record.sandbox.clone(),
@@ -151,19 +164,22 @@ fn remove_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         binds_ports: false,
     };
     if ctx.registry()?.attachment(&record.owner)?.is_some() {
-        detach::detach_interfaces(&ctx.for_origin(RequestOrigin::Driver(call)), target, &which)?;
+        detach::detach_interfaces(
+            &ctx.for_origin(RequestOrigin::Driver(call)),
+            target,
+            &selector,
+        )?;
     }
     Ok(())
 }
 
-/// Removes everything that has netpipe's mark and no record.
+/// Removes everything that has netpipe's owner mark but no record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
     let pruned =
         netpipe_reconcile::prune_objects_and_remove_orphans(ctx, true, |_, _| Ok(()), |_, _| {})?;
-    // A record that cannot be read must not prevent the removal for good.
-    pruned
-        .errors
-        .iter()
-        .for_each(|error| ctx.warn(error.to_string()));
+    // Only warn about errors, so that an unreadable record does not prevent the uninstall forever.
+    for error in &pruned.errors {
+        ctx.warn(error.to_string());
+    }
     Ok(())
 }
