@@ -1,5 +1,5 @@
-//! Which branches a transaction takes. All compares, nested ones too, see the state before the
-//! transaction, as etcd's `compareToPath` has it.
+//! Decides which branches a transaction takes. All compares, including nested ones, see the state
+//! before the transaction, as in etcd's `compareToPath`.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -11,16 +11,16 @@ use crate::{
 use super::read;
 use super::tables::{MvccTables, StoreRevisions};
 
-/// The branch a transaction takes, and those its nested transactions take, in order.
+/// The branch that a transaction takes, and the branches of its nested transactions.
 #[derive(Debug)]
 pub(super) struct ChosenBranches {
-    /// Whether the compares hold.
+    /// Whether all compares of the transaction hold.
     pub(super) succeeded: bool,
-    /// The paths of the transactions in the branch taken.
+    /// The choices of the nested transactions in the chosen branch, in order.
     pub(super) nested: Vec<ChosenBranches>,
 }
 
-/// Evaluates the compares of a transaction and of those within.
+/// Evaluates the compares of a transaction and of its nested transactions.
 pub(super) fn choose_branches(
     tables: &MvccTables,
     meta: StoreRevisions,
@@ -30,6 +30,7 @@ pub(super) fn choose_branches(
     for compare in &txn.compares {
         succeeded = succeeded && evaluate_compare(tables, meta, compare)?;
     }
+
     let nested = success_or_failure_ops(txn, succeeded)
         .iter()
         .filter_map(|op| match op {
@@ -53,13 +54,14 @@ fn evaluate_compare(
     meta: StoreRevisions,
     compare: &Compare,
 ) -> KvResult<bool> {
-    let by_value = matches!(compare.target, CompareTarget::Value(_));
+    let compares_value = matches!(compare.target, CompareTarget::Value(_));
     let mut request = RangeRequest::for_range(compare.key.clone(), compare.range_end.clone());
-    request.keys_only = !by_value;
+    request.keys_only = !compares_value;
     request.sort_target = SortTarget::Key;
+
     let kvs = read::read_range(tables, meta, &request, &HashSet::new())?.kvs;
     if kvs.is_empty() {
-        return Ok(!by_value && key_satisfies_compare(compare, &KeyValue::default()));
+        return Ok(!compares_value && key_satisfies_compare(compare, &KeyValue::default()));
     }
     Ok(kvs.iter().all(|kv| key_satisfies_compare(compare, kv)))
 }

@@ -1,4 +1,5 @@
-//! The checks of a transaction before any look-up (etcd: `server/etcdserver/api/v3rpc/key.go`).
+//! The checks of a transaction that need no lookup in the store (etcd:
+//! `server/etcdserver/api/v3rpc/key.go`).
 
 use std::collections::HashSet;
 
@@ -7,8 +8,8 @@ use crate::{DeleteRequest, KvError, KvResult, Op, PutRequest, RangeRequest, Txn}
 use super::key_span::KeySpan;
 use super::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
 
-/// Refuses a transaction that is larger than etcd takes, unless told otherwise. It is for who takes
-/// requests: what was agreed on once is done by all members alike.
+/// Rejects a transaction that exceeds etcd's default limits. Call this only where requests are
+/// accepted: a transaction that is already committed must be applied by all members alike.
 ///
 /// # Errors
 /// [`KvError::RequestTooLarge`], [`KvError::TooManyOps`], and some of [`check_txn_is_well_formed`]'s.
@@ -19,7 +20,7 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     check_op_count_and_empty_keys(txn, MAX_TXN_OPS)
 }
 
-/// Checks the shape of a transaction: keys, and that none is changed twice.
+/// Checks that a transaction's requests are valid, and that no key is changed twice.
 ///
 /// # Errors
 /// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
@@ -31,37 +32,37 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
     {
         return Ok(());
     }
+
     reject_keys_written_twice(&txn.success)?;
     reject_keys_written_twice(&txn.failure)?;
     Ok(())
 }
 
-/// Checks the limit, which a nested transaction shares with the longest list around it, and each
-/// request.
+/// Checks each request's key, and the number of operations. A nested transaction gets what the
+/// longest list of its parent leaves of the limit.
 fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
     let longest = txn
         .compares
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
-    let left = limit.checked_sub(longest).ok_or(KvError::TooManyOps)?;
+    let remaining = limit.checked_sub(longest).ok_or(KvError::TooManyOps)?;
     if txn.compares.iter().any(|compare| compare.key.is_empty()) {
         return Err(KvError::EmptyKey);
     }
-    txn.success
-        .iter()
-        .chain(&txn.failure)
-        .try_for_each(|op| match op {
-            Op::Put(put) => check_put_key_and_ignore_flags(put),
+
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            Op::Put(put) => check_put_key_and_ignore_flags(put)?,
             Op::DeleteRange(DeleteRequest { key, .. }) | Op::Range(RangeRequest { key, .. }) => {
                 if key.is_empty() {
-                    Err(KvError::EmptyKey)
-                } else {
-                    Ok(())
+                    return Err(KvError::EmptyKey);
                 }
             }
-            Op::Txn(nested) => check_op_count_and_empty_keys(nested, left),
-        })
+            Op::Txn(nested) => check_op_count_and_empty_keys(nested, remaining)?,
+        }
+    }
+    Ok(())
 }
 
 fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
@@ -77,12 +78,13 @@ fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
     Ok(())
 }
 
-/// The keys that a list of operations puts, and the spans it deletes.
+/// The keys that a list of operations puts, and the key spans that it deletes.
 type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
 
-/// Refuses a list that could change one key twice. Two deletes of a key are fine, for the second
-/// finds nothing; so are changes in the opposite branches of one nested transaction. The order of
-/// the checks is that of etcd's `checkIntervals`, which decides what is refused.
+/// Rejects a list of operations that could change one key twice. Two deletes of a key are allowed,
+/// because the second finds nothing; so are changes in opposite branches of one nested transaction.
+/// The checks run in the order of etcd's `checkIntervals`, because the order decides what is
+/// rejected.
 fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
     let mut puts = HashSet::new();
     let mut deletes: Vec<KeySpan<'_>> = ops
@@ -92,6 +94,7 @@ fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
             _ => None,
         })
         .collect();
+
     for op in ops {
         let Op::Txn(nested) = op else { continue };
         let (then_puts, then_deletes) = reject_keys_written_twice(&nested.success)?;
@@ -103,6 +106,7 @@ fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
         deletes.extend(then_deletes);
         deletes.extend(else_deletes);
     }
+
     for op in ops {
         if let Op::Put(put) = op {
             insert_unique_put_key(&mut puts, &deletes, &put.key)?;
@@ -122,8 +126,8 @@ fn insert_unique_put_key<'a>(
     Ok(())
 }
 
-/// The size of a request: its byte strings, and for each part of it about what its numbers and
-/// its frame take in etcd's encoding.
+/// Estimates a request's size in etcd's encoding: its byte strings, plus a fixed overhead for the
+/// numbers and framing of each part.
 fn estimate_txn_bytes(txn: &Txn) -> usize {
     const OP_OVERHEAD_BYTES: usize = 8;
     let compares = txn.compares.iter().map(|compare| {
@@ -133,6 +137,7 @@ fn estimate_txn_bytes(txn: &Txn) -> usize {
         };
         OP_OVERHEAD_BYTES + compare.key.len() + compare.range_end.len() + value
     });
+
     let ops = txn.success.iter().chain(&txn.failure).map(|op| {
         OP_OVERHEAD_BYTES
             + match op {

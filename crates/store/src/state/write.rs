@@ -1,4 +1,4 @@
-//! Changes: transactions, and what begins and ends them.
+//! Applies changes to the MVCC tables: transactions, and the start and end of a write.
 
 use std::collections::HashSet;
 
@@ -20,26 +20,27 @@ use super::{UnixMillis, lease, read, txn_validation};
 pub(super) const CHANGE_KIND_PUT: u8 = 0;
 pub(super) const CHANGE_KIND_DELETE: u8 = 1;
 
-/// The state machine at work. Nothing it did lasts unless [`MvccWriter::finish`] returns and its caller
-/// keeps the changes of the tables: after an error they must be taken back, or what was half done
-/// would be kept.
+/// A write in progress on the MVCC tables. Its changes last only if [`MvccWriter::finish`] is
+/// called and the caller commits the tables. After an error the caller must roll them back, or a
+/// half-applied change would be kept.
 pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
     pub(super) meta: StoreRevisions,
-    /// The meta row as stored; `None` if it was never written.
+    /// The meta row as it is stored, or `None` if it was never written.
     stored: Option<StoreRevisions>,
     pub(super) now: UnixMillis,
-    /// The changes made so far in the revision under way.
+    /// The number of changes made so far in the current revision.
     changes: u32,
-    /// Whether rows that no revision counts were changed: leases, compacted history.
+    /// Whether rows were changed that do not raise the revision, such as leases or compacted
+    /// history.
     pub(super) touched: bool,
-    /// The events so far, if they are requested.
+    /// The events so far, or `None` if events are not being collected.
     events: Option<Vec<KvEvent>>,
 }
 
 impl<'t> MvccWriter<'t> {
-    /// Reads where the store stands, and revokes the leases that expired before `now`, each in a
-    /// revision of its own, as etcd's leader does.
+    /// Begins a write: reads the store's revisions, and revokes each lease that expired before
+    /// `now` in a separate revision, as etcd's leader does.
     pub fn begin_and_expire_leases(tables: &'t mut MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
         let stored = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
@@ -52,31 +53,33 @@ impl<'t> MvccWriter<'t> {
             touched: false,
             events: None,
         };
+
         for (_, id) in lease::list_expired(&writer.tables.leases, now)? {
             writer.lease_revoke(id)?;
         }
         Ok(writer)
     }
 
-    /// Writes the meta row; returns whether there is anything to keep.
+    /// Writes the meta row, and returns whether there are any changes to commit.
     pub fn finish(self) -> bool {
         if self.stored == Some(self.meta)
             || (self.stored.is_none() && self.meta == StoreRevisions::EMPTY)
         {
             return self.touched;
         }
+
         self.tables
             .meta
             .insert(REVISIONS_ROW_KEY, self.meta.encode());
         true
     }
 
-    /// Keeps what happens from now on for [`MvccWriter::take_events`].
+    /// Starts collecting the events of subsequent changes for [`MvccWriter::take_events`].
     pub fn start_collecting_events(&mut self) {
         self.events = Some(Vec::new());
     }
 
-    /// Returns what happened since [`MvccWriter::start_collecting_events`].
+    /// Returns the events since [`MvccWriter::start_collecting_events`].
     pub fn take_events(&mut self) -> Vec<KvEvent> {
         self.events.take().unwrap_or_default()
     }
@@ -91,18 +94,20 @@ impl<'t> MvccWriter<'t> {
     /// As [`crate::Kv::txn`]; nothing was changed if the error is not a storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
         txn_validation::check_txn_is_well_formed(txn)?;
-        let path = choose_branches(self.tables, self.meta, txn)?;
-        self.check_branch(txn, &path)?;
-        let mut response = self.execute_branch(txn, &path)?;
+        let branches = choose_branches(self.tables, self.meta, txn)?;
+        self.check_branch(txn, &branches)?;
+
+        let mut response = self.execute_branch(txn, &branches)?;
         self.end_revision();
         response.revision = self.meta.revision;
         Ok(response)
     }
 
-    /// Checks what the branch taken refers to, before any of it is done.
-    fn check_branch(&self, txn: &Txn, path: &ChosenBranches) -> KvResult<()> {
-        let mut nested = path.nested.iter();
-        for op in success_or_failure_ops(txn, path.succeeded) {
+    /// Checks that the leases, keys and revisions that the chosen branch refers to exist, before
+    /// anything is executed.
+    fn check_branch(&self, txn: &Txn, branches: &ChosenBranches) -> KvResult<()> {
+        let mut nested = branches.nested.iter();
+        for op in success_or_failure_ops(txn, branches.succeeded) {
             match op {
                 Op::Put(put) => {
                     if put.lease != 0 && lease::find(&self.tables.leases, put.lease)?.is_none() {
@@ -116,8 +121,8 @@ impl<'t> MvccWriter<'t> {
                 Op::Range(range) => read::validate_range_request(range, self.meta)?,
                 Op::DeleteRange(_) => {}
                 Op::Txn(txn) => {
-                    if let Some(path) = nested.next() {
-                        self.check_branch(txn, path)?;
+                    if let Some(branches) = nested.next() {
+                        self.check_branch(txn, branches)?;
                     }
                 }
             }
@@ -125,29 +130,34 @@ impl<'t> MvccWriter<'t> {
         Ok(())
     }
 
-    fn execute_branch(&mut self, txn: &Txn, path: &ChosenBranches) -> KvResult<TxnResponse> {
-        let mut nested = path.nested.iter();
+    fn execute_branch(&mut self, txn: &Txn, branches: &ChosenBranches) -> KvResult<TxnResponse> {
+        let mut nested = branches.nested.iter();
         let mut responses = Vec::new();
-        for op in success_or_failure_ops(txn, path.succeeded) {
+        for op in success_or_failure_ops(txn, branches.succeeded) {
             responses.push(match op {
                 Op::Put(put) => OpResponse::Put(self.put(put)?),
                 Op::DeleteRange(delete) => OpResponse::Delete(self.delete_range(delete)?),
                 Op::Range(range) => {
-                    let now = StoreRevisions {
+                    let revisions = StoreRevisions {
                         revision: self.visible_revision(),
                         ..self.meta
                     };
-                    OpResponse::Range(read::read_range(self.tables, now, range, &HashSet::new())?)
+                    OpResponse::Range(read::read_range(
+                        self.tables,
+                        revisions,
+                        range,
+                        &HashSet::new(),
+                    )?)
                 }
                 Op::Txn(txn) => match nested.next() {
-                    Some(path) => OpResponse::Txn(self.execute_branch(txn, path)?),
+                    Some(branches) => OpResponse::Txn(self.execute_branch(txn, branches)?),
                     None => continue,
                 },
             });
         }
         Ok(TxnResponse {
             revision: 0,
-            succeeded: path.succeeded,
+            succeeded: branches.succeeded,
             responses,
         })
     }
@@ -156,20 +166,25 @@ impl<'t> MvccWriter<'t> {
         let revision = self.meta.revision + 1;
         let previous = self.tables.current.get(&put.key)?;
         let record = previous.as_ref().map(RowBytes::value);
-        let old = record.map(|record| decode_mvcc_version(&[], record, false));
-        let old = old.transpose()?;
-        let numbers = metadata_after_put(put, old.as_ref(), revision);
+        let old = match record {
+            Some(record) => Some(decode_mvcc_version(&[], record, false)?),
+            None => None,
+        };
+        let metadata = metadata_after_put(put, old.as_ref(), revision);
         let old = old.unwrap_or_default();
+
         let value = match record {
             Some(record) if put.ignore_value => value_of_encoded_mvcc_version(record),
             _ => put.value.as_slice(),
         };
-        let row = encode_mvcc_version(&numbers, value);
-        let wanted = put.prev_kv || self.events.is_some();
+        let row = encode_mvcc_version(&metadata, value);
+
+        let needs_prev_kv = put.prev_kv || self.events.is_some();
         let prev_kv = match record {
-            Some(record) if wanted => Some(decode_mvcc_version(&put.key, record, true)?),
+            Some(record) if needs_prev_kv => Some(decode_mvcc_version(&put.key, record, true)?),
             _ => None,
         };
+
         let change = ChangeLogRow {
             kind: CHANGE_KIND_PUT,
             key: &put.key,
@@ -180,27 +195,28 @@ impl<'t> MvccWriter<'t> {
             let kv = decode_mvcc_version(&put.key, &row, true)?;
             events.push(KvEvent::new_put(kv, prev_kv.clone()));
         }
+
         drop(previous);
         self.tables.current.insert(&put.key, row);
         self.tables
-            .move_key_to_lease(&put.key, old.lease, numbers.lease);
+            .move_key_to_lease(&put.key, old.lease, metadata.lease);
         self.append_to_change_log(&put.key, old.mod_revision, change);
         Ok(PutResponse {
             revision,
-            prev_kv: prev_kv.filter(|_| put.prev_kv),
+            prev_kv: if put.prev_kv { prev_kv } else { None },
         })
     }
 
     fn delete_range(&mut self, delete: &DeleteRequest) -> KvResult<DeleteResponse> {
         let request = RangeRequest::for_range(delete.key.clone(), delete.range_end.clone());
-        let found = read::read_range(self.tables, self.meta, &request, &HashSet::new())?.kvs;
-        for kv in &found {
+        let deleted = read::read_range(self.tables, self.meta, &request, &HashSet::new())?.kvs;
+        for kv in &deleted {
             self.delete(kv);
         }
         Ok(DeleteResponse {
             revision: self.visible_revision(),
-            deleted: i64::try_from(found.len()).unwrap_or(i64::MAX),
-            prev_kvs: if delete.prev_kv { found } else { Vec::new() },
+            deleted: i64::try_from(deleted.len()).unwrap_or(i64::MAX),
+            prev_kvs: if delete.prev_kv { deleted } else { Vec::new() },
         })
     }
 
@@ -208,6 +224,7 @@ impl<'t> MvccWriter<'t> {
         let revision = self.meta.revision + 1;
         self.tables.current.remove(&kv.key);
         self.tables.move_key_to_lease(&kv.key, kv.lease, 0);
+
         let change = ChangeLogRow {
             kind: CHANGE_KIND_DELETE,
             key: &kv.key,
@@ -223,24 +240,24 @@ impl<'t> MvccWriter<'t> {
         }
     }
 
-    /// Records a change of the revision under way, and where the version is that it ended; `ended`
-    /// is that one's mod revision, or 0.
-    fn append_to_change_log(&mut self, key: &[u8], ended: Revision, change: Vec<u8>) {
-        let place = encode_change_log_key(self.meta.revision + 1, self.changes);
-        if ended > 0 {
-            let version = encode_history_key(key, ended);
-            self.tables.history.insert(&version, place.to_vec());
+    /// Appends a change of the current revision to the change log, and indexes the version that it
+    /// replaces. `replaced` is that version's mod revision, or 0 if there is none.
+    fn append_to_change_log(&mut self, key: &[u8], replaced: Revision, change: Vec<u8>) {
+        let log_key = encode_change_log_key(self.meta.revision + 1, self.changes);
+        if replaced > 0 {
+            let history_key = encode_history_key(key, replaced);
+            self.tables.history.insert(&history_key, log_key.to_vec());
         }
-        self.tables.changes.insert(&place, change);
+        self.tables.changes.insert(&log_key, change);
         self.changes += 1;
     }
 
-    /// The revision that a read within the transaction sees.
+    /// Returns the revision that a read inside the transaction sees.
     fn visible_revision(&self) -> Revision {
         self.meta.revision + Revision::from(self.changes > 0)
     }
 
-    /// Closes the revision under way; without a change there was none.
+    /// Ends the current revision. The revision is raised only if something changed.
     pub(super) fn end_revision(&mut self) {
         self.meta.revision = self.visible_revision();
         self.changes = 0;
@@ -255,7 +272,8 @@ impl<'t> MvccWriter<'t> {
     }
 }
 
-/// The fields of a key beside its value after a put; `old` is the key as it was, if it was there.
+/// Returns a key's metadata (everything but key and value) after a put. `old` is the key's previous
+/// version, if it existed.
 fn metadata_after_put(put: &PutRequest, old: Option<&KeyValue>, revision: Revision) -> KeyValue {
     KeyValue {
         create_revision: old.map_or(revision, |old| old.create_revision),

@@ -1,4 +1,4 @@
-//! The cache of the embedded store.
+//! Tests of `KvCache` on the embedded store.
 
 use std::fs;
 use std::path::Path;
@@ -29,44 +29,48 @@ fn the_cache_of_the_embedded_store_conforms() {
 fn a_cache_makes_no_store_and_finds_the_one_that_comes() {
     let dir = tempfile::tempdir().unwrap();
     let state_dir = dir.path().join("var/lib/netpipe");
-    let followed = ObservedCache::start(embedded_location(&state_dir));
-    followed.expect_events(&["Listed"]);
-    followed.cache.wait_until_current().unwrap();
-    assert_eq!(followed.cache.get(b"outside").unwrap(), None);
+    let observed = ObservedCache::start(embedded_location(&state_dir));
+    observed.expect_events(&["Listed"]);
+    observed.cache.wait_until_current().unwrap();
+    assert_eq!(observed.cache.get(b"outside").unwrap(), None);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+
     LocalKv::open(&state_dir)
         .unwrap()
         .put(b"a/1", b"1")
         .unwrap();
-    followed.expect_events(&["a/1 - 1"]);
+    observed.expect_events(&["a/1 - 1"]);
 }
 
 #[test]
 fn a_cache_lists_again_after_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let store = LocalKv::open(dir.path()).unwrap();
-    let followed = ObservedCache::start(embedded_location(dir.path()));
-    followed.expect_events(&["Listed"]);
-    // A subscriber holds the cache up until the history is gone.
+    let observed = ObservedCache::start(embedded_location(dir.path()));
+    observed.expect_events(&["Listed"]);
+
+    // Block the cache in a subscriber until the history has been compacted.
     let (release, released) = mpsc::channel::<()>();
-    followed.cache.subscribe(move |change, _| {
+    observed.cache.subscribe(move |change, _| {
         if let KvCacheEvent::Key { .. } = change {
             let _ = released.recv();
         }
     });
+
     store.put(b"a/1", b"1").unwrap();
-    followed.expect_events(&["a/1 - 1"]);
+    observed.expect_events(&["a/1 - 1"]);
     store.delete(b"a/1").unwrap();
     store.compact(store.put(b"a/2", b"2").unwrap()).unwrap();
     drop(release);
-    followed.expect_events(&["Listed"]);
-    followed.assert_matches_store(&store);
+    observed.expect_events(&["Listed"]);
+    observed.assert_matches_store(&store);
 }
 
 #[test]
 fn a_cache_follows_a_store_from_a_backup() {
-    // The backup is behind the cache, or has passed it with other changes.
-    for later in [0, 5] {
+    // The restored backup's revision is either behind the cache's, or ahead of it because of other
+    // changes.
+    for extra_writes in [0, 5] {
         let dir = tempfile::tempdir().unwrap();
         let backup = tempfile::tempdir().unwrap();
         let file = dir.path().join(STORE_FILE_NAME);
@@ -75,15 +79,16 @@ fn a_cache_follows_a_store_from_a_backup() {
         store.put(b"a/1", b"saved").unwrap();
         fs::copy(&file, &saved).unwrap();
         store.put(b"a/1", b"lost").unwrap();
-        let followed = ObservedCache::start(embedded_location(dir.path()));
-        followed.expect_events(&["Listed"]);
-        for _ in 0..later {
+        let observed = ObservedCache::start(embedded_location(dir.path()));
+        observed.expect_events(&["Listed"]);
+
+        for _ in 0..extra_writes {
             let restored = LocalKv::open(backup.path()).unwrap();
             restored.put(b"outside", b"").unwrap();
         }
         fs::rename(&saved, &file).unwrap();
-        followed.expect_event_after_outage("Listed");
-        followed.assert_matches_store(&store);
+        observed.expect_event_after_outage("Listed");
+        observed.assert_matches_store(&store);
     }
 }
 
@@ -95,20 +100,23 @@ fn a_cache_keeps_its_contents_while_the_file_is_damaged() {
         .unwrap()
         .put(b"a/1", b"1")
         .unwrap();
-    let followed = ObservedCache::start(embedded_location(dir.path()));
-    followed.expect_events(&["Listed"]);
-    let whole = fs::read(&file).unwrap();
+    let observed = ObservedCache::start(embedded_location(dir.path()));
+    observed.expect_events(&["Listed"]);
+
+    let intact = fs::read(&file).unwrap();
     let replace = |bytes: &[u8]| {
         fs::write(dir.path().join("new"), bytes).unwrap();
         fs::rename(dir.path().join("new"), &file).unwrap();
     };
+
     replace(b"no store");
-    followed.expect_events(&["Lost"]);
-    assert!(followed.cache.is_disconnected() && followed.cache.wait_until_current().is_err());
-    assert_eq!(followed.cache.get(b"a/1").unwrap().unwrap().value, b"1");
-    replace(&whole);
-    followed.expect_events(&["Resumed"]);
-    assert!(followed.cache.is_current());
+    observed.expect_events(&["Lost"]);
+    assert!(observed.cache.is_disconnected() && observed.cache.wait_until_current().is_err());
+    assert_eq!(observed.cache.get(b"a/1").unwrap().unwrap().value, b"1");
+
+    replace(&intact);
+    observed.expect_events(&["Resumed"]);
+    assert!(observed.cache.is_current());
 }
 
 #[test]
@@ -118,21 +126,23 @@ fn readers_do_not_wake_a_cache() {
         .unwrap()
         .put(b"a/1", b"1")
         .unwrap();
-    let followed = ObservedCache::start(embedded_location(dir.path()));
-    followed.expect_events(&["Listed"]);
-    let (tell, told) = mpsc::channel();
-    followed.cache.subscribe(move |change, _| {
+    let observed = ObservedCache::start(embedded_location(dir.path()));
+    observed.expect_events(&["Listed"]);
+
+    let (sender, thread_dirs) = mpsc::channel();
+    observed.cache.subscribe(move |change, _| {
         if let KvCacheEvent::Key { .. } = change {
-            let _ = tell.send(fs::canonicalize("/proc/thread-self").unwrap());
+            let _ = sender.send(fs::canonicalize("/proc/thread-self").unwrap());
         }
     });
     LocalKv::open(dir.path())
         .unwrap()
         .put(b"a/1", b"2")
         .unwrap();
-    let status = told.recv().unwrap().join("status");
-    // The times that the thread has gone to sleep, once it sleeps.
-    let sleeps = || loop {
+    let status = thread_dirs.recv().unwrap().join("status");
+
+    // Waits until the cache's thread sleeps, and returns its count of voluntary context switches.
+    let sleep_count = || loop {
         let status = fs::read_to_string(&status).unwrap();
         let mut lines = status.lines();
         if status.contains("(sleeping)") {
@@ -142,15 +152,16 @@ fn readers_do_not_wake_a_cache() {
                 .to_owned();
         }
     };
-    followed.cache.wait_until_current().unwrap();
-    let read_often = || {
-        let before = sleeps();
+
+    observed.cache.wait_until_current().unwrap();
+    let stays_asleep_during_reads = || {
+        let before = sleep_count();
         for _ in 0..50 {
             let reader = LocalKv::open(dir.path()).unwrap();
             assert!(reader.get(b"a/1").unwrap().is_some());
         }
-        sleeps() == before
+        sleep_count() == before
     };
-    // The first round may see the end of the write's handling.
-    assert!(read_often() || read_often());
+    // Try twice, because the first round may overlap the end of handling the write.
+    assert!(stays_asleep_during_reads() || stays_asleep_during_reads());
 }

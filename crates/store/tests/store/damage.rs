@@ -1,25 +1,34 @@
-//! Files that are no store, or no longer one: each is refused with words and a hint, and left
-//! as it is.
+//! Tests that a damaged or foreign store file is refused with a clear message and a hint, and is
+//! left unchanged.
 
 use netpipe_store::{Kv, LocalKv};
 
 type CorruptFileFn = fn(&mut Vec<u8>);
 
-/// Where the journal and redb's part begin.
+/// The byte offset of the journal in the store file. The redb database follows the journal.
 const JOURNAL_OFFSET: usize = 4096;
 const CHECKPOINT_DB_OFFSET: usize = JOURNAL_OFFSET + (128 << 10);
 
+/// For each case: its name, how to corrupt the file, and text that the error must contain.
 const CORRUPTION_CASES: &[(&str, CorruptFileFn, &str)] = &[
-    ("cut within the first page", |f| f.truncate(100), "cut off"),
     (
-        "cut after the first page",
-        |f| f.truncate(JOURNAL_OFFSET),
+        "cut within the first page",
+        |file| file.truncate(100),
         "cut off",
     ),
-    ("cut within the journal", |f| f.truncate(10_000), "cut off"),
+    (
+        "cut after the first page",
+        |file| file.truncate(JOURNAL_OFFSET),
+        "cut off",
+    ),
+    (
+        "cut within the journal",
+        |file| file.truncate(10_000),
+        "cut off",
+    ),
     (
         "cut after the journal",
-        |f| f.truncate(CHECKPOINT_DB_OFFSET),
+        |file| file.truncate(CHECKPOINT_DB_OFFSET),
         "cut off",
     ),
     (
@@ -82,11 +91,11 @@ const CORRUPTION_CASES: &[(&str, CorruptFileFn, &str)] = &[
 
 #[test]
 fn damaged_files_are_refused_with_words() {
-    for (name, damage, want) in CORRUPTION_CASES {
+    for (name, corrupt, expected) in CORRUPTION_CASES {
         let dir = tempfile::tempdir().unwrap();
         let path = {
             let store = LocalKv::open(dir.path()).unwrap();
-            // Enough that the journal was folded.
+            // Write enough data to make the store checkpoint its journal into the redb database.
             for number in 0..200 {
                 store
                     .put(format!("key/{number}").as_bytes(), &[1; 700])
@@ -94,9 +103,11 @@ fn damaged_files_are_refused_with_words() {
             }
             store.path().to_owned()
         };
+
         let mut file = std::fs::read(&path).unwrap();
-        damage(&mut file);
+        corrupt(&mut file);
         std::fs::write(&path, &file).unwrap();
+
         let store = LocalKv::open(dir.path()).unwrap();
         for error in [
             store.get_prefix(b"").unwrap_err(),
@@ -105,11 +116,12 @@ fn damaged_files_are_refused_with_words() {
             let error = netpipe_base::Error::from(error);
             let text = error.to_string();
             assert!(
-                text.contains(want) && text.contains("kv.redb"),
+                text.contains(expected) && text.contains("kv.redb"),
                 "{name}: {text}"
             );
             assert!(!error.hints().is_empty(), "{name}: no hint");
         }
+
         assert!(
             std::fs::read(&path).unwrap() == file,
             "{name}: the file was changed"

@@ -1,4 +1,4 @@
-//! A disk in memory that can lose power, fill up and fail.
+//! An in-memory disk that can lose power, fill up and fail.
 
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Result};
@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 
 use netpipe_store::local::disk::StorageFile;
 
-/// Writes reach a disk in pieces of this size, each whole or not at all.
+/// The unit of atomic writes: after a power cut, each sector is either fully written or unchanged.
 const SECTOR_BYTES: usize = 512;
 
-/// A disk that remembers what is durable and what is only written.
+/// A simulated disk that tracks which data is durable and which is only in the page cache.
 #[derive(Debug, Clone, Default)]
 pub struct FaultDisk(Arc<Mutex<DiskState>>);
 
@@ -19,18 +19,18 @@ struct DiskState {
     cached: Vec<u8>,
     /// The sectors written since the last sync.
     unsynced: BTreeMap<usize, ()>,
-    /// How many more writes, cuts and syncs succeed; `None`: all.
+    /// The number of writes, truncations and syncs after which the disk fails. `None` means never.
     left: Option<usize>,
-    /// The operations so far that count against `left`.
+    /// The number of writes, truncations and syncs so far.
     done: usize,
-    /// How many syncs there were.
+    /// The number of syncs so far.
     syncs: usize,
-    /// The most bytes the disk holds; `None`: any number.
+    /// The disk's capacity in bytes. `None` means unlimited.
     room: Option<usize>,
 }
 
 impl FaultDisk {
-    /// A disk that holds this after a restart.
+    /// Creates a disk with these durable contents.
     pub fn with_contents(bytes: Vec<u8>) -> Self {
         let state = DiskState {
             durable: bytes.clone(),
@@ -40,7 +40,7 @@ impl FaultDisk {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Another disk in the same state, what is not synced included.
+    /// Returns an independent copy of the disk, including its unsynced writes.
     pub fn deep_copy(&self) -> Self {
         let state = self.0.lock().unwrap();
         let state = DiskState {
@@ -52,54 +52,55 @@ impl FaultDisk {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Dies after this many more writes, cuts and syncs.
+    /// Makes the disk fail after this many more writes, truncations and syncs.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.0.lock().unwrap();
         (state.left, state.done) = (Some(operations), 0);
     }
 
-    /// Holds at most this many bytes.
-    pub fn set_capacity(&self, room: Option<usize>) {
-        self.0.lock().unwrap().room = room;
+    /// Limits the disk's size in bytes. `None` removes the limit.
+    pub fn set_capacity(&self, capacity: Option<usize>) {
+        self.0.lock().unwrap().room = capacity;
     }
 
-    /// The writes, cuts and syncs since [`Self::fail_after_ops`], or since it was made.
+    /// Returns the number of writes, truncations and syncs since [`Self::fail_after_ops`], or since
+    /// the disk was created.
     pub fn op_count(&self) -> usize {
         self.0.lock().unwrap().done
     }
 
-    /// The syncs so far.
     pub fn sync_count(&self) -> usize {
         self.0.lock().unwrap().syncs
     }
 
-    /// The view of a process that starts now: everything written.
+    /// Returns everything written, synced or not, as a newly started process would see it.
     pub fn page_cache_contents(&self) -> Vec<u8> {
         self.0.lock().unwrap().cached.clone()
     }
 
-    /// The state after a power cut: `keeps` decides about each unsynced sector; a length that was
-    /// not synced is kept if it says so for sector `usize::MAX`.
+    /// Returns the contents after a power cut. `keeps` decides for each unsynced sector whether it
+    /// survives; an unsynced change of length survives if `keeps(usize::MAX)` is true.
     pub fn contents_after_power_cut(&self, mut keeps: impl FnMut(usize) -> bool) -> Vec<u8> {
         let state = self.0.lock().unwrap();
-        let mut left = state.durable.clone();
+        let mut contents = state.durable.clone();
         if keeps(usize::MAX) {
-            resize_zeroed(&mut left, state.cached.len());
+            resize_zeroed(&mut contents, state.cached.len());
         }
+
         for &sector in state.unsynced.keys() {
             let start = sector * SECTOR_BYTES;
             let end = (start + SECTOR_BYTES)
                 .min(state.cached.len())
-                .min(left.len());
+                .min(contents.len());
             if start < end && keeps(sector) {
-                left[start..end].copy_from_slice(&state.cached[start..end]);
+                contents[start..end].copy_from_slice(&state.cached[start..end]);
             }
         }
-        left
+        contents
     }
 }
 
-/// `Vec::resize` adds byte by byte in a debug build.
+/// Resizes with zeros. `Vec::resize` is too slow, because a debug build adds one byte at a time.
 fn resize_zeroed(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.append(&mut vec![0; len - bytes.len()]);
@@ -116,7 +117,7 @@ impl DiskState {
 
     fn check_capacity(&self, end: usize) -> Result<()> {
         match self.room {
-            Some(room) if end > room => Err(ErrorKind::StorageFull.into()),
+            Some(capacity) if end > capacity => Err(ErrorKind::StorageFull.into()),
             _ => Ok(()),
         }
     }
@@ -130,8 +131,8 @@ impl StorageFile for FaultDisk {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
         let state = self.0.lock().unwrap();
         let start = offset as usize;
-        let found = state.cached.get(start..start + out.len());
-        out.copy_from_slice(found.ok_or(ErrorKind::UnexpectedEof)?);
+        let bytes = state.cached.get(start..start + out.len());
+        out.copy_from_slice(bytes.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
@@ -141,6 +142,7 @@ impl StorageFile for FaultDisk {
         let start = offset as usize;
         let end = offset as usize + data.len();
         state.check_capacity(end)?;
+
         if state.cached.len() < end {
             resize_zeroed(&mut state.cached, end);
         }
@@ -156,11 +158,12 @@ impl StorageFile for FaultDisk {
         state.count_op_or_fail()?;
         let len = len as usize;
         state.check_capacity(len)?;
-        let old = state.cached.len();
+        let old_len = state.cached.len();
         resize_zeroed(&mut state.cached, len);
-        state
-            .unsynced
-            .extend((old.min(len) / SECTOR_BYTES..len.div_ceil(SECTOR_BYTES)).map(|s| (s, ())));
+        state.unsynced.extend(
+            (old_len.min(len) / SECTOR_BYTES..len.div_ceil(SECTOR_BYTES))
+                .map(|sector| (sector, ())),
+        );
         Ok(())
     }
 

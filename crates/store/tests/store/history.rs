@@ -1,4 +1,4 @@
-//! How long the embedded store remembers.
+//! Tests how much revision history the embedded store keeps.
 
 use netpipe_store::local::disk::StorageFile as _;
 use netpipe_store::local::engine::StorageEngine;
@@ -6,7 +6,7 @@ use netpipe_store::{KvError, Op, RangeRequest, Txn};
 
 use crate::disk::FaultDisk;
 
-/// Makes and deletes a record so many times.
+/// Puts and deletes a record `times` times.
 fn put_and_delete_repeatedly(engine: &mut StorageEngine<FaultDisk>, times: u32) {
     for number in 0..times {
         let key = format!("record/{}", number % 7);
@@ -24,29 +24,32 @@ fn put_and_delete_repeatedly(engine: &mut StorageEngine<FaultDisk>, times: u32) 
 fn the_file_does_not_grow_with_what_is_gone() {
     let disk = FaultDisk::default();
     let mut engine = StorageEngine::open_or_create(disk.clone()).unwrap();
+
     put_and_delete_repeatedly(&mut engine, 3000);
-    let early = disk.len().unwrap();
+    let early_size = disk.len().unwrap();
     put_and_delete_repeatedly(&mut engine, 6000);
-    let late = disk.len().unwrap();
-    // Where redb puts what it writes next differs by some pages.
-    let same = late < early + early / 10;
-    assert!(same, "{early} bytes have become {late}");
+    let late_size = disk.len().unwrap();
+
+    // Allow 10% growth, because redb's page allocation varies slightly.
+    let is_stable = late_size < early_size + early_size / 10;
+    assert!(is_stable, "{early_size} bytes have become {late_size}");
 }
 
 #[test]
 fn the_last_revisions_can_be_read() {
     let mut engine = StorageEngine::open_or_create(FaultDisk::default()).unwrap();
     put_and_delete_repeatedly(&mut engine, 2000);
-    let read = |revision| {
+    let key_count_at = |revision| {
         let request = RangeRequest {
             revision,
             ..RangeRequest::for_prefix("")
         };
-        let found = engine.with_reader(0, |reader| reader.range(&request));
-        found.map(|found| found.kvs.len())
+        let response = engine.with_reader(0, |reader| reader.range(&request));
+        response.map(|response| response.kvs.len())
     };
+
     // Each put has an even revision; the last is 4001.
-    assert_eq!(read(3500).unwrap(), 1);
-    assert_eq!(read(3501).unwrap(), 0);
-    assert!(matches!(read(100), Err(KvError::Compacted)));
+    assert_eq!(key_count_at(3500).unwrap(), 1);
+    assert_eq!(key_count_at(3501).unwrap(), 0);
+    assert!(matches!(key_count_at(100), Err(KvError::Compacted)));
 }

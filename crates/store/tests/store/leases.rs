@@ -1,4 +1,4 @@
-//! Leases that expire, with a clock that the test sets.
+//! Tests lease expiry, with a clock that the test controls.
 
 use netpipe_store::local::engine::StorageEngine;
 use netpipe_store::{Op, RangeRequest, Txn};
@@ -7,12 +7,13 @@ use crate::disk::FaultDisk;
 
 fn key_count_and_revision(engine: &StorageEngine<FaultDisk>, now: u64) -> (i64, i64) {
     let response = engine
-        .with_reader(now, |r| r.range(&RangeRequest::for_prefix("")))
+        .with_reader(now, |reader| reader.range(&RangeRequest::for_prefix("")))
         .unwrap();
     (response.count, response.revision)
 }
 
-/// A store with keys under leases that end at 10 s and at 20 s, and one key without.
+/// Returns a store with keys under leases that expire at 10 s and at 20 s, and one key without a
+/// lease.
 fn store_with_leased_keys() -> StorageEngine<FaultDisk> {
     let mut engine = StorageEngine::open_or_create(FaultDisk::default()).unwrap();
     engine
@@ -34,20 +35,23 @@ fn reads_do_not_show_the_keys_of_expired_leases() {
     assert_eq!(key_count_and_revision(&engine, 9_999), (4, 2));
     assert_eq!(key_count_and_revision(&engine, 10_000), (2, 2));
     assert_eq!(key_count_and_revision(&engine, 20_000), (1, 2));
+
     assert_eq!(
-        engine.with_reader(10_000, |r| r.list_leases()).unwrap(),
+        engine
+            .with_reader(10_000, |reader| reader.list_leases())
+            .unwrap(),
         [2]
     );
     assert_eq!(
         engine
-            .with_reader(10_000, |r| r.lease_time_to_live(1, true))
+            .with_reader(10_000, |reader| reader.lease_time_to_live(1, true))
             .unwrap()
             .ttl,
         -1
     );
     assert_eq!(
         engine
-            .with_reader(10_001, |r| r.lease_time_to_live(2, true))
+            .with_reader(10_001, |reader| reader.lease_time_to_live(2, true))
             .unwrap()
             .ttl,
         9
@@ -57,20 +61,29 @@ fn reads_do_not_show_the_keys_of_expired_leases() {
 #[test]
 fn the_first_writer_after_expiry_revokes_each_lease_in_one_revision() {
     let mut engine = store_with_leased_keys();
-    let done = engine
+    let response = engine
         .write(25_000, |writer| {
             writer.txn(&Txn::unconditional([Op::put("e", "")]))
         })
         .unwrap();
-    assert_eq!(done.revision, 5, "one for each lease, one for the put");
-    let at = |revision| {
+    assert_eq!(response.revision, 5, "one for each lease, one for the put");
+
+    let key_count_at = |revision| {
         let request = RangeRequest::for_prefix("").at_revision(revision);
         engine
             .with_reader(25_000, |reader| reader.range(&request))
             .unwrap()
             .count
     };
-    assert_eq!((at(2), at(3), at(4), at(5)), (4, 2, 1, 2));
+    assert_eq!(
+        (
+            key_count_at(2),
+            key_count_at(3),
+            key_count_at(4),
+            key_count_at(5)
+        ),
+        (4, 2, 1, 2)
+    );
     assert!(
         engine
             .with_reader(0, |reader| reader.list_leases())
@@ -89,6 +102,7 @@ fn a_lease_that_is_kept_alive_lives_on_over_a_restart() {
         10
     );
     assert_eq!(key_count_and_revision(&engine, 18_999), (4, 2));
+
     assert_eq!(
         engine
             .write(19_000, |writer| writer.lease_keepalive(1))

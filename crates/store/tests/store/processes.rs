@@ -1,4 +1,4 @@
-//! Many processes on one store: this binary runs itself, once for each.
+//! Tests many processes on one store. The test binary runs itself once for each process.
 
 use std::fs::{File, Permissions};
 use std::io::{BufRead, BufReader, Write};
@@ -11,7 +11,7 @@ use netpipe_store::{Compare, Kv, LocalKv, Op, Txn};
 
 const JOB_ENV_VAR: &str = "NETPIPE_TEST_KV_JOB";
 
-/// Starts a process that does a job, named below, on the store in `dir`.
+/// Starts a child process that runs the named job (see the test `job`) on the store in `dir`.
 fn spawn_job(job: &str, dir: &Path, argument: usize) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::job", "--nocapture"])
@@ -24,25 +24,32 @@ fn spawn_job(job: &str, dir: &Path, argument: usize) -> Child {
 
 fn wait_for_jobs(children: Vec<Child>) {
     for mut child in children {
-        // Read to the end, so that the child never waits for room in the pipe.
+        // Read stdout to the end, so that the child never blocks on a full pipe.
         std::io::copy(&mut child.stdout.take().unwrap(), &mut std::io::sink()).unwrap();
         assert!(child.wait().unwrap().success());
     }
 }
 
-/// The jobs of the started processes; without a job, nothing.
+/// The entry point of the child processes, which runs the job named in the environment. Does
+/// nothing in a normal test run.
 #[test]
 fn job() {
     let Ok(job) = std::env::var(JOB_ENV_VAR) else {
         return;
     };
-    let mut words = job.splitn(3, ' ');
-    let job = words.next().unwrap();
-    let argument = words.next().unwrap().parse().unwrap();
-    let store = LocalKv::open(Path::new(words.next().unwrap())).unwrap();
+
+    let mut fields = job.splitn(3, ' ');
+    let job = fields.next().unwrap();
+    let argument = fields.next().unwrap().parse().unwrap();
+    let store = LocalKv::open(Path::new(fields.next().unwrap())).unwrap();
     let store = store.with_lock_timeout(Duration::from_secs(30));
+
     match job {
-        "increment" => (0..argument).for_each(|_| increment_counter(&store)),
+        "increment" => {
+            for _ in 0..argument {
+                increment_counter(&store);
+            }
+        }
         "put" => drop(
             store
                 .put(format!("key/{argument}").as_bytes(), b"")
@@ -67,12 +74,12 @@ fn read_number(store: &LocalKv, key: &[u8]) -> usize {
     })
 }
 
-/// Adds one by compare-and-swap, as often as it takes.
+/// Increments the counter by compare-and-swap, retrying until it succeeds.
 fn increment_counter(store: &LocalKv) {
     loop {
-        let found = store.get(b"counter").unwrap();
-        let revision = found.as_ref().map_or(0, |kv| kv.mod_revision);
-        let next = found.map_or(0, |kv| {
+        let current = store.get(b"counter").unwrap();
+        let revision = current.as_ref().map_or(0, |kv| kv.mod_revision);
+        let next = current.map_or(0, |kv| {
             String::from_utf8(kv.value).unwrap().parse().unwrap()
         }) + 1;
         let txn = Txn::when([Compare::mod_revision_equals("counter", revision)])
@@ -91,6 +98,7 @@ fn no_increment_is_lost() {
             .map(|_| spawn_job("increment", dir.path(), 25))
             .collect(),
     );
+
     let store = LocalKv::open(dir.path()).unwrap();
     assert_eq!(read_number(&store, b"counter"), 150);
     assert_eq!(store.get(b"counter").unwrap().unwrap().version, 150);
@@ -101,15 +109,18 @@ fn no_increment_is_lost_between_threads() {
     let dir = tempfile::tempdir().unwrap();
     let shared = LocalKv::open(dir.path()).unwrap();
     std::thread::scope(|scope| {
-        for own in [false, false, true, true] {
+        for opens_own_handle in [false, false, true, true] {
             let dir = dir.path();
             let shared = &shared;
             scope.spawn(move || {
-                let own = own.then(|| LocalKv::open(dir).unwrap());
-                (0..25).for_each(|_| increment_counter(own.as_ref().unwrap_or(shared)));
+                let own_handle = opens_own_handle.then(|| LocalKv::open(dir).unwrap());
+                for _ in 0..25 {
+                    increment_counter(own_handle.as_ref().unwrap_or(shared));
+                }
             });
         }
     });
+
     assert_eq!(read_number(&shared, b"counter"), 100);
 }
 
@@ -121,6 +132,7 @@ fn forty_cold_puts_at_once() {
             .map(|number| spawn_job("put", dir.path(), number))
             .collect(),
     );
+
     let store = LocalKv::open(dir.path()).unwrap();
     assert_eq!(store.get_prefix(b"key/").unwrap().len(), 40);
     assert_eq!(store.put(b"last", b"").unwrap(), 42);
@@ -135,10 +147,10 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
         let lines = BufReader::new(child.stdout.take().unwrap())
             .lines()
             .map_while(Result::ok);
-        let told = lines
+        let acknowledged = lines
             .filter_map(|line| {
                 line.strip_prefix("done ")
-                    .map(|n| n.parse::<usize>().unwrap())
+                    .map(|number| number.parse::<usize>().unwrap())
             })
             .inspect(|number| {
                 if *number == last + 5 + round {
@@ -148,11 +160,15 @@ fn a_killed_writer_loses_nothing_it_was_told_of() {
             .last()
             .unwrap();
         child.wait().unwrap();
+
         let store = LocalKv::open(dir.path()).unwrap();
-        let found = read_number(&store, b"counter");
-        assert!(found >= told, "told of {told}, found {found}");
-        assert_eq!(read_number(&store, b"mirror"), found, "half a commit");
-        last = found;
+        let stored = read_number(&store, b"counter");
+        assert!(
+            stored >= acknowledged,
+            "told of {acknowledged}, found {stored}"
+        );
+        assert_eq!(read_number(&store, b"mirror"), stored, "half a commit");
+        last = stored;
     }
 }
 
@@ -163,8 +179,10 @@ fn a_lock_held_too_long_names_the_file_and_the_holder() {
         .unwrap()
         .with_lock_timeout(Duration::from_millis(50));
     store.put(b"a", b"").unwrap();
-    let holder = File::open(store.path()).unwrap();
-    holder.lock().unwrap();
+
+    let locked_file = File::open(store.path()).unwrap();
+    locked_file.lock().unwrap();
+
     for error in [
         store.put(b"b", b"").unwrap_err(),
         store.get(b"a").unwrap_err(),
@@ -182,7 +200,8 @@ fn a_lock_held_too_long_names_the_file_and_the_holder() {
         );
         assert_eq!(error.hints().len(), 1);
     }
-    holder.unlock().unwrap();
+
+    locked_file.unlock().unwrap();
     assert_eq!(store.put(b"b", b"").unwrap(), 3);
 }
 
@@ -192,6 +211,7 @@ fn the_files_are_private() {
     let state = dir.path().join("a/b");
     let store = LocalKv::open(&state).unwrap();
     store.put(b"a", b"").unwrap();
+
     let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o7777;
     assert_eq!((mode(&state), mode(store.path())), (0o700, 0o600));
 }
@@ -203,9 +223,11 @@ fn reading_makes_nothing() {
     let store = LocalKv::open_read_only(&state);
     assert_eq!(store.get_prefix(b"").unwrap(), []);
     assert!(store.list_leases().unwrap().is_empty());
+
     let error = netpipe_base::Error::from(store.put(b"a", b"").unwrap_err());
     assert_eq!(error.exit_code(), 4, "{error}");
     assert!(!state.exists());
+
     LocalKv::open(&state).unwrap().put(b"a", b"").unwrap();
     assert_eq!(store.get_prefix(b"").unwrap().len(), 1);
 }
@@ -217,10 +239,11 @@ fn a_directory_that_cannot_be_written() {
     let error = LocalKv::open(&dir.path().join("file/state")).unwrap_err();
     assert!(error.to_string().contains("file/state"), "{error}");
     assert!(!error.hints().is_empty());
+
     let locked = dir.path().join("locked");
     std::fs::create_dir(&locked).unwrap();
     std::fs::set_permissions(&locked, Permissions::from_mode(0o500)).unwrap();
-    // root may write it all the same
+    // Skip the rest if the directory is writable anyway, as it is for root.
     if File::create(locked.join("probe")).is_err() {
         let error = LocalKv::open(&locked).unwrap().put(b"a", b"").unwrap_err();
         let error = netpipe_base::Error::from(error);
@@ -234,6 +257,7 @@ fn a_file_that_was_replaced_is_opened_anew() {
     let dir = tempfile::tempdir().unwrap();
     let store = LocalKv::open(dir.path()).unwrap();
     store.put(b"a", b"").unwrap();
+
     std::fs::remove_file(store.path()).unwrap();
     assert_eq!(store.get_prefix(b"").unwrap(), []);
     assert_eq!(store.put(b"b", b"").unwrap(), 2);

@@ -1,4 +1,4 @@
-//! The requirements for the cache of every backend.
+//! The conformance tests for `KvCache` on every store backend.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{self, Receiver};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, Op, RangeRequest, StoreLocation, Txn};
 
-/// A cache of `a/` and `c/`, with what its subscriber is told.
+/// A cache of the prefixes `a/` and `c/`, with the events that its subscriber receives.
 pub struct ObservedCache {
     pub cache: KvCache,
     told: Receiver<String>,
@@ -15,20 +15,24 @@ pub struct ObservedCache {
 impl ObservedCache {
     pub fn start(location: StoreLocation) -> Self {
         let cache = KvCache::start(location, ["a/", "c/"].map(KeyRange::from_prefix)).unwrap();
-        let (tell, told) = mpsc::channel();
+        let (sender, events) = mpsc::channel();
         let text = |bytes: Option<&[u8]>| {
             let bytes = bytes.unwrap_or(b"-");
             String::from_utf8_lossy(&bytes[..bytes.len().min(20)]).into_owned()
         };
+
         cache.subscribe(move |change, _| {
-            let _ = tell.send(match change {
+            let _ = sender.send(match change {
                 KvCacheEvent::Key { key, before, now } => {
                     format!("{} {} {}", text(Some(key)), text(before), text(now))
                 }
                 other => format!("{other:?}"),
             });
         });
-        Self { cache, told }
+        Self {
+            cache,
+            told: events,
+        }
     }
 
     pub fn next_event(&self) -> String {
@@ -42,15 +46,15 @@ impl ObservedCache {
         }
     }
 
-    /// The same, where the store may be lost and found in between.
+    /// Asserts the next event, skipping `Lost` and `Resumed` events from a store outage.
     #[track_caller]
     pub fn expect_event_after_outage(&self, change: &str) {
-        let mut told = std::iter::repeat_with(|| self.next_event());
-        let first = told.find(|told| !["Lost", "Resumed"].contains(&told.as_str()));
+        let first = std::iter::repeat_with(|| self.next_event())
+            .find(|event| !["Lost", "Resumed"].contains(&event.as_str()));
         assert_eq!(first.unwrap(), change);
     }
 
-    /// Asserts that the memory has what the store has, with all revisions.
+    /// Asserts that the cache has the same keys, values and revisions as the store.
     #[track_caller]
     pub fn assert_matches_store(&self, store: &dyn Kv) {
         for prefix in ["a/", "c/"] {
@@ -71,39 +75,47 @@ const CASES: &[NamedTestCase] = &[
     ("answers as the store", test_ranges_match_store),
 ];
 
-/// Runs every case on an empty store of its own, which `fresh` gives with another way to it.
-pub fn run_all_cases<S: Kv>(fresh: impl Fn() -> (StoreLocation, S)) {
-    let failed = CASES.iter().filter(|(_, case)| {
-        let (location, store) = fresh();
-        catch_unwind(AssertUnwindSafe(|| case(location, &store))).is_err()
-    });
-    let failed: Vec<_> = failed.map(|(name, _)| *name).collect();
+/// Runs every case on a new empty store. `new_store` returns the store's location and a direct
+/// client for it.
+pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> (StoreLocation, S)) {
+    let failed: Vec<_> = CASES
+        .iter()
+        .filter(|(_, case)| {
+            let (location, store) = new_store();
+            catch_unwind(AssertUnwindSafe(|| case(location, &store))).is_err()
+        })
+        .map(|(name, _)| *name)
+        .collect();
     assert!(failed.is_empty(), "these cases fail: {failed:#?}");
 }
 
 fn test_paged_listing(location: StoreLocation, store: &dyn Kv) {
-    for part in 0..11 {
-        let puts = (0..100).map(|one| Op::put(format!("a/{part}/{one}"), format!("{one:200}")));
+    for batch in 0..11 {
+        let puts =
+            (0..100).map(|index| Op::put(format!("a/{batch}/{index}"), format!("{index:200}")));
         store.txn(&Txn::unconditional(puts)).unwrap();
     }
     store.put(b"c/1", b"last").unwrap();
-    let followed = ObservedCache::start(location);
-    followed.expect_events(&["Listed"]);
-    followed.cache.wait_until_current().unwrap();
-    assert!(followed.cache.is_current());
-    followed.assert_matches_store(store);
+
+    let observed = ObservedCache::start(location);
+    observed.expect_events(&["Listed"]);
+    observed.cache.wait_until_current().unwrap();
+
+    assert!(observed.cache.is_current());
+    observed.assert_matches_store(store);
     assert_eq!(
-        followed
+        observed
             .cache
-            .read_contents(|all| all.iter_prefix(b"a/").count()),
+            .read_contents(|contents| contents.iter_prefix(b"a/").count()),
         1100
     );
 }
 
 fn test_event_order(location: StoreLocation, store: &dyn Kv) {
     store.put(b"a/1", b"old").unwrap();
-    let followed = ObservedCache::start(location);
-    followed.expect_events(&["Listed"]);
+    let observed = ObservedCache::start(location);
+    observed.expect_events(&["Listed"]);
+
     let puts = ["c/1", "b/1", "a/1"].map(|key| Op::put(key, "new"));
     store.txn(&Txn::unconditional(puts)).unwrap();
     store.delete(b"c/1").unwrap();
@@ -111,72 +123,82 @@ fn test_event_order(location: StoreLocation, store: &dyn Kv) {
     let leased = Op::put_leased("a/2", "leased", lease);
     store.txn(&Txn::unconditional([leased])).unwrap();
     store.lease_revoke(lease).unwrap();
-    followed.expect_events(&["c/1 - new", "a/1 old new", "c/1 new -"]);
-    followed.expect_events(&["a/2 - leased", "a/2 leased -"]);
-    followed.assert_matches_store(store);
+
+    observed.expect_events(&["c/1 - new", "a/1 old new", "c/1 new -"]);
+    observed.expect_events(&["a/2 - leased", "a/2 leased -"]);
+    observed.assert_matches_store(store);
     assert_eq!(
-        followed
+        observed
             .cache
             .range_from_memory(&RangeRequest::for_key("b/1")),
         None
     );
-    assert_eq!(followed.cache.get(b"b/1").unwrap().unwrap().value, b"new");
+    assert_eq!(observed.cache.get(b"b/1").unwrap().unwrap().value, b"new");
 }
 
 fn test_reads_own_writes(location: StoreLocation, store: &dyn Kv) {
-    let followed = ObservedCache::start(location);
-    followed.cache.wait_until_current().unwrap();
+    let observed = ObservedCache::start(location);
+    observed.cache.wait_until_current().unwrap();
+
     for round in 0..20_u8 {
-        followed.cache.put(b"a/1", &[round]).unwrap();
-        let found = followed
+        observed.cache.put(b"a/1", &[round]).unwrap();
+        let response = observed
             .cache
             .range_from_memory(&RangeRequest::for_key("a/1"))
             .unwrap();
-        assert_eq!(found.kvs[0].value, [round]);
+        assert_eq!(response.kvs[0].value, [round]);
     }
-    followed.cache.delete(b"a/1").unwrap();
-    followed.cache.put(b"outside", b"").unwrap();
-    followed.assert_matches_store(store);
+
+    observed.cache.delete(b"a/1").unwrap();
+    observed.cache.put(b"outside", b"").unwrap();
+    observed.assert_matches_store(store);
 }
 
-/// Also past revisions of keys that the cache does not watch.
+/// The cache must also catch up past revisions that change only keys outside its ranges.
 fn test_catch_up(location: StoreLocation, store: &dyn Kv) {
-    let followed = ObservedCache::start(location);
+    let observed = ObservedCache::start(location);
     for round in 0..20_u8 {
         store.put(&[b'a', b'/', round], b"").unwrap();
         store.delete(&[b'a', b'/', round / 2]).unwrap();
         store.put(b"outside", b"").unwrap();
-        followed.cache.wait_until_current().unwrap();
-        followed.assert_matches_store(store);
+        observed.cache.wait_until_current().unwrap();
+        observed.assert_matches_store(store);
     }
 }
 
 fn test_ranges_match_store(location: StoreLocation, store: &dyn Kv) {
     let puts = ["a/1", "a/2", "a/3"].map(|key| Op::put(key, key));
     store.txn(&Txn::unconditional(puts)).unwrap();
-    let followed = ObservedCache::start(location);
-    followed.cache.wait_until_current().unwrap();
-    let all = || RangeRequest::for_prefix("a/");
+    let observed = ObservedCache::start(location);
+    observed.cache.wait_until_current().unwrap();
+
+    let prefix_request = || RangeRequest::for_prefix("a/");
     let keys_only = true;
     let count_only = true;
     for request in [
-        all().with_limit(2),
-        all().with_limit(3),
-        RangeRequest { keys_only, ..all() },
+        prefix_request().with_limit(2),
+        prefix_request().with_limit(3),
+        RangeRequest {
+            keys_only,
+            ..prefix_request()
+        },
         RangeRequest {
             count_only,
-            ..all()
+            ..prefix_request()
         },
         RangeRequest::for_key("a/2"),
         RangeRequest::for_key("a/4"),
         RangeRequest::for_range("a/2", "a/3"),
         RangeRequest::for_range("a/3", "a/1"),
     ] {
-        let cached = followed.cache.range_from_memory(&request);
+        let cached = observed.cache.range_from_memory(&request);
         assert_eq!(cached, Some(store.range(&request).unwrap()), "{request:?}");
     }
+
     assert_eq!(
-        followed.cache.range_from_memory(&all().at_revision(1)),
+        observed
+            .cache
+            .range_from_memory(&prefix_request().at_revision(1)),
         None
     );
 }

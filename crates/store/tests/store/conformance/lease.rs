@@ -1,4 +1,4 @@
-//! Leases, as far as they do not depend on time passing.
+//! Conformance tests for leases, excluding anything that needs time to pass.
 
 use netpipe_store::{Kv, KvError, Op};
 
@@ -19,11 +19,12 @@ fn test_grant(kv: &dyn Kv) {
     assert_fails_with(kv.lease_grant(9_000_000_001, 8), &KvError::LeaseTtlTooLarge);
     assert_eq!(kv.lease_grant(9_000_000_000, 8).unwrap().ttl, 9_000_000_000);
     assert_eq!(kv.lease_grant(1, 9).unwrap().ttl, 2, "the least TTL");
+
     let chosen = kv.lease_grant(60, 0).unwrap().id;
     assert!(chosen > 0);
-    let mut want = vec![7, 8, 9, chosen];
-    want.sort_unstable();
-    assert_eq!(kv.list_leases().unwrap(), want);
+    let mut expected = vec![7, 8, 9, chosen];
+    expected.sort_unstable();
+    assert_eq!(kv.list_leases().unwrap(), expected);
     assert_eq!(current_revision(kv), 1, "leases do not raise the revision");
 }
 
@@ -33,15 +34,17 @@ fn test_revoke(kv: &dyn Kv) {
     for key in ["c", "a", "b"] {
         run_ops(kv, [Op::put_leased(key, "", 7)]).unwrap();
     }
+
     assert_eq!(kv.lease_revoke(7).unwrap(), 6);
-    let left: Vec<_> = kv
+    let remaining_keys: Vec<_> = kv
         .get_prefix(b"")
         .unwrap()
         .into_iter()
         .map(|kv| kv.key)
         .collect();
-    assert_eq!(left, [b"free"]);
+    assert_eq!(remaining_keys, [b"free"]);
     assert!(kv.list_leases().unwrap().is_empty());
+
     kv.lease_grant(60, 7).unwrap();
     assert_eq!(
         kv.lease_revoke(7).unwrap(),
@@ -53,8 +56,11 @@ fn test_revoke(kv: &dyn Kv) {
 fn test_unknown_lease(kv: &dyn Kv) {
     assert_fails_with(kv.lease_revoke(7), &KvError::LeaseNotFound);
     assert_eq!(kv.lease_keepalive(7).unwrap(), 0);
-    let left = kv.lease_time_to_live(7, true).unwrap();
-    assert_eq!((left.ttl, left.granted_ttl, left.keys.len()), (-1, 0, 0));
+    let status = kv.lease_time_to_live(7, true).unwrap();
+    assert_eq!(
+        (status.ttl, status.granted_ttl, status.keys.len()),
+        (-1, 0, 0)
+    );
     assert_fails_with(
         run_ops(kv, [Op::put_leased("a", "", 7)]),
         &KvError::LeaseNotFound,
@@ -64,10 +70,10 @@ fn test_unknown_lease(kv: &dyn Kv) {
 fn test_time_to_live(kv: &dyn Kv) {
     kv.lease_grant(60, 7).unwrap();
     run_ops(kv, [Op::put_leased("b", "", 7), Op::put_leased("a", "", 7)]).unwrap();
-    let left = kv.lease_time_to_live(7, true).unwrap();
-    assert_eq!((left.id, left.granted_ttl, left.revision), (7, 60, 2));
-    assert!((50..=60).contains(&left.ttl), "{left:?}");
-    assert_eq!(left.keys, [b"a", b"b"]);
+    let status = kv.lease_time_to_live(7, true).unwrap();
+    assert_eq!((status.id, status.granted_ttl, status.revision), (7, 60, 2));
+    assert!((50..=60).contains(&status.ttl), "{status:?}");
+    assert_eq!(status.keys, [b"a", b"b"]);
     assert!(kv.lease_time_to_live(7, false).unwrap().keys.is_empty());
     assert_eq!(kv.lease_keepalive(7).unwrap(), 60);
 }
@@ -77,8 +83,10 @@ fn test_key_changes_lease(kv: &dyn Kv) {
     kv.lease_grant(60, 8).unwrap();
     run_ops(kv, [Op::put_leased("a", "", 7), Op::put_leased("b", "", 7)]).unwrap();
     run_ops(kv, [Op::put_leased("a", "", 8), Op::put("b", "")]).unwrap();
+
     kv.lease_revoke(7).unwrap();
     assert_eq!(kv.get_prefix(b"").unwrap().len(), 2);
+
     kv.delete(b"a").unwrap();
     assert!(kv.lease_time_to_live(8, true).unwrap().keys.is_empty());
     kv.lease_revoke(8).unwrap();

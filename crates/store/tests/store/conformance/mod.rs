@@ -1,5 +1,5 @@
-//! The requirements for every backend: named cases over `&dyn Kv`, each on an empty store. They are
-//! written after etcd's rules, so that the same list can be run on etcd itself.
+//! The conformance tests for every store backend: named cases over `&dyn Kv`, each on an empty
+//! store. They follow etcd's rules, so that the same list can be run against etcd itself.
 
 pub mod cache;
 mod compare;
@@ -13,17 +13,18 @@ use netpipe_store::{Kv, KvError, KvResult, Op, RangeRequest, Txn};
 
 type NamedTestCase = (&'static str, fn(&dyn Kv));
 
-/// Runs every case on a store of its own, and names those that fail.
-pub fn run_all_cases<S: Kv>(fresh: impl Fn() -> S) {
+/// Runs every case on a new store from `new_store`, and fails with the names of the failed cases.
+pub fn run_all_cases<S: Kv>(new_store: impl Fn() -> S) {
     let cases = [range::CASES, compare::CASES, txn::CASES, lease::CASES].concat();
     let failed: Vec<_> = cases
         .iter()
         .filter(|(_, case)| {
-            let store = fresh();
+            let store = new_store();
             catch_unwind(AssertUnwindSafe(|| case(&store))).is_err()
         })
         .map(|(name, _)| *name)
         .collect();
+
     assert!(
         failed.is_empty(),
         "{} of {} cases fail: {failed:#?}",
@@ -32,12 +33,12 @@ pub fn run_all_cases<S: Kv>(fresh: impl Fn() -> S) {
     );
 }
 
-/// Runs operations without conditions.
+/// Runs operations in a transaction without compares.
 fn run_ops(kv: &dyn Kv, ops: impl IntoIterator<Item = Op>) -> KvResult<netpipe_store::TxnResponse> {
     kv.txn(&Txn::unconditional(ops))
 }
 
-/// The keys of a response, as text.
+/// Runs a range request, and returns the keys of the response as text.
 fn read_keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
     let response = kv.range(request).unwrap();
     response
@@ -47,14 +48,14 @@ fn read_keys(kv: &dyn Kv, request: &RangeRequest) -> Vec<String> {
         .collect()
 }
 
-/// Checks that a call fails with etcd's text.
+/// Asserts that a call failed with the same message as `expected`.
 #[track_caller]
-fn assert_fails_with<T: std::fmt::Debug>(result: KvResult<T>, like: &KvError) {
+fn assert_fails_with<T: std::fmt::Debug>(result: KvResult<T>, expected: &KvError) {
     let error = result.expect_err("must be refused");
-    assert_eq!(error.to_string(), like.to_string());
+    assert_eq!(error.to_string(), expected.to_string());
 }
 
-/// The store's revision.
+/// Returns the store's current revision.
 fn current_revision(kv: &dyn Kv) -> i64 {
     kv.range(&RangeRequest::for_key("any")).unwrap().revision
 }

@@ -1,4 +1,4 @@
-//! Ranges, revisions and compaction.
+//! Conformance tests for ranges, revisions and compaction.
 
 use netpipe_store::{Kv, KvError, RangeRequest, SortOrder, SortTarget};
 
@@ -45,7 +45,7 @@ fn put_keys(kv: &dyn Kv, keys: &[&str]) {
 
 fn test_range_ends(kv: &dyn Kv) {
     put_keys(kv, &["a", "b", "c"]);
-    for (key, end, want) in [
+    for (key, end, expected) in [
         ("b", "", &["b"][..]),
         ("x", "", &[]),
         ("b", "\0", &["b", "c"]),
@@ -56,7 +56,7 @@ fn test_range_ends(kv: &dyn Kv) {
     ] {
         assert_eq!(
             read_keys(kv, &RangeRequest::for_range(key, end)),
-            want,
+            expected,
             "[{key:?}, {end:?})"
         );
     }
@@ -75,6 +75,7 @@ fn test_prefix(kv: &dyn Kv) {
 
 fn test_count(kv: &dyn Kv) {
     put_keys(kv, &["a", "b", "c"]);
+
     let response = kv
         .range(&RangeRequest::for_prefix("").with_limit(2))
         .unwrap();
@@ -82,6 +83,7 @@ fn test_count(kv: &dyn Kv) {
         (response.kvs.len(), response.more, response.count),
         (2, true, 3)
     );
+
     let response = kv
         .range(&RangeRequest::for_prefix("").with_limit(3))
         .unwrap();
@@ -89,6 +91,7 @@ fn test_count(kv: &dyn Kv) {
         (response.kvs.len(), response.more, response.count),
         (3, false, 3)
     );
+
     let filtered = RangeRequest {
         min_mod_revision: 4,
         ..RangeRequest::for_prefix("")
@@ -102,10 +105,11 @@ fn test_count(kv: &dyn Kv) {
 
 fn test_sort_before_limit(kv: &dyn Kv) {
     put_keys(kv, &["c", "a", "b", "a"]);
-    let all = RangeRequest::for_prefix("");
-    // Without an order, one more than the limit is taken by key and then sorted: of "a" and "b",
-    // the one that was changed first.
-    for (target, order, want, first) in [
+    let all_keys = RangeRequest::for_prefix("");
+
+    // With `SortOrder::None`, etcd fetches `limit + 1` keys in key order and sorts only those. So
+    // with limit 1, the result is whichever of "a" and "b" sorts first.
+    for (target, order, expected, first) in [
         (SortTarget::Key, SortOrder::None, ["a", "b", "c"], "a"),
         (SortTarget::Key, SortOrder::Descend, ["c", "b", "a"], "c"),
         (SortTarget::Mod, SortOrder::None, ["c", "b", "a"], "b"),
@@ -120,8 +124,8 @@ fn test_sort_before_limit(kv: &dyn Kv) {
         ),
         (SortTarget::Value, SortOrder::Ascend, ["a", "b", "c"], "a"),
     ] {
-        let request = all.clone().sorted_by(target, order);
-        assert_eq!(read_keys(kv, &request), want, "{target:?} {order:?}");
+        let request = all_keys.clone().sorted_by(target, order);
+        assert_eq!(read_keys(kv, &request), expected, "{target:?} {order:?}");
         assert_eq!(
             read_keys(kv, &request.with_limit(1)),
             [first],
@@ -132,12 +136,12 @@ fn test_sort_before_limit(kv: &dyn Kv) {
 
 fn test_keys_only(kv: &dyn Kv) {
     put_keys(kv, &["a", "b"]);
-    let only = RangeRequest {
+    let request = RangeRequest {
         keys_only: true,
         ..RangeRequest::for_prefix("")
     };
     let response = kv
-        .range(&only.sorted_by(SortTarget::Value, SortOrder::Descend))
+        .range(&request.sorted_by(SortTarget::Value, SortOrder::Descend))
         .unwrap();
     assert_eq!(response.kvs[0].key, b"b");
     assert!(
@@ -146,11 +150,12 @@ fn test_keys_only(kv: &dyn Kv) {
             .iter()
             .all(|kv| kv.value.is_empty() && kv.version == 1)
     );
-    let only = RangeRequest {
+
+    let request = RangeRequest {
         count_only: true,
         ..RangeRequest::for_prefix("").with_limit(1)
     };
-    let response = kv.range(&only).unwrap();
+    let response = kv.range(&request).unwrap();
     assert_eq!(
         (response.kvs.len(), response.more, response.count),
         (0, false, 2)
@@ -159,40 +164,41 @@ fn test_keys_only(kv: &dyn Kv) {
 
 fn test_revision_filters(kv: &dyn Kv) {
     put_keys(kv, &["a", "b", "c", "a"]);
-    let all = RangeRequest::for_prefix("");
-    let by = |request: RangeRequest| read_keys(kv, &request);
+    let all_keys = RangeRequest::for_prefix("");
+    let keys_for = |request: RangeRequest| read_keys(kv, &request);
+
     assert_eq!(
-        by(RangeRequest {
+        keys_for(RangeRequest {
             min_mod_revision: 4,
-            ..all.clone()
+            ..all_keys.clone()
         }),
         ["a", "c"]
     );
     assert_eq!(
-        by(RangeRequest {
+        keys_for(RangeRequest {
             max_mod_revision: 3,
-            ..all.clone()
+            ..all_keys.clone()
         }),
         ["b"]
     );
     assert_eq!(
-        by(RangeRequest {
+        keys_for(RangeRequest {
             min_create_revision: 3,
-            ..all.clone()
+            ..all_keys.clone()
         }),
         ["b", "c"]
     );
     assert_eq!(
-        by(RangeRequest {
+        keys_for(RangeRequest {
             max_create_revision: 2,
-            ..all.clone()
+            ..all_keys.clone()
         }),
         ["a"]
     );
     assert_eq!(
-        by(RangeRequest {
+        keys_for(RangeRequest {
             max_create_revision: 3,
-            ..all.with_limit(1)
+            ..all_keys.with_limit(1)
         }),
         ["a"]
     );
@@ -203,12 +209,16 @@ fn test_old_revisions(kv: &dyn Kv) {
     kv.put(b"a", b"new").unwrap();
     kv.delete(b"b").unwrap();
     kv.put(b"b", b"again").unwrap();
-    let at = |revision| {
-        let all = kv
+
+    let contents_at = |revision| {
+        let response = kv
             .range(&RangeRequest::for_prefix("").at_revision(revision))
             .unwrap();
-        assert_eq!(all.revision, 6, "the header tells the current revision");
-        let show = |kv: netpipe_store::KeyValue| {
+        assert_eq!(
+            response.revision, 6,
+            "the header tells the current revision"
+        );
+        let format_entry = |kv: netpipe_store::KeyValue| {
             let text = |bytes| String::from_utf8(bytes).unwrap();
             format!(
                 "{}={}@{}#{}",
@@ -218,14 +228,21 @@ fn test_old_revisions(kv: &dyn Kv) {
                 kv.version
             )
         };
-        all.kvs.into_iter().map(show).collect::<Vec<_>>().join(" ")
+        response
+            .kvs
+            .into_iter()
+            .map(format_entry)
+            .collect::<Vec<_>>()
+            .join(" ")
     };
-    assert_eq!(at(1), "");
-    assert_eq!(at(2), "a=v-a@2#1");
-    assert_eq!(at(3), "a=v-a@2#1 b=v-b@3#1");
-    assert_eq!(at(4), "a=new@4#2 b=v-b@3#1");
-    assert_eq!(at(5), "a=new@4#2");
-    assert_eq!(at(6), "a=new@4#2 b=again@6#1");
+
+    assert_eq!(contents_at(1), "");
+    assert_eq!(contents_at(2), "a=v-a@2#1");
+    assert_eq!(contents_at(3), "a=v-a@2#1 b=v-b@3#1");
+    assert_eq!(contents_at(4), "a=new@4#2 b=v-b@3#1");
+    assert_eq!(contents_at(5), "a=new@4#2");
+    assert_eq!(contents_at(6), "a=new@4#2 b=again@6#1");
+
     assert_eq!(
         read_keys(kv, &RangeRequest::for_key("b").at_revision(4)),
         ["b"]
@@ -249,20 +266,28 @@ fn test_keys_with_zero_bytes(kv: &dyn Kv) {
     for name in names {
         kv.put(name, name).unwrap();
     }
-    let before = current_revision(kv);
+    let revision_before_delete = current_revision(kv);
+
     for name in names {
         kv.delete(name).unwrap();
     }
     assert_eq!(kv.get_prefix(b"").unwrap(), []);
-    let old = |request: RangeRequest| {
-        let kvs = kv.range(&request.at_revision(before)).unwrap().kvs;
+
+    let old_values = |request: RangeRequest| {
+        let kvs = kv
+            .range(&request.at_revision(revision_before_delete))
+            .unwrap()
+            .kvs;
         kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>()
     };
-    assert_eq!(old(RangeRequest::for_prefix("")), names);
+    assert_eq!(old_values(RangeRequest::for_prefix("")), names);
     for name in names {
-        assert_eq!(old(RangeRequest::for_key(name)), [name]);
+        assert_eq!(old_values(RangeRequest::for_key(name)), [name]);
     }
-    assert_eq!(old(RangeRequest::for_range("k\0", "k\0\x01")), names[1..3]);
+    assert_eq!(
+        old_values(RangeRequest::for_range("k\0", "k\0\x01")),
+        names[1..3]
+    );
 }
 
 fn test_negative_revision(kv: &dyn Kv) {
@@ -275,20 +300,22 @@ fn test_negative_revision(kv: &dyn Kv) {
 
 fn test_compaction(kv: &dyn Kv) {
     put_keys(kv, &["a", "a", "a"]);
+
     assert_fails_with(kv.compact(5), &KvError::FutureRevision);
     assert_eq!(kv.compact(3).unwrap(), 4);
     assert_fails_with(kv.compact(0), &KvError::Compacted);
     assert_fails_with(kv.compact(3), &KvError::Compacted);
     assert_fails_with(kv.compact(2), &KvError::Compacted);
+
     assert_fails_with(
         kv.range(&RangeRequest::for_key("a").at_revision(2)),
         &KvError::Compacted,
     );
-    let at = kv
+    let response = kv
         .range(&RangeRequest::for_key("a").at_revision(3))
         .unwrap();
     assert_eq!(
-        at.kvs[0].mod_revision, 3,
+        response.kvs[0].mod_revision, 3,
         "the compacted revision itself can be read"
     );
     assert_eq!(current_revision(kv), 4);
@@ -298,8 +325,10 @@ fn test_compaction_keeps_keys(kv: &dyn Kv) {
     put_keys(kv, &["a", "b", "c"]);
     kv.delete(b"b").unwrap();
     kv.put(b"c", b"2").unwrap();
+
     kv.compact(current_revision(kv)).unwrap();
     assert_eq!(read_keys(kv, &RangeRequest::for_prefix("")), ["a", "c"]);
+
     kv.put(b"b", b"3").unwrap();
     let b = kv.get(b"b").unwrap().unwrap();
     assert_eq!((b.create_revision, b.mod_revision, b.version), (7, 7, 1));

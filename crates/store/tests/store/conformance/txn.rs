@@ -1,4 +1,4 @@
-//! Transactions.
+//! Conformance tests for transactions.
 
 use netpipe_store::{
     Compare, DeleteRequest, Kv, KvError, Op, OpResponse, PutRequest, RangeRequest, Txn,
@@ -33,16 +33,17 @@ fn test_version_counting(kv: &dyn Kv) {
 }
 
 fn test_one_revision_per_txn(kv: &dyn Kv) {
-    let done = run_ops(kv, [Op::put("a", "1"), Op::put("b", "1"), Op::delete("x")]).unwrap();
-    assert_eq!((done.revision, done.succeeded), (2, true));
+    let response = run_ops(kv, [Op::put("a", "1"), Op::put("b", "1"), Op::delete("x")]).unwrap();
+    assert_eq!((response.revision, response.succeeded), (2, true));
     assert!(
         kv.get_prefix(b"")
             .unwrap()
             .iter()
             .all(|kv| kv.mod_revision == 2)
     );
-    let done = run_ops(kv, [Op::delete_prefix(""), Op::put("\u{1}", "")]);
-    assert_fails_with(done, &KvError::DuplicateKey);
+
+    let result = run_ops(kv, [Op::delete_prefix(""), Op::put("\u{1}", "")]);
+    assert_fails_with(result, &KvError::DuplicateKey);
     assert_eq!(run_ops(kv, [Op::delete_prefix("")]).unwrap().revision, 3);
 }
 
@@ -69,18 +70,19 @@ fn test_put_after_delete(kv: &dyn Kv) {
 
 fn test_reads_own_writes(kv: &dyn Kv) {
     kv.put(b"a", b"old").unwrap();
-    let old = Op::Range(RangeRequest::for_key("a").at_revision(2));
-    let ops = [Op::get("a"), Op::put("a", "new"), Op::get("a"), old];
-    let done = run_ops(kv, ops).unwrap();
-    let seen: Vec<_> = done
+    let read_old = Op::Range(RangeRequest::for_key("a").at_revision(2));
+    let ops = [Op::get("a"), Op::put("a", "new"), Op::get("a"), read_old];
+
+    let response = run_ops(kv, ops).unwrap();
+    let reads: Vec<_> = response
         .responses
         .iter()
-        .filter_map(|response| match response {
+        .filter_map(|op_response| match op_response {
             OpResponse::Range(range) => Some((range.revision, range.kvs[0].value.as_slice())),
             _ => None,
         })
         .collect();
-    assert_eq!(seen, [(2, &b"old"[..]), (3, b"new"), (3, b"old")]);
+    assert_eq!(reads, [(2, &b"old"[..]), (3, b"new"), (3, b"old")]);
 }
 
 fn test_prev_kv(kv: &dyn Kv) {
@@ -94,27 +96,39 @@ fn test_prev_kv(kv: &dyn Kv) {
             ..PutRequest::default()
         })
     };
-    let done = run_ops(kv, [put("1")]).unwrap();
-    assert!(matches!(&done.responses[..], [OpResponse::Put(p)] if p.prev_kv.is_none()));
-    let done = run_ops(kv, [put("2")]).unwrap();
-    let [OpResponse::Put(p)] = &done.responses[..] else {
-        panic!("{done:?}")
+
+    let response = run_ops(kv, [put("1")]).unwrap();
+    assert!(
+        matches!(&response.responses[..], [OpResponse::Put(put_response)] if put_response.prev_kv.is_none())
+    );
+
+    let response = run_ops(kv, [put("2")]).unwrap();
+    let [OpResponse::Put(put_response)] = &response.responses[..] else {
+        panic!("{response:?}")
     };
     assert_eq!(
-        (p.revision, p.prev_kv.as_ref().unwrap().value.as_slice()),
+        (
+            put_response.revision,
+            put_response.prev_kv.as_ref().unwrap().value.as_slice()
+        ),
         (3, &b"1"[..])
     );
+
     let delete = DeleteRequest {
         key: b"a".to_vec(),
         range_end: b"\0".to_vec(),
         prev_kv: true,
     };
-    let done = run_ops(kv, [Op::DeleteRange(delete)]).unwrap();
-    let [OpResponse::Delete(d)] = &done.responses[..] else {
-        panic!("{done:?}")
+    let response = run_ops(kv, [Op::DeleteRange(delete)]).unwrap();
+    let [OpResponse::Delete(delete_response)] = &response.responses[..] else {
+        panic!("{response:?}")
     };
     assert_eq!(
-        (d.deleted, d.revision, d.prev_kvs[0].value.as_slice()),
+        (
+            delete_response.deleted,
+            delete_response.revision,
+            delete_response.prev_kvs[0].value.as_slice()
+        ),
         (1, 4, &b"2"[..])
     );
 }
@@ -122,7 +136,9 @@ fn test_prev_kv(kv: &dyn Kv) {
 fn test_duplicate_keys(kv: &dyn Kv) {
     let put = || Op::put("a", "1");
     let nest = |ops: Vec<Op>| Op::Txn(Txn::unconditional(ops));
-    let split = |then: Op, other: Op| Op::Txn(Txn::when([]).then([then]).otherwise([other]));
+    let split =
+        |then: Op, otherwise: Op| Op::Txn(Txn::when([]).then([then]).otherwise([otherwise]));
+
     for ops in [
         vec![put(), put()],
         vec![put(), Op::delete("a")],
@@ -136,12 +152,16 @@ fn test_duplicate_keys(kv: &dyn Kv) {
         vec![split(Op::get("x"), put()), put()],
     ] {
         assert_fails_with(run_ops(kv, ops.clone()), &KvError::DuplicateKey);
-        let other = Txn::when([]).otherwise(ops);
-        assert_fails_with(kv.txn(&other), &KvError::DuplicateKey);
+        let else_branch = Txn::when([]).otherwise(ops);
+        assert_fails_with(kv.txn(&else_branch), &KvError::DuplicateKey);
     }
     assert_eq!(current_revision(kv), 1);
-    let apart = Txn::when([]).then([put()]).otherwise([put()]);
-    assert!(kv.txn(&apart).is_ok(), "one key in opposite branches");
+
+    let opposite_branches = Txn::when([]).then([put()]).otherwise([put()]);
+    assert!(
+        kv.txn(&opposite_branches).is_ok(),
+        "one key in opposite branches"
+    );
     assert!(
         run_ops(kv, [split(put(), put())]).is_ok(),
         "in opposite branches within"
@@ -160,12 +180,14 @@ fn test_too_many_ops(kv: &dyn Kv) {
     let gets = |count| vec![Op::get("a"); count];
     assert!(run_ops(kv, gets(128)).is_ok());
     assert_fails_with(run_ops(kv, gets(129)), &KvError::TooManyOps);
+
     let full = Txn::when(vec![Compare::key_missing("a"); 128])
         .then(gets(128))
         .otherwise(gets(128));
     assert!(kv.txn(&full).is_ok(), "the limit is for each list");
     let compares = Txn::when(vec![Compare::key_missing("a"); 129]);
     assert_fails_with(kv.txn(&compares), &KvError::TooManyOps);
+
     assert!(run_ops(kv, [Op::Txn(Txn::unconditional(gets(127)))]).is_ok());
     assert_fails_with(
         run_ops(kv, [Op::Txn(Txn::unconditional(gets(128)))]),
@@ -178,6 +200,7 @@ fn test_request_too_large(kv: &dyn Kv) {
         kv.put(b"a", &vec![0; 1536 * 1024]),
         &KvError::RequestTooLarge,
     );
+
     let half = vec![1; 700 << 10];
     assert!(run_ops(kv, [Op::put("a", half.clone()), Op::put("b", half.clone())]).is_ok());
     let third = Op::Txn(Txn::unconditional([Op::put("c", half.clone())]));
@@ -208,6 +231,7 @@ fn test_atomicity(kv: &dyn Kv) {
         run_ops(kv, [Op::put("a", "1"), future]),
         &KvError::FutureRevision,
     );
+
     let leased = Op::put_leased("b", "1", 7);
     assert_fails_with(
         run_ops(kv, [Op::put("a", "1"), leased.clone()]),
@@ -223,11 +247,13 @@ fn test_atomicity(kv: &dyn Kv) {
         ),
         &KvError::LeaseNotFound,
     );
+
     assert_eq!(
         read_keys(kv, &RangeRequest::for_prefix("")),
         Vec::<String>::new()
     );
     assert_eq!(current_revision(kv), 1);
+
     let untaken = Txn::when([]).then([Op::put("a", "1")]).otherwise([leased]);
     assert!(kv.txn(&untaken).is_ok(), "only the branch taken is checked");
 }
@@ -239,6 +265,7 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
         key: b"a".to_vec(),
         ..PutRequest::default()
     };
+
     let keep_lease = PutRequest {
         value: b"2".to_vec(),
         ignore_lease: true,
@@ -247,6 +274,7 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
     run_ops(kv, [Op::Put(keep_lease)]).unwrap();
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease), (&b"2"[..], 5));
+
     run_ops(
         kv,
         [Op::Put(PutRequest {
@@ -257,7 +285,8 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
     .unwrap();
     let a = kv.get(b"a").unwrap().unwrap();
     assert_eq!((a.value.as_slice(), a.lease, a.version), (&b"2"[..], 0, 3));
-    let wrong = [
+
+    let invalid_puts = [
         (
             PutRequest {
                 key: b"x".to_vec(),
@@ -291,7 +320,8 @@ fn test_ignore_value_and_lease(kv: &dyn Kv) {
             KvError::LeaseProvided,
         ),
     ];
-    for (put, error) in wrong {
+
+    for (put, error) in invalid_puts {
         assert_fails_with(run_ops(kv, [Op::Put(put)]), &error);
     }
 }
