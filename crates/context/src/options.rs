@@ -1,5 +1,5 @@
-//! The global options that say where the state is. Configurations of CNI and netavark have them too,
-//! and the host's settings fill in those that are not given.
+//! The global options that locate netpipe's state. CNI and netavark configurations can set them
+//! too, and the host's settings file supplies any that are not set.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -16,12 +16,12 @@ use netpipe_spec::{OvsdbRemote, is_valid_name};
 use netpipe_store::MemberEndpointUrl;
 use netpipe_store::client_config::{ClientTlsFiles, KvClientConfig, UserCredentials};
 
-/// The longest password file that is read, in bytes.
+/// The maximum number of bytes read from a password file.
 const MAX_PASSWORD_FILE_BYTES: u64 = 4096;
 
 const DEFAULT_STATE_DIR: &str = "/var/lib/netpipe";
 
-/// The word of `--kv` for the store in the state directory.
+/// The value of `--kv` that selects the embedded store in the state directory.
 pub const EMBEDDED_STORE_KEYWORD: &str = "embedded";
 
 /// A value of `--kv`.
@@ -146,27 +146,30 @@ impl HostGlobalOptions {
             .unwrap_or_else(|| DEFAULT_STATE_DIR.into())
     }
 
-    /// The state directory, unless it is the default one.
+    /// Returns the state directory, or `None` if it is the default.
     pub fn custom_state_dir(&self) -> Option<&Path> {
         self.state_dir
             .as_deref()
-            .filter(|it| *it != Path::new(DEFAULT_STATE_DIR))
+            .filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
     }
 
-    /// These options, with those of the settings where they have none.
-    pub fn with_defaults_from(&self, below: &Self) -> Self {
-        let engine = below.engine.clone();
-        let engine = engine.filter(|_| !engine_socket::is_set_in_environment());
+    /// Returns these options, with unset options taken from `defaults`.
+    pub fn with_defaults_from(&self, defaults: &Self) -> Self {
+        let engine = if engine_socket::is_set_in_environment() {
+            None
+        } else {
+            defaults.engine.clone()
+        };
         Self {
-            state_dir: first_some_cloned(&self.state_dir, &below.state_dir),
+            state_dir: first_some_cloned(&self.state_dir, &defaults.state_dir),
             engine: first_some_cloned(&self.engine, &engine),
-            ovs_db: first_some_cloned(&self.ovs_db, &below.ovs_db),
-            host_name: first_some_cloned(&self.host_name, &below.host_name),
-            remote: self.remote.with_defaults_from(&below.remote),
+            ovs_db: first_some_cloned(&self.ovs_db, &defaults.ovs_db),
+            host_name: first_some_cloned(&self.host_name, &defaults.host_name),
+            remote: self.remote.with_defaults_from(&defaults.remote),
         }
     }
 
-    /// The same options for a process in any other directory.
+    /// Makes all paths absolute, so that the options work for a process in another directory.
     pub fn with_absolute_paths(mut self) -> Result<Self> {
         let remote = &mut self.remote;
         let paths = [
@@ -176,28 +179,35 @@ impl HostGlobalOptions {
             &mut remote.kv_key,
             &mut remote.kv_password_file,
         ];
+
         for path in paths.into_iter().flatten() {
-            let full = std::path::absolute(&path)
+            let absolute = std::path::absolute(&path)
                 .ok()
-                .filter(|it| it.to_str().is_some());
-            let refused = || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
-            *path = full.ok_or_else(refused)?;
+                .filter(|absolute| absolute.to_str().is_some());
+            let not_utf8_error =
+                || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
+            *path = absolute.ok_or_else(not_utf8_error)?;
         }
+
         self.state_dir = self.custom_state_dir().map(Into::into);
         Ok(self)
     }
 
-    /// Each option's name and its value, if it has one; without passwords.
+    /// Returns each option's name and its value, or `None` if it is not set. Passwords are omitted.
     pub fn name_value_pairs(&self) -> Vec<(&'static str, Option<Value>)> {
         let remote = &self.remote;
-        let word = |store: &KvOptionValue| match store {
+        let format_store = |store: &KvOptionValue| match store {
             KvOptionValue::Embedded => EMBEDDED_STORE_KEYWORD.to_owned(),
             KvOptionValue::Member(url) => url.to_string(),
         };
-        let kv: Vec<_> = remote.kv.iter().map(word).collect();
-        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|it| it.to_string_lossy()));
-        let user = remote.kv_user.as_ref().and_then(|it| it.split(':').next());
-        let all = [
+        let kv: Vec<_> = remote.kv.iter().map(format_store).collect();
+        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|path| path.to_string_lossy()));
+        let user = remote
+            .kv_user
+            .as_ref()
+            .and_then(|user| user.split(':').next());
+
+        let pairs = [
             ("state-dir", path(&self.state_dir)),
             ("engine", json!(self.engine)),
             (
@@ -205,7 +215,7 @@ impl HostGlobalOptions {
                 json!(self.ovs_db.as_ref().map(ToString::to_string)),
             ),
             ("host-name", json!(self.host_name)),
-            ("kv", json!(Some(kv).filter(|all| !all.is_empty()))),
+            ("kv", json!(Some(kv).filter(|urls| !urls.is_empty()))),
             ("kv-cacert", path(&remote.kv_cacert)),
             ("kv-cert", path(&remote.kv_cert)),
             ("kv-key", path(&remote.kv_key)),
@@ -214,12 +224,19 @@ impl HostGlobalOptions {
             ("kv-password-file", path(&remote.kv_password_file)),
             (
                 "kv-prefix",
-                json!(remote.kv_prefix.as_ref().filter(|it| !it.is_empty())),
+                json!(
+                    remote
+                        .kv_prefix
+                        .as_ref()
+                        .filter(|prefix| !prefix.is_empty())
+                ),
             ),
             ("kv-timeout", json!(remote.kv_timeout)),
         ];
-        let entry = |(key, value): (_, Value)| (key, Some(value).filter(|it| !it.is_null()));
-        all.map(entry).into()
+
+        let to_entry =
+            |(key, value): (_, Value)| (key, Some(value).filter(|value| !value.is_null()));
+        pairs.map(to_entry).into()
     }
 }
 
@@ -228,32 +245,38 @@ fn first_some_cloned<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<
 }
 
 impl SharedStoreOptions {
-    /// Certificates, user and prefix belong to one store, and are never shown to another.
-    fn with_defaults_from(&self, below: &Self) -> Self {
-        if !self.kv.is_empty() && !self.is_same_store(below) {
+    /// Fills unset options from `defaults`, but only if both name the same store: its certificates,
+    /// user and prefix must never be sent to another store.
+    fn with_defaults_from(&self, defaults: &Self) -> Self {
+        if !self.kv.is_empty() && !self.is_same_store(defaults) {
             return self.clone();
         }
+
         let has_password = std::env::var_os(KV_PASSWORD_ENV_VAR).is_some();
-        let is_its_user = self.kv_user.is_none() || self.kv_user == below.kv_user;
-        let password_file = below.kv_password_file.clone();
-        let password_file = password_file.filter(|_| is_its_user && !has_password);
-        let store = if self.kv.is_empty() { below } else { self };
+        let is_same_user = self.kv_user.is_none() || self.kv_user == defaults.kv_user;
+        let password_file = if is_same_user && !has_password {
+            defaults.kv_password_file.clone()
+        } else {
+            None
+        };
+
+        let store = if self.kv.is_empty() { defaults } else { self };
         Self {
             kv: store.kv.clone(),
-            kv_cacert: first_some_cloned(&self.kv_cacert, &below.kv_cacert),
-            kv_cert: first_some_cloned(&self.kv_cert, &below.kv_cert),
-            kv_key: first_some_cloned(&self.kv_key, &below.kv_key),
-            kv_server_name: first_some_cloned(&self.kv_server_name, &below.kv_server_name),
-            kv_user: first_some_cloned(&self.kv_user, &below.kv_user),
+            kv_cacert: first_some_cloned(&self.kv_cacert, &defaults.kv_cacert),
+            kv_cert: first_some_cloned(&self.kv_cert, &defaults.kv_cert),
+            kv_key: first_some_cloned(&self.kv_key, &defaults.kv_key),
+            kv_server_name: first_some_cloned(&self.kv_server_name, &defaults.kv_server_name),
+            kv_user: first_some_cloned(&self.kv_user, &defaults.kv_user),
             kv_password_file: first_some_cloned(&self.kv_password_file, &password_file),
-            kv_prefix: first_some_cloned(&self.kv_prefix, &below.kv_prefix),
-            kv_timeout: self.kv_timeout.or(below.kv_timeout),
+            kv_prefix: first_some_cloned(&self.kv_prefix, &defaults.kv_prefix),
+            kv_timeout: self.kv_timeout.or(defaults.kv_timeout),
         }
     }
 
-    /// Whether both name the same store, as far as its members' addresses tell.
+    /// Returns whether both options name the same store, judged by a shared member URL.
     pub fn is_same_store(&self, other: &Self) -> bool {
-        self.kv == other.kv || self.kv.iter().any(|one| other.kv.contains(one))
+        self.kv == other.kv || self.kv.iter().any(|member| other.kv.contains(member))
     }
 
     pub fn is_embedded(&self) -> bool {
@@ -261,7 +284,7 @@ impl SharedStoreOptions {
     }
 
     pub(super) fn member_urls(&self) -> Result<Vec<MemberEndpointUrl>> {
-        let url = |store: &KvOptionValue| match store {
+        let to_member_url = |store: &KvOptionValue| match store {
             KvOptionValue::Member(url) => Ok(url.clone()),
             KvOptionValue::Embedded => {
                 Err(Error::usage("`embedded` stands alone: it is no member"))
@@ -270,11 +293,12 @@ impl SharedStoreOptions {
         if self.is_embedded() {
             Ok(Vec::new())
         } else {
-            self.kv.iter().map(url).collect()
+            self.kv.iter().map(to_member_url).collect()
         }
     }
 
-    /// Refuses a password that only this process has.
+    /// Fails if a user is set whose password is not in a file, because other processes could not
+    /// read it.
     pub fn require_password_in_file(&self) -> Result<()> {
         match &self.kv_user {
             Some(user) if user.contains(':') || self.kv_password_file.is_none() => {
@@ -294,25 +318,32 @@ impl SharedStoreOptions {
         if members.is_empty() {
             return self.reject_options_without_kv();
         }
-        let mut access = KvClientConfig::new(members);
-        access.tls = ClientTlsFiles {
+
+        let mut client_config = KvClientConfig::new(members);
+        client_config.tls = ClientTlsFiles {
             ca: self.kv_cacert.clone(),
             cert: self.kv_cert.clone(),
             key: self.kv_key.clone(),
             server_name: self.kv_server_name.clone(),
         };
-        access.user = self.load_credentials()?;
+        client_config.user = self.load_credentials()?;
         if let Some(seconds) = self.kv_timeout {
-            access.request_timeout = Duration::from_secs(seconds);
-            access.dial_timeout = access.dial_timeout.min(access.request_timeout);
+            client_config.request_timeout = Duration::from_secs(seconds);
+            client_config.dial_timeout = client_config
+                .dial_timeout
+                .min(client_config.request_timeout);
         }
+
         let prefix = self.kv_prefix.clone().unwrap_or_default();
-        Ok(Some(SharedStoreConfig { access, prefix }))
+        Ok(Some(SharedStoreConfig {
+            access: client_config,
+            prefix,
+        }))
     }
 
-    /// Refuses options that would be silently without effect.
+    /// Fails if a `--kv-…` option is set without `--kv`, where it would be silently ignored.
     fn reject_options_without_kv(&self) -> Result<Option<SharedStoreConfig>> {
-        let given = [
+        let options = [
             ("--kv-cacert", self.kv_cacert.is_some()),
             ("--kv-cert", self.kv_cert.is_some()),
             ("--kv-key", self.kv_key.is_some()),
@@ -322,7 +353,7 @@ impl SharedStoreOptions {
             ("--kv-prefix", self.kv_prefix.is_some()),
             ("--kv-timeout", self.kv_timeout.is_some()),
         ];
-        match given.into_iter().find(|(_, given)| *given) {
+        match options.into_iter().find(|(_, options)| *options) {
             Some((name, _)) => Err(
                 Error::usage(format!("{name} says how to use --kv")).with_hint(
                     "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
@@ -336,14 +367,15 @@ impl SharedStoreOptions {
         let Some(text) = &self.kv_user else {
             return Ok(None);
         };
-        let (name, given) = match text.split_once(':') {
+        let (name, inline_password) = match text.split_once(':') {
             Some((name, password)) => (name, Some(password.to_owned())),
             None => (text.as_str(), None),
         };
+
         let file = self.kv_password_file.as_deref();
         let from_file = file.map(read_password_file).transpose()?;
         let from_environment = || std::env::var(KV_PASSWORD_ENV_VAR).ok();
-        let password = given.or(from_file).or_else(from_environment);
+        let password = inline_password.or(from_file).or_else(from_environment);
         let password = password.ok_or_else(|| {
             Error::usage(format!("the password of `{name}` is missing"))
                 .with_hint("set NETPIPE_KV_PASSWORD, or pass --kv-password-file")
@@ -374,9 +406,9 @@ mod tests {
         options: SharedStoreOptions,
     }
 
-    fn round_trip_args(line: &[OsString]) -> Vec<OsString> {
+    fn round_trip_args(args: &[OsString]) -> Vec<OsString> {
         let name = std::iter::once("netpipe".into());
-        let parsed = TestCli::try_parse_from(name.chain(line.iter().cloned())).unwrap();
+        let parsed = TestCli::try_parse_from(name.chain(args.iter().cloned())).unwrap();
         let remote = parsed.options.shared_store_config().unwrap().unwrap();
         remote.to_cli_args().unwrap()
     }
@@ -384,8 +416,8 @@ mod tests {
     #[test]
     fn the_settings_of_a_store_count_for_no_other() {
         let parse = |line: &str| TestCli::parse_from(format!("netpipe {line}").split_whitespace());
-        let file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
-        let prefix = |line: &str| parse(line).options.with_defaults_from(&file).kv_prefix;
+        let from_file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
+        let prefix = |line: &str| parse(line).options.with_defaults_from(&from_file).kv_prefix;
         assert_eq!(prefix("").as_deref(), Some("/lab"));
         assert_eq!(prefix("--kv b:1").as_deref(), Some("/lab"));
         assert_eq!(prefix("--kv-prefix /new").as_deref(), Some("/new"));
@@ -399,7 +431,7 @@ mod tests {
         let command = super::HostGlobalOptions::augment_args(clap::Command::new("netpipe"));
         let options: Vec<_> = command
             .get_arguments()
-            .filter_map(|it| it.get_long())
+            .filter_map(|argument| argument.get_long())
             .collect();
         let entries = super::HostGlobalOptions::default().name_value_pairs();
         assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
@@ -419,8 +451,8 @@ mod tests {
         let line: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
         assert_eq!(round_trip_args(&line), line);
         let line = ["--kv", "http://a:1", "--kv-user", "root:secret"].map(OsString::from);
-        let shown = round_trip_args(&line);
-        let user = shown.iter().position(|word| word == "--kv-user").unwrap();
-        assert_eq!(shown[user + 1], "root");
+        let forwarded = round_trip_args(&line);
+        let user_index = forwarded.iter().position(|arg| arg == "--kv-user").unwrap();
+        assert_eq!(forwarded[user_index + 1], "root");
     }
 }

@@ -1,5 +1,5 @@
-//! Where a request comes from, and what follows from that. An entry point states the origin, and
-//! operations ask for its consequences, never for the engine's name.
+//! The origin of a request. Each entry point sets the origin, and operations query its consequences
+//! instead of checking for a particular engine.
 
 use std::rc::Rc;
 
@@ -11,14 +11,14 @@ use netpipe_spec::{Target, TopologyName, escape_and_truncate};
 
 #[derive(Clone, Default)]
 pub enum RequestOrigin {
-    /// A command or the agent.
+    /// A netpipe command or the agent.
     #[default]
     Netpipe,
-    /// The `attach` command, whose words hints can quote and correct.
+    /// The `attach` command, whose arguments hints can quote and correct.
     Typed(command_line::AttachArgvGetter),
     /// The `check` command.
     Check,
-    /// A named topology. Everything that the request creates is recorded as belonging to it.
+    /// A named topology, which owns everything that the request creates.
     Topology(TopologyName),
     /// An engine's hook, for a container that is starting.
     Hook(Rc<StartingContainer>),
@@ -31,10 +31,11 @@ pub enum RequestOrigin {
 pub struct NetworkDriverCall {
     /// The container's name.
     pub target: Target,
-    /// Its network namespace; none if the engine itself moves and configures the link.
+    /// The container's network namespace; `None` if the engine moves and configures the link
+    /// itself.
     pub sandbox: Option<Target>,
     pub network: EngineNetworkMembership,
-    /// Whether the engine has bound the published ports itself, to keep them from other programs.
+    /// Whether the engine has bound the published ports itself, to reserve them.
     pub binds_ports: bool,
 }
 
@@ -60,43 +61,45 @@ impl RequestOrigin {
         }
     }
 
-    /// The engine's network that the request's link belongs to.
+    /// Returns the engine's network that the request's link belongs to, for a driver call.
     pub fn engine_network(&self) -> Option<&EngineNetworkMembership> {
         self.driver_call().map(|call| &call.network)
     }
 
-    /// Whether an engine waits for this request. It keeps the container locked meanwhile, and may run
-    /// netpipe with other mounts than the host's.
+    /// Returns whether an engine is waiting for this request. The engine keeps the container locked
+    /// meanwhile, and may run netpipe in another mount namespace.
     pub fn is_from_engine(&self) -> bool {
         matches!(self, Self::Hook(_) | Self::Driver(_))
     }
 
-    /// Whether the request compares and repairs the inside even of a container with `NET_ADMIN`. `check` does, because
-    /// a user asks for it. An engine's request does, because the container's programs have not started.
+    /// Returns whether the request checks and repairs the namespace even of a container with
+    /// `NET_ADMIN`. `check` does, because the user asked for it. An engine's request does, because
+    /// the container's programs have not started.
     pub fn forces_netns_repair(&self) -> bool {
         matches!(self, Self::Check) || self.is_from_engine()
     }
 
-    /// Whether the engine's API cannot answer until this request has ended.
+    /// Returns whether the engine's API is blocked until this request finishes.
     pub fn blocks_engine_api(&self) -> bool {
         matches!(self, Self::Hook(_))
     }
 
-    /// Whether the link is only created, and left on the host for the engine to move.
+    /// Returns whether the link is only created, and left on the host for the engine to move.
     pub fn leaves_link_on_host(&self) -> bool {
         self.driver_call()
             .is_some_and(|call| call.sandbox.is_none())
     }
 
-    /// Refuses to change an engine's link except on that engine's call.
+    /// Fails if an engine manages the attachment's link, unless the request is that engine's driver
+    /// call.
     pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
-        let Some(network) = record
-            .engine_network
-            .as_ref()
-            .filter(|_| self.driver_call().is_none())
-        else {
+        let Some(network) = &record.engine_network else {
             return Ok(());
         };
+        if self.driver_call().is_some() {
+            return Ok(());
+        }
+
         let target = &record.owner.target;
         let ifname = &record.owner.ifname;
         Err(Error::conflict(format!(

@@ -1,5 +1,6 @@
-//! The things that the agent is to leave alone for a while. They are in a file of the state
-//! directory, so a pause needs neither the agent nor the store, and outlasts a restart.
+//! Pauses, which make the agent ignore a target, link, subnet or the whole host for a while. They
+//! are stored in a file in the state directory, so they need neither the agent nor the store, and
+//! survive a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,9 +14,9 @@ use netpipe_sys::signal::Interrupt;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentPause {
-    /// A target, link or subnet; `None` for the whole host.
+    /// The paused target, link or subnet; `None` for the whole host.
     pub name: Option<String>,
-    /// Seconds since 1970.
+    /// The end of the pause, in seconds since the Unix epoch.
     pub until: u64,
 }
 
@@ -23,29 +24,31 @@ pub fn pause_file_path(state_dir: &Path) -> PathBuf {
     state_dir.join("paused.json")
 }
 
-/// The pauses that have not ended.
+/// Returns the pauses that have not expired.
 pub fn list_active_agent_pauses(state_dir: &Path) -> Result<Vec<AgentPause>> {
     let path = pause_file_path(state_dir);
     let text = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?;
-    // A power cut may leave the file empty, and a pause would have ended by itself anyway.
-    let mut all: Vec<AgentPause> =
+
+    // Treat a damaged file as empty: a power cut may truncate it, and pauses expire anyway.
+    let mut pauses: Vec<AgentPause> =
         serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
-    all.retain(|pause| pause.until > unix_now_secs());
-    Ok(all)
+    pauses.retain(|pause| pause.until > unix_now_secs());
+    Ok(pauses)
 }
 
-/// Changes the list of pauses, and returns what `change` does.
+/// Runs `change` on the active pauses under a lock, saves any changes, and returns its result.
 pub fn update_pause_file<T>(
     state_dir: &Path,
     change: impl FnOnce(&mut Vec<AgentPause>) -> T,
 ) -> Result<T> {
     let _lock = lock::acquire_exclusive(state_dir, "pause", "all", &Interrupt::default())?;
-    let before = list_active_agent_pauses(state_dir)?;
-    let mut all = before.clone();
-    let result = change(&mut all);
+    let original = list_active_agent_pauses(state_dir)?;
+    let mut pauses = original.clone();
+    let result = change(&mut pauses);
+
     let path = pause_file_path(state_dir);
-    if all != before {
-        let text = serde_json::to_vec(&all).or_file_error("write", &path)?;
+    if pauses != original {
+        let text = serde_json::to_vec(&pauses).or_file_error("write", &path)?;
         file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)?;
     }
     Ok(result)

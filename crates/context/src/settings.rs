@@ -1,4 +1,4 @@
-//! The settings from which contexts are made.
+//! Resolves the global options and the host's settings file, and builds contexts from the result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,45 +17,52 @@ use netpipe_store::StoreLocation;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{boot, netns};
 
-/// The global options, checked. Servers keep them, and make a context for each piece of work.
+/// The validated global options. Servers keep them, and build a context for each request.
 #[derive(Debug, Clone, Default)]
 pub struct ResolvedHostOptions {
     pub state_dir: PathBuf,
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
     pub host_name: Option<String>,
-    /// The shared store, if one was given.
+    /// The shared store; `None` for the store in the state directory.
     pub remote: Option<SharedStoreConfig>,
-    /// The fabric that the host is in.
+    /// The host's fabric membership; `None` if it is in no fabric.
     pub membership: Option<Arc<FabricMembership>>,
-    /// Whether the embedded store was asked for by name.
+    /// Whether `--kv embedded` was set explicitly.
     pub is_embedded: bool,
     pub cache: Option<RecordCache>,
 }
 
 impl HostGlobalOptions {
-    /// The host's file of settings. It is about one state directory: another one is another registry,
-    /// with the same host name but other links, and gets no settings.
+    /// Reads the host's settings file. The file applies to one state directory; for any other,
+    /// returns empty settings, because that directory is a separate registry with other links under
+    /// the same host name.
     pub fn read_settings_file(&self) -> Result<SettingsFile> {
         let file = SettingsFile::load_from_root(&settings_file::resolve_setup_root(
             self.custom_state_dir(),
         ))?;
-        let real = |path: &Path| {
+
+        let resolve = |path: &Path| {
             path.canonicalize()
                 .or_else(|_| std::path::absolute(path))
                 .ok()
         };
-        let its = file.options.state_dir_or_default();
+        let file_state_dir = file.options.state_dir_or_default();
         Ok(match &self.state_dir {
-            Some(given) if *given != its && real(given) != real(&its) => SettingsFile {
-                path: file.path,
-                ..SettingsFile::default()
-            },
+            Some(state_dir)
+                if *state_dir != file_state_dir
+                    && resolve(state_dir) != resolve(&file_state_dir) =>
+            {
+                SettingsFile {
+                    path: file.path,
+                    ..SettingsFile::default()
+                }
+            }
             _ => file,
         })
     }
 
-    /// These options, and the host's settings for those that are not given.
+    /// Returns these options, with unset options taken from the host's settings file.
     pub fn with_settings_file_defaults(&self) -> Result<Self> {
         Ok(self.with_defaults_from(&self.read_settings_file()?.options))
     }
@@ -69,40 +76,45 @@ impl HostGlobalOptions {
         self.load_settings()?.build_context(purpose, interrupt)
     }
 
-    /// The settings of these options alone, and of the fabric that their state directory is in.
+    /// Resolves these options without the settings file, and applies the fabric membership found in
+    /// their state directory.
     pub fn to_settings_with_fabric(&self) -> Result<ResolvedHostOptions> {
         let mut settings = self.to_settings_without_fabric()?;
         let Some(membership) = FabricMembership::read(&settings.state_dir)? else {
             return Ok(settings);
         };
-        let mut its =
+
+        let mut fabric_store =
             membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {
             let state_dir = settings.state_dir.clone();
             let first = membership.clone();
-            its.access.directory =
+            fabric_store.access.directory =
                 Some(Arc::new(ManagerUrlsFromMembershipFile { state_dir, first }));
         }
+
         match &mut settings.remote {
-            // The settings may have newer credentials for the fabric's etcd.
-            Some(given) if given.is_same_store(&its) => {
-                given.access.directory = its.access.directory;
+            // Keep the configured store, whose credentials for the fabric's etcd may be newer.
+            Some(configured) if configured.is_same_store(&fabric_store) => {
+                configured.access.directory = fabric_store.access.directory;
             }
-            Some(given) => {
+            Some(configured) => {
                 return Err(netpipe_base::Error::conflict(format!(
                     "this host is in a fabric, whose store is not the one at {}",
-                    given.format_member_urls()
+                    configured.format_member_urls()
                 ))
                 .with_hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
             }
-            None => settings.remote = Some(its),
+            None => settings.remote = Some(fabric_store),
         }
+
         settings.host_name = Some(membership.name.clone());
         settings.membership = Some(Arc::new(membership));
         Ok(settings)
     }
 
-    /// The settings as they are before a host joins a fabric, and after it has left.
+    /// Resolves these options, ignoring any fabric: as before the host joins one, or after it
+    /// leaves.
     pub fn to_settings_without_fabric(&self) -> Result<ResolvedHostOptions> {
         Ok(ResolvedHostOptions {
             state_dir: self.state_dir_or_default(),
@@ -118,51 +130,61 @@ impl HostGlobalOptions {
 }
 
 impl ResolvedHostOptions {
-    /// The store in words: `embedded`, or its members and its prefix.
+    /// Describes the store for messages: `embedded`, or its member URLs and prefix.
     pub fn describe_store(&self) -> String {
         let Some(remote) = &self.remote else {
             return crate::EMBEDDED_STORE_KEYWORD.into();
         };
-        let words = format!("{} {}", remote.urls().join(","), remote.prefix);
-        words.trim_end().to_owned()
+        let description = format!("{} {}", remote.urls().join(","), remote.prefix);
+        description.trim_end().to_owned()
     }
 
-    /// The cache of the host's records, started by the first call; it follows a member that takes the
-    /// store over. Contexts made from now on, by these settings or their later clones, read through it.
+    /// Returns the cache of the host's records, and starts it on the first call. The cache follows
+    /// the store if a member imports it. Contexts built afterwards from these options, or from
+    /// later clones, read through it.
     pub fn start_cache(&mut self) -> Result<RecordCache> {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
         }
+
         let ctx = self.build_context(StoreAccessMode::Read, Interrupt::default())?;
         ctx.records.check_embedded_store_allowed()?;
         let host = ctx.host;
         let state_dir = self.state_dir.clone();
-        let mark = keys::host_last_write_key(&host);
+        let marker_key = keys::host_last_write_key(&host);
+
         let location = match &self.remote {
-            Some(remote) => remote.to_store_location(mark),
-            None => StoreLocation::Host { state_dir, mark },
+            Some(remote) => remote.to_store_location(marker_key),
+            None => StoreLocation::Host {
+                state_dir,
+                mark: marker_key,
+            },
         };
         let cache = RecordCache::start(location, &host)?;
         Ok(self.cache.insert(cache).clone())
     }
 
-    /// The context for one request. It connects to the store on first use.
+    /// Builds the context for one request. It connects to the store on first use.
     pub fn build_context(&self, purpose: StoreAccessMode, interrupt: Interrupt) -> Result<Context> {
         let (host, saves_host_name) = match (&self.host_name, &self.remote) {
-            (Some(given), _) => (given.clone(), false),
-            // In a shared store, a host always uses its current name.
+            (Some(name), _) => (name.clone(), false),
+            // With a shared store, a host always uses its current host name.
             (None, Some(_)) => (boot::read_hostname()?, false),
             (None, None) => records::resolve_host_name(&self.state_dir)?,
         };
-        let own_member = || SharedStoreConfig::for_local_member(&self.state_dir);
+
+        let local_member = || SharedStoreConfig::for_local_member(&self.state_dir);
         let config = StoreConfig {
             state_dir: self.state_dir.clone(),
             host,
             host_cookie: interrupt
                 .wakeup_socket()
                 .map_or_else(netns::current_netns_cookie, netns::socket_netns_cookie),
-            remote: self.remote.clone().or_else(own_member),
-            fabric: self.membership.as_ref().map(|own| own.fabric.id),
+            remote: self.remote.clone().or_else(local_member),
+            fabric: self
+                .membership
+                .as_ref()
+                .map(|membership| membership.fabric.id),
             is_embedded: self.is_embedded,
             saves_host_name,
             cache: self.cache.clone(),
