@@ -1,14 +1,13 @@
-//! The memory of this process.
+//! The process's memory allocator, mimalloc.
 
-/// The allocator of a program with a member.
+/// The global allocator of a program that runs a cluster member.
 pub type Allocator = mimalloc::MiMalloc;
 
 pub const ALLOCATOR: Allocator = mimalloc::MiMalloc;
 
-/// Gives memory that was freed back to the kernel, now: the allocator would keep it for later use
-/// (mimalloc: `mi_collect`).
+/// Returns freed memory to the kernel immediately; otherwise mimalloc would keep it for reuse.
 #[allow(unsafe_code)]
 pub fn release_freed_memory() {
-    // SAFETY: it takes no pointer, and any thread may call it at any time.
+    // SAFETY: `mi_collect` takes no pointer, and any thread may call it at any time.
     unsafe { libmimalloc_sys::mi_collect(true) };
 }

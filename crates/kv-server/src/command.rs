@@ -9,7 +9,7 @@ use super::state_machine::{AlarmRequest, MemberAlarm};
 use super::{AuthCommand, EtcdError, UserIdentity};
 use netpipe_store::{LeaseGrant, LeaseId, Revision, Txn, TxnResponse};
 
-/// One change, as it is in the log of every member. Cheap to clone.
+/// A change and the user who requested it, as stored in the Raft log. Cheap to clone.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RaftCommand {
     pub identity: UserIdentity,
@@ -21,22 +21,23 @@ pub enum StateMachineOperation {
     /// A put, a delete or a transaction.
     Txn(Txn),
     Compact(Revision),
-    /// Grant a lease; the id was chosen before.
+    /// Grants a lease. The id is chosen before the command enters the log.
     LeaseGrant {
         /// The lease's id, not 0.
         id: LeaseId,
-        /// Seconds.
+        /// The lease's time to live, in seconds.
         ttl: i64,
     },
     LeaseRevoke(LeaseId),
     Auth(AuthCommand),
     Alarm(AlarmRequest),
-    /// Note that the cluster is to go back to the version before, or is not.
+    /// Records that a downgrade of the cluster to the previous version is enabled (`true`) or
+    /// cancelled.
     Downgrade(bool),
 }
 
 impl RaftCommand {
-    /// A change that a member itself asks for.
+    /// Creates a command that the server itself issues, and that passes all permission checks.
     pub fn with_internal_identity(change: StateMachineOperation) -> Self {
         Self {
             identity: UserIdentity::internal(),
@@ -59,7 +60,7 @@ impl fmt::Display for RaftCommand {
     }
 }
 
-/// The result of a command: the same on every member.
+/// The result of applying a command. Every member computes an identical result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ApplyOutcome {
     pub revision: Revision,
@@ -71,13 +72,13 @@ pub enum ApplyResponse {
     Done,
     Txn(TxnResponse),
     Lease(LeaseGrant),
-    /// A token, of [`AuthCommand::Authenticate`].
+    /// The token issued by [`AuthCommand::Authenticate`].
     Token(String),
     Alarms(Vec<MemberAlarm>),
 }
 
 impl ApplyOutcome {
-    /// The result of a log entry that is not a command.
+    /// Returns the outcome for a log entry that is not a command, such as a membership change.
     pub fn empty() -> Self {
         Self {
             revision: 0,

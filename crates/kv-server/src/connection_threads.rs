@@ -1,8 +1,8 @@
-//! Threads that serve connections beside the one that Raft runs on.
+//! Threads that serve client connections in addition to the Raft thread.
 //!
-//! Each has a runtime of its own, so a connection stays on one thread, and what runs there wakes
-//! nobody else. A request from there to Raft and back is two wake-ups; where many wait anyway, both
-//! threads are awake, and these cost nothing.
+//! Each thread has its own runtime, so a connection stays on one thread and its tasks wake no other
+//! thread. A round trip to the Raft thread takes two wake-ups, but under load both threads are
+//! already awake, so the wake-ups are free.
 
 use std::thread::JoinHandle;
 
@@ -11,10 +11,10 @@ use tokio::sync::oneshot;
 
 use netpipe_base::{Result, ResultExt as _};
 
-/// More would wait for Raft's thread more than they serve.
+/// The maximum number of connection threads. More threads would mostly wait for the Raft thread.
 const MAX_THREADS: usize = 3;
 
-/// The threads, whose work ends with the value.
+/// The running connection threads. Dropping this value stops them.
 pub struct ConnectionThreads(Vec<ConnectionThread>);
 
 struct ConnectionThread {
@@ -24,45 +24,54 @@ struct ConnectionThread {
 }
 
 impl ConnectionThreads {
-    /// Starts one for each processor but the first.
+    /// Starts one thread for each processor after the first, up to `MAX_THREADS`.
     pub fn start() -> Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = (1..processors.min(MAX_THREADS + 1)).map(|_| ConnectionThread::start());
-        threads.collect::<Result<_>>().map(Self)
+        (1..processors.min(MAX_THREADS + 1))
+            .map(|_| ConnectionThread::start())
+            .collect::<Result<_>>()
+            .map(Self)
     }
 
-    /// The runtime that this is called in, and those of the threads.
+    /// Returns the caller's runtime, followed by the runtime of each connection thread.
     pub fn runtimes(&self) -> Vec<Handle> {
-        let others = self.0.iter().map(|thread| thread.runtime.clone());
-        std::iter::once(Handle::current()).chain(others).collect()
+        let thread_runtimes = self.0.iter().map(|thread| thread.runtime.clone());
+        std::iter::once(Handle::current())
+            .chain(thread_runtimes)
+            .collect()
     }
 }
 
 impl ConnectionThread {
     fn start() -> Result<Self> {
-        let failed = || "cannot start a thread for connections".into();
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.or_fail_with(failed)?;
+        let error_message = || "cannot start a thread for connections".into();
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .or_fail_with(error_message)?;
         let handle = runtime.handle().clone();
+
         let (stop, stopped) = oneshot::channel();
-        let ended = std::thread::Builder::new()
+        let join_handle = std::thread::Builder::new()
             .name("connections".into())
             .spawn(move || drop(runtime.block_on(stopped)))
-            .or_fail_with(failed)?;
+            .or_fail_with(error_message)?;
+
         Ok(Self {
             runtime: handle,
             stop: Some(stop),
-            ended: Some(ended),
+            ended: Some(join_handle),
         })
     }
 }
 
 impl Drop for ConnectionThread {
-    /// Waits for the thread: what its tasks hold, such as the log, is closed with them.
+    /// Stops the thread and joins it, so that resources held by its tasks, such as the log, are
+    /// closed on return.
     fn drop(&mut self) {
         drop(self.stop.take());
-        if let Some(ended) = self.ended.take() {
-            let _ = ended.join();
+        if let Some(join_handle) = self.ended.take() {
+            let _ = join_handle.join();
         }
     }
 }

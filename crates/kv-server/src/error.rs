@@ -1,4 +1,4 @@
-//! The refusals of a member: etcd's gRPC codes and words.
+//! The errors that a member returns to clients, with etcd's gRPC codes and messages.
 
 use std::fmt;
 
@@ -8,21 +8,21 @@ use tonic::{Code, Status};
 use netpipe_base::Error;
 use netpipe_store::KvError;
 
-/// A refusal in etcd's words, or another error.
+/// A result whose error is returned to the client in etcd's format.
 pub type EtcdResult<T = ()> = Result<T, EtcdError>;
 
 /// Declares the errors that have a fixed code and text.
 macro_rules! define_etcd_errors {
     ($($name:ident, $code:ident, $text:literal;)*) => {
-        /// A refusal of a member, as etcd's clients know it: the codes and texts are those of
-        /// etcd's `api/v3rpc/rpctypes/error.go` at 3.5, because clients match them.
+        /// An error that a member returns to a client. The codes and messages match etcd 3.5's
+        /// `api/v3rpc/rpctypes/error.go`, because clients compare them.
         ///
-        /// It can be sent to another member and kept with a request's result: a new one goes to
-        /// the end of the list.
+        /// Errors are serialised, both to other members and with a request's result, so add new
+        /// variants at the end of the list.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum EtcdError {
             $($name,)*
-            /// An error that is not in that table.
+            /// An error that is not in etcd's table of fixed messages.
             Other { code: i32, text: String },
         }
 
@@ -41,7 +41,7 @@ macro_rules! define_etcd_errors {
                 }
             }
 
-            /// The error that an answer of a member stands for, if it is one with a fixed text.
+            /// Returns the error whose fixed message is `text`, if there is one.
             pub fn from_etcd_message(text: &str) -> Option<Self> {
                 match text {
                     $($text => Some(Self::$name),)*
@@ -135,7 +135,7 @@ define_etcd_errors! {
 }
 
 impl EtcdError {
-    /// An error of a code and a text that are not in etcd's table.
+    /// Creates an error whose code and message are not in etcd's error table.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self::Other {
             code: code.into(),
@@ -143,12 +143,13 @@ impl EtcdError {
         }
     }
 
-    /// Answers that have no code in etcd's table, because another part of etcd words them.
+    /// Creates an error with the gRPC code `Unknown`, which etcd uses for messages outside its
+    /// error table.
     pub fn unknown(text: impl Into<String>) -> Self {
         Self::new(Code::Unknown, text)
     }
 
-    /// A failure of this member alone, such as of its disk.
+    /// Creates an error for a failure local to this member, such as a disk error.
     pub fn internal(text: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("etcdserver: {text}"))
     }
@@ -173,7 +174,9 @@ impl From<KvError> for EtcdError {
         if let KvError::Storage(error) = error {
             return Self::internal(error);
         }
-        // The store and etcd say the same, but for a compare that no client can make.
+
+        // The store's messages match etcd's, except for an invalid compare, which no client can
+        // send.
         let text = error.to_string();
         Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }

@@ -1,12 +1,12 @@
-//! The ids of members and clusters, made as etcd makes them, so that all who begin a cluster
-//! from the same words agree (`server/etcdserver/api/membership/member.go`, `cluster.go`).
+//! Member and cluster ids, derived as in etcd, so that all members that bootstrap a cluster from
+//! identical flags agree (`server/etcdserver/api/membership/member.go`, `cluster.go`).
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::MemberId;
 use netpipe_base::since_epoch;
 
-/// The id of a member that begins a cluster.
+/// Derives the id of a founding member from its peer URLs and the cluster token.
 pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
@@ -14,8 +14,8 @@ pub(super) fn derive_initial_member_id<'a>(
     hash_urls_and_token(urls, token, "")
 }
 
-/// A fresh id of a member that is added: another one each nanosecond, where etcd has another
-/// each second, for no id may be used twice.
+/// Generates the id of a member that joins later. The hash includes the time in nanoseconds (etcd
+/// uses seconds), because an id must never be reused.
 pub(super) fn generate_added_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
@@ -40,11 +40,11 @@ fn hash_urls_and_token<'a>(
     sha1_prefix_u64([&urls.concat(), token, time].concat().as_bytes())
 }
 
-/// The first eight bytes of the SHA-1.
+/// Returns the first eight bytes of the SHA-1 of `bytes`, as a big-endian number.
 fn sha1_prefix_u64(bytes: &[u8]) -> u64 {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
-    u64::from_be_bytes(first)
+    let prefix = hash.as_ref().first_chunk().copied().unwrap_or_default();
+    u64::from_be_bytes(prefix)
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn ids_are_those_of_etcd() {
-        // The ids of an etcd that was started without flags.
+        // The expected ids come from an etcd that was started without flags.
         let id = derive_initial_member_id(["http://localhost:2380"], "etcd-cluster");
         assert_eq!(id, 0x8e9e_05c5_2164_694d);
         assert_eq!(hash_member_ids_to_cluster_id([id]), 0xcdf8_1819_4e3a_8c32);
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn the_order_of_urls_and_members_is_no_matter() {
-        let of = |urls: [&'static str; 2]| derive_initial_member_id(urls, "t");
+        let derive_id = |urls: [&'static str; 2]| derive_initial_member_id(urls, "t");
         assert_eq!(
-            of(["http://a:1", "http://b:2"]),
-            of(["http://b:2", "http://a:1"])
+            derive_id(["http://a:1", "http://b:2"]),
+            derive_id(["http://b:2", "http://a:1"])
         );
         assert_eq!(
             hash_member_ids_to_cluster_id([1, 2]),

@@ -1,15 +1,15 @@
-//! netpipe's own cluster: members that agree by Raft and answer as etcd v3 does. It must not know networks or netpipe's
-//! records.
+//! netpipe's key-value server: a cluster of members that replicate with Raft and serve the etcd v3
+//! API. It must not know networks or netpipe's records.
 //!
-//! A request comes in at `service`, is checked there, and becomes a [`RaftCommand`] if it changes
-//! anything. [`RaftNode`] has it replicated (`raft_types`: openraft, behind this module alone; `log`: what
-//! is durable before it is acknowledged), and `state_machine` applies it on every member to the same
-//! tables as the embedded store has. Reads are answered from the machine, after a read index if
-//! they are to be linearizable.
+//! Start reading at `serve::run_member`. A request arrives in `service`, is validated there, and
+//! becomes a [`RaftCommand`] if it is a write. [`RaftNode`] replicates the command with openraft
+//! (`raft_types` has its type configuration), and `log` makes it durable before it is acknowledged.
+//! On every member, `state_machine` then applies it to tables that match the embedded store's.
+//! Reads are answered from the state machine; a linearizable read first waits for a read index.
 //!
-//! Raft and the first few clients are on one current-thread runtime: handing a request to another
-//! thread costs more than the request. Further clients are served by `connection_threads` of their own, and
-//! what takes long on the disk is done beside all of them.
+//! Raft and the first few clients share one current-thread runtime, because handing a request to
+//! another thread costs more than serving it. Further clients run on `connection_threads`, and slow
+//! disk work runs on separate threads.
 
 pub mod allocator;
 pub mod auth;

@@ -4,27 +4,27 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApplyOutcome, RaftCommand};
 
-/// The id of a member: 64 bits, never used twice, for openraft would take a new member of an old
-/// id for the old one.
+/// The id of a member. Ids are never reused, because openraft would mistake the new member for the
+/// old member.
 pub type MemberId = u64;
 
-/// The shared information about a member.
+/// A member's replicated description, stored in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {
-    /// Its name; empty until it has started.
+    /// The member's name; empty until the member has started.
     pub name: String,
-    /// Where the other members reach it.
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
-    /// Where clients reach it; empty until it has started.
+    /// The URLs at which clients reach this member; empty until the member has started.
     pub client_urls: Vec<String>,
-    /// Whether it was added to learn, and not to vote, and was not promoted since. One that was
-    /// added to vote learns too until it has what the others have, so that a member that never
-    /// starts costs no majority.
+    /// Whether the member was added as a learner and has not been promoted. A member added as a
+    /// voter is also a Raft learner until it has caught up, so that it cannot cost the quorum if it
+    /// never starts.
     pub learner: bool,
 }
 
 openraft::declare_raft_types!(
-    /// The terms are numbers, of which each has one leader, as etcd's have.
+    /// openraft's type configuration. As in etcd, a term is a number and has at most one leader.
     pub TypeConfig:
         D = RaftCommand,
         R = ApplyOutcome,

@@ -1,9 +1,9 @@
-//! Messages to systemd: sd_notify(3), a datagram to the socket of NOTIFY_SOCKET.
+//! Status messages to systemd: datagrams to the socket in `NOTIFY_SOCKET`, as in sd_notify(3).
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Whether systemd waits for these messages.
+/// Returns whether systemd expects status messages from this process.
 pub(super) fn has_notify_socket() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }
@@ -16,16 +16,19 @@ pub(super) fn send_stopping() {
     send_state("STOPPING=1");
 }
 
-/// Nothing depends on it but systemd's view, so a failure is not reported.
+/// Sends `state` to systemd. Failures are ignored, because they only affect the status that systemd
+/// shows.
 fn send_state(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
+
     let bytes = path.as_encoded_bytes();
     let address = match bytes.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&path),
     };
+
     if let (Ok(address), Ok(socket)) = (address, UnixDatagram::unbound()) {
         let _ = socket.send_to_addr(state.as_bytes(), &address);
     }

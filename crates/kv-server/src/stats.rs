@@ -1,4 +1,4 @@
-//! What this process has counted and timed as a member, for its metrics.
+//! Process-wide counters and latency histograms for the member's metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -15,15 +15,15 @@ impl AtomicCounter {
         Self(AtomicU64::new(0))
     }
 
-    pub fn add(&self, more: u64) {
-        self.0.fetch_add(more, Relaxed);
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Relaxed);
     }
 
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 
-    /// Counts something for as long as the guard is there.
+    /// Increments the counter, and returns a guard that decrements it when dropped.
     pub fn increment_until_drop(&'static self) -> DecrementOnDrop {
         self.add(1);
         DecrementOnDrop(self)
@@ -38,9 +38,9 @@ impl Drop for DecrementOnDrop {
     }
 }
 
-/// How long things took: how many at most this long, for times of which each is twice the one before.
+/// A cumulative histogram of durations. Each bucket's upper bound is twice the previous bound.
 pub struct LatencyHistogram {
-    /// The first of these, and how many there are.
+    /// The upper bound of the first bucket.
     least: Duration,
     bounds: usize,
     counts: [AtomicU64; MAX_BUCKETS],
@@ -51,23 +51,24 @@ pub struct LatencyHistogram {
 const MAX_BUCKETS: usize = 16;
 
 impl LatencyHistogram {
-    const fn new(least: Duration, bounds: usize) -> Self {
+    const fn new(first_bound: Duration, bucket_count: usize) -> Self {
         Self {
-            least,
-            bounds,
+            least: first_bound,
+            bounds: bucket_count,
             counts: [const { AtomicU64::new(0) }; MAX_BUCKETS],
             all: AtomicU64::new(0),
             nanoseconds: AtomicU64::new(0),
         }
     }
 
-    pub fn observe(&self, time: Duration) {
-        for (_, count) in self.buckets().filter(|(bound, _)| time <= *bound) {
+    pub fn observe(&self, duration: Duration) {
+        for (_, count) in self.buckets().filter(|(bound, _)| duration <= *bound) {
             count.fetch_add(1, Relaxed);
         }
+
         self.all.fetch_add(1, Relaxed);
-        let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        self.nanoseconds.fetch_add(time, Relaxed);
+        let nanoseconds = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        self.nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
     fn buckets(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
@@ -75,18 +76,20 @@ impl LatencyHistogram {
         bounds.zip(&self.counts).take(self.bounds)
     }
 
-    /// The bounds in seconds with their counts, the sum in seconds, and the number of all.
+    /// Returns each bucket's upper bound in seconds with its count, the sum of all durations in
+    /// seconds, and the number of observations.
     pub fn snapshot(&self) -> (Vec<(f64, u64)>, f64, u64) {
-        let bounds = self.buckets();
-        let bounds = bounds.map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
+        let buckets = self
+            .buckets()
+            .map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
         let sum = Duration::from_nanos(self.nanoseconds.load(Relaxed));
-        (bounds.collect(), sum.as_secs_f64(), self.all.load(Relaxed))
+        (buckets.collect(), sum.as_secs_f64(), self.all.load(Relaxed))
     }
 }
 
-/// Of the log.
+/// The time taken to sync the Raft log to disk.
 pub static LOG_SYNC_LATENCY: LatencyHistogram = LatencyHistogram::new(Duration::from_millis(1), 14);
-/// Of the image of the state.
+/// The time taken to commit the state machine's database to disk.
 pub static DB_COMMIT_LATENCY: LatencyHistogram =
     LatencyHistogram::new(Duration::from_millis(1), 14);
 
@@ -100,39 +103,45 @@ pub static DELETE_COUNT: AtomicCounter = AtomicCounter::new();
 pub static RANGE_COUNT: AtomicCounter = AtomicCounter::new();
 pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 
-/// Counts the operations of a request; one that has several is a transaction too.
-pub fn count_txn_and_its_ops(done: &[OpResponse]) {
-    TXN_COUNT.add(u64::from(increment_op_counters(done) > 1));
+/// Counts the operations of a request. A request with several operations also counts as a
+/// transaction.
+pub fn count_txn_and_its_ops(responses: &[OpResponse]) {
+    TXN_COUNT.add(u64::from(increment_op_counters(responses) > 1));
 }
 
-fn increment_op_counters(done: &[OpResponse]) -> usize {
-    let each = done.iter().map(|one| {
-        let count = match one {
+fn increment_op_counters(responses: &[OpResponse]) -> usize {
+    let op_counts = responses.iter().map(|response| {
+        let counter = match response {
             OpResponse::Put(_) => &PUT_COUNT,
             OpResponse::Delete(_) => &DELETE_COUNT,
             OpResponse::Range(_) => &RANGE_COUNT,
             OpResponse::Txn(inner) => return increment_op_counters(&inner.responses),
         };
-        count.add(1);
+        counter.add(1);
         1
     });
-    each.sum()
+    op_counts.sum()
 }
 
-/// To other members and back.
+/// The round-trip times to each other member.
 static PEER_ROUND_TRIP_TIMES: Mutex<BTreeMap<MemberId, LatencyHistogram>> =
     Mutex::new(BTreeMap::new());
 
-pub fn record_peer_round_trip(to: MemberId, time: Duration) {
-    if let Ok(mut trips) = PEER_ROUND_TRIP_TIMES.lock() {
-        let trip = || LatencyHistogram::new(Duration::from_micros(100), MAX_BUCKETS);
-        trips.entry(to).or_insert_with(trip).observe(time);
+pub fn record_peer_round_trip(peer: MemberId, time: Duration) {
+    if let Ok(mut histograms) = PEER_ROUND_TRIP_TIMES.lock() {
+        let new_histogram = || LatencyHistogram::new(Duration::from_micros(100), MAX_BUCKETS);
+        histograms
+            .entry(peer)
+            .or_insert_with(new_histogram)
+            .observe(time);
     }
 }
 
-pub fn for_each_peer_rtt_histogram(mut work: impl FnMut(MemberId, &LatencyHistogram)) {
-    if let Ok(trips) = PEER_ROUND_TRIP_TIMES.lock() {
-        trips.iter().for_each(|(to, times)| work(*to, times));
+pub fn for_each_peer_rtt_histogram(mut visit: impl FnMut(MemberId, &LatencyHistogram)) {
+    if let Ok(histograms) = PEER_ROUND_TRIP_TIMES.lock() {
+        for (peer, histogram) in histograms.iter() {
+            visit(*peer, histogram);
+        }
     }
 }
 
@@ -143,12 +152,13 @@ mod tests {
 
     #[test]
     fn each_bound_has_what_took_no_longer() {
-        let times = LatencyHistogram::new(Duration::from_millis(1), 3);
+        let histogram = LatencyHistogram::new(Duration::from_millis(1), 3);
         for millis in [1, 2, 3, 9] {
-            times.observe(Duration::from_millis(millis));
+            histogram.observe(Duration::from_millis(millis));
         }
-        let (bounds, sum, all) = times.snapshot();
-        assert_eq!(bounds, [(0.001, 1), (0.002, 2), (0.004, 3)]);
-        assert_eq!((sum, all), (0.015, 4));
+
+        let (buckets, sum, count) = histogram.snapshot();
+        assert_eq!(buckets, [(0.001, 1), (0.002, 2), (0.004, 3)]);
+        assert_eq!((sum, count), (0.015, 4));
     }
 }

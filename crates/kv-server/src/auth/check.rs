@@ -1,6 +1,6 @@
 //! Checks the permissions of a request: when it arrives, and again when it is applied.
 //!
-//! Every check passes while authentication is off. The rules are those of etcd's
+//! Every check passes while authentication is off. The rules follow etcd's
 //! `server/etcdserver/apply_auth.go` and `server/auth/range_perm_cache.go`.
 
 use super::command::{Permission, PermissionType, UserIdentity};
@@ -10,7 +10,7 @@ use crate::state_machine::AlarmRequest;
 use crate::{EtcdError, StateMachineOperation};
 use netpipe_store::{DeleteRequest, LeaseId, Op, PutRequest, Txn};
 
-/// Returns the keys attached to a lease; none for an unknown one.
+/// Returns the keys attached to a lease, or an empty list for an unknown lease.
 pub type LeaseKeysLookup<'a> = &'a dyn Fn(LeaseId) -> EtcdResult<Vec<Vec<u8>>>;
 
 impl AuthState {
@@ -18,17 +18,19 @@ impl AuthState {
         self.enabled
     }
 
-    /// The revision of the users and roles; every change adds one, but turning it on.
+    /// Returns the auth revision. Every change of users or roles increments it; enabling
+    /// authentication does not.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether there is a user of that name and no role `revocation`, or authentication is off.
+    /// Returns whether `user` exists and no role is named `revocation`. Always true while
+    /// authentication is off.
     pub fn has_unrevoked_user(&self, user: &str, revocation: &str) -> bool {
         !self.enabled || self.users.contains_key(user) && !self.roles.contains_key(revocation)
     }
 
-    /// Checks that `who` is an administrator: has the role `root`.
+    /// Checks that `identity` is an administrator, that is, a user with the role `root`.
     pub fn check_admin(&self, identity: &UserIdentity) -> EtcdResult {
         if !self.enabled || identity.is_internal() {
             return Ok(());
@@ -36,6 +38,7 @@ impl AuthState {
         if identity.user.is_empty() {
             return Err(EtcdError::UserEmpty);
         }
+
         match self.users.get(&identity.user) {
             None => Err(EtcdError::UserNotFound),
             Some(user) if user.is_root() => Ok(()),
@@ -43,8 +46,8 @@ impl AuthState {
         }
     }
 
-    /// Checks that `who` is somebody; of all requests that need no right but that (etcd:
-    /// `requireAuthInfo`).
+    /// Checks that the request is not anonymous, for requests that need no further permission
+    /// (etcd: `requireAuthInfo`).
     pub fn check_authenticated(&self, identity: &UserIdentity) -> EtcdResult {
         if self.enabled && identity.is_anonymous() {
             return Err(EtcdError::UserEmpty);
@@ -52,8 +55,7 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks that `who` may do this with all keys of a range, as a request gives it. A watch
-    /// reads its range.
+    /// Checks that `identity` has `access` to every key in the range. A watch needs read access.
     pub fn check_range(
         &self,
         identity: &UserIdentity,
@@ -68,20 +70,26 @@ impl AuthState {
             return Err(EtcdError::UserEmpty);
         }
         self.check_auth_revision(identity)?;
+
         let user = self.users.get(&identity.user);
         if user.ok_or(EtcdError::PermissionDenied)?.is_root() {
             return Ok(());
         }
-        let rights = self.rights.get(&identity.user);
-        let allowed = rights.is_some_and(|rights| {
-            (!access.includes_read() || rights.read.contains_range(key, range_end))
-                && (!access.includes_write() || rights.write.contains_range(key, range_end))
+
+        let permissions = self.rights.get(&identity.user);
+        let allowed = permissions.is_some_and(|permissions| {
+            (!access.includes_read() || permissions.read.contains_range(key, range_end))
+                && (!access.includes_write() || permissions.write.contains_range(key, range_end))
         });
-        allowed.then_some(()).ok_or(EtcdError::PermissionDenied)
+        if allowed {
+            Ok(())
+        } else {
+            Err(EtcdError::PermissionDenied)
+        }
     }
 
-    /// Checks that users and roles did not change since `who` was found out: asked once more
-    /// after a read was made.
+    /// Checks that no user or role has changed since `identity` was authenticated. Callers repeat
+    /// this check after a read.
     pub fn check_auth_revision(&self, identity: &UserIdentity) -> EtcdResult {
         if self.enabled && !identity.is_anonymous() && identity.auth_revision < self.revision {
             return Err(EtcdError::AuthOldRevision);
@@ -89,9 +97,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks a command before it is applied. One that changes users and roles is checked as it
-    /// is applied.
-    /// Compacting takes an administrator, for it takes history from all.
+    /// Checks the permissions for a command before it is applied. Auth commands are checked later,
+    /// by `apply`. Compaction requires an administrator, because it deletes every user's history.
     pub fn check_change(
         &self,
         identity: &UserIdentity,
@@ -117,8 +124,8 @@ impl AuthState {
         }
     }
 
-    /// Checks a put: the right to write the key, to read it if the former value is asked for,
-    /// and to write all keys of the lease it is attached to (for they go with the lease).
+    /// Checks a put. The user needs write access to the key, read access if `prev_kv` is set, and
+    /// write access to all keys on the put's lease, because they expire together.
     pub fn check_put(
         &self,
         identity: &UserIdentity,
@@ -135,8 +142,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks a delete: the right to write the range, and to read it if what was there is asked
-    /// for.
+    /// Checks a delete. The user needs write access to the range, and read access if `prev_kv` is
+    /// set.
     pub fn check_delete(&self, identity: &UserIdentity, delete: &DeleteRequest) -> EtcdResult {
         self.check_range(
             identity,
@@ -144,6 +151,7 @@ impl AuthState {
             &delete.range_end,
             PermissionType::Write,
         )?;
+
         if delete.prev_kv {
             self.check_range(
                 identity,
@@ -155,8 +163,8 @@ impl AuthState {
         Ok(())
     }
 
-    /// Checks a transaction: the rights for its conditions and for all operations of both
-    /// branches, whichever is taken.
+    /// Checks the permissions for a transaction's compares, and for the operations of both
+    /// branches, whichever branch runs.
     pub fn check_txn(
         &self,
         identity: &UserIdentity,
@@ -166,6 +174,7 @@ impl AuthState {
         if !self.enabled {
             return Ok(());
         }
+
         for compare in &txn.compares {
             self.check_range(
                 identity,
@@ -174,6 +183,7 @@ impl AuthState {
                 PermissionType::Read,
             )?;
         }
+
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
                 Op::Range(range) => {
@@ -184,15 +194,16 @@ impl AuthState {
                 Op::Txn(txn) => self.check_txn(identity, txn, leases)?,
             }
         }
+
         Ok(())
     }
 
-    /// Checks what ends a lease or keeps it: the right to write all its keys.
+    /// Checks the permission to revoke or renew a lease: write access to all its keys.
     pub fn check_lease_write(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
         self.check_keys(identity, keys, PermissionType::Write)
     }
 
-    /// Checks what shows a lease's keys: the right to read them all.
+    /// Checks the permission to list a lease's keys: read access to all of them.
     pub fn check_lease_read(&self, identity: &UserIdentity, keys: &[Vec<u8>]) -> EtcdResult {
         self.check_keys(identity, keys, PermissionType::Read)
     }
@@ -206,16 +217,19 @@ impl AuthState {
         if self.check_admin(identity).is_ok() {
             return Ok(());
         }
-        keys.iter()
-            .try_for_each(|key| self.check_range(identity, key, &[], access))
+        for key in keys {
+            self.check_range(identity, key, &[], access)?;
+        }
+        Ok(())
     }
 
-    /// Returns a user's roles; users may ask for themselves.
+    /// Returns a user's roles. Users who are not administrators may query only themselves.
     pub fn user_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
         match self.check_admin(identity) {
-            Err(refusal) if name != identity.user => return Err(refusal),
+            Err(error) if name != identity.user => return Err(error),
             _ => {}
         }
+
         let user = self.users.get(name).ok_or(EtcdError::UserNotFound)?;
         Ok(user.roles.clone())
     }
@@ -225,14 +239,16 @@ impl AuthState {
         Ok(self.users.keys().cloned().collect())
     }
 
-    /// Returns a role's permissions; users may ask for the roles that they have.
+    /// Returns a role's permissions. Users who are not administrators may query only their own
+    /// roles.
     pub fn role_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<Permission>> {
-        if let Err(refusal) = self.check_admin(identity) {
+        if let Err(error) = self.check_admin(identity) {
             let user = self.users.get(&identity.user);
             if !user.is_some_and(|user| user.has_role(name)) {
-                return Err(refusal);
+                return Err(error);
             }
         }
+
         self.roles.get(name).cloned().ok_or(EtcdError::RoleNotFound)
     }
 

@@ -1,25 +1,26 @@
-//! Changes of users, roles and tokens, in their form in the log.
+//! The commands that change users, roles and tokens, as stored in the Raft log.
 
 use serde::{Deserialize, Serialize};
 
-/// The user of a request, as the member that accepted it found out; it goes into the log with the
-/// request and is checked again when that is applied (etcd: `RequestHeader`).
+/// The user who sent a request, as authenticated by the member that received it. The identity is
+/// logged with the request, and checked again when the request is applied (etcd: `RequestHeader`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserIdentity {
     pub user: String,
-    /// The revision of the users and roles when the user was found out; 0 without a user.
+    /// The auth revision at which the user was authenticated; 0 for an anonymous request.
     pub auth_revision: u64,
 }
 
 impl UserIdentity {
-    /// Nobody: a request without a token or a certificate. All that is asked for while
+    /// Returns the identity of a request without a token or certificate, and of every request while
     /// authentication is off.
     pub fn anonymous() -> Self {
         Self::default()
     }
 
-    /// A member itself, as where a lease ran out: it may do everything. No request can be told
-    /// to be from a member, for the revisions of users and roles do not get that far.
+    /// Returns the server's own identity, which has every permission; used, for example, to revoke
+    /// an expired lease. No client can get this identity, because the auth revision never reaches
+    /// `u64::MAX`.
     pub fn internal() -> Self {
         Self {
             user: String::new(),
@@ -56,7 +57,7 @@ impl PermissionType {
     }
 }
 
-/// A range of keys and what may be done with it (etcd: `authpb.Permission`).
+/// A range of keys and the access allowed to it (etcd: `authpb.Permission`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
     pub access: PermissionType,
@@ -66,34 +67,34 @@ pub struct Permission {
 
 /// A change of users, roles or tokens (etcd: the `Auth…` fields of `InternalRaftRequest`).
 ///
-/// It is the same on every member: passwords are hashed, and tokens drawn, before it enters the
-/// log.
+/// Applying a command is deterministic: passwords are hashed, and random tokens generated, before
+/// the command enters the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AuthCommand {
     /// Turns authentication on; there must be a user `root` with the role `root`.
     Enable,
-    /// Turns it off, which ends every token.
+    /// Turns authentication off, and revokes all tokens.
     Disable,
-    /// Makes a token known on all members: `prefix.INDEX`, the index being the log's. The
-    /// password was checked before.
+    /// Registers the token `prefix.INDEX` on all members, where `INDEX` is this command's log
+    /// index. The password has already been checked.
     Authenticate {
         user: String,
-        /// The start of the token, a random text.
+        /// The random first part of the token.
         prefix: String,
     },
     UserAdd {
         name: String,
-        /// The password's hash; `None` for a user who can only come with a certificate.
+        /// The password's hash; `None` for a user who can only authenticate with a certificate.
         hash: Option<Vec<u8>>,
     },
-    /// Deletes a user and ends the user's tokens.
+    /// Deletes a user and revokes the user's tokens.
     UserDelete {
         name: String,
     },
-    /// Changes a password and ends the user's tokens.
+    /// Changes a password and revokes the user's tokens.
     UserChangePassword {
         name: String,
-        /// The new password's hash; left out of account for a user without a password.
+        /// The new password's hash; ignored for a user who was created without a password.
         hash: Vec<u8>,
     },
     UserGrantRole {
@@ -107,16 +108,16 @@ pub enum AuthCommand {
     RoleAdd {
         name: String,
     },
-    /// Deletes a role, and takes it from all who have it.
+    /// Deletes a role, and removes it from all users.
     RoleDelete {
         name: String,
     },
-    /// Adds a permission to a role, or changes what the same range allows.
+    /// Adds a permission to a role, or replaces the role's permission for an identical range.
     RoleGrantPermission {
         role: String,
         permission: Permission,
     },
-    /// Takes the permission on exactly this range from a role.
+    /// Removes a role's permission for exactly this range.
     RoleRevokePermission {
         role: String,
         key: Vec<u8>,
@@ -127,9 +128,9 @@ pub enum AuthCommand {
 /// The result of an accepted command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IssuedTokenAndAuthRowUpdates {
-    /// The token, of [`AuthCommand::Authenticate`].
+    /// The token issued by [`AuthCommand::Authenticate`]; `None` for other commands.
     pub token: Option<String>,
-    /// The rows to write in the same transaction as the applied index: a key, and a value or
-    /// `None` for a row that is gone. None for a command that changes nothing durable.
+    /// The rows to write in the transaction that stores the applied index: a key with its value, or
+    /// with `None` to delete the row. Empty if the command changes nothing durable.
     pub rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }

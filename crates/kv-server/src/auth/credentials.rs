@@ -1,31 +1,34 @@
-//! The claimed sender of a request.
+//! The credentials that a client presents with a request.
 
 use tonic::metadata::MetadataMap;
 
-/// The claimed sender of a request: found in its metadata and on its connection, not checked yet.
+/// The credentials from a request's metadata and its connection. The token has not been verified
+/// yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestCredentials {
     pub token: Option<String>,
-    /// The common name of the certificate that the connection was opened with, which the TLS
-    /// handshake checked.
+    /// The common name of the connection's client certificate, which the TLS handshake verified.
     pub common_name: Option<String>,
 }
 
 impl RequestCredentials {
-    /// Reads the token of a request: `token`, as gRPC clients send it, else `authorization`, as
-    /// HTTP clients do (etcd: `rpctypes/metadatafields.go`).
+    /// Reads a request's token from the `token` field (gRPC clients), or else from `authorization`
+    /// (HTTP clients), as in etcd's `rpctypes/metadatafields.go`.
     ///
-    /// `common_name` is that of the client's certificate. It does not count if the request came
-    /// through etcd's gateway, whose certificate it would be.
+    /// `common_name` comes from the client certificate. It is ignored for a request from etcd's
+    /// gateway, because the certificate is then the gateway's.
     pub fn new(metadata: &MetadataMap, common_name: Option<&str>) -> Self {
         let field = ["token", "authorization"]
             .iter()
             .find_map(|field| metadata.get(*field));
         let token = field.map(|value| value.to_str().unwrap_or_default());
-        let gateway = metadata.contains_key("grpcgateway-accept");
+
+        let via_gateway = metadata.contains_key("grpcgateway-accept");
+        let common_name = if via_gateway { None } else { common_name };
+
         Self {
             token: token.map(|token| token.trim_start_matches("Bearer ").to_owned()),
-            common_name: common_name.filter(|_| !gateway).map(str::to_owned),
+            common_name: common_name.map(str::to_owned),
         }
     }
 }
@@ -42,8 +45,8 @@ mod tests {
         for (field, value) in fields {
             metadata.insert(*field, value.parse().unwrap());
         }
-        let claim = RequestCredentials::new(&metadata, name);
-        (claim.token, claim.common_name)
+        let credentials = RequestCredentials::new(&metadata, name);
+        (credentials.token, credentials.common_name)
     }
 
     #[test]
@@ -61,8 +64,9 @@ mod tests {
             parse_credentials(&[("authorization", "Bearer abc.1")], None),
             (token.clone(), None)
         );
-        let both = [("authorization", "other.2"), ("token", "abc.1")];
-        assert_eq!(parse_credentials(&both, None), (token, None));
+
+        let both_fields = [("authorization", "other.2"), ("token", "abc.1")];
+        assert_eq!(parse_credentials(&both_fields, None), (token, None));
         assert_eq!(parse_credentials(&[], None), (None, None));
     }
 

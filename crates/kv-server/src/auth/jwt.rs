@@ -1,5 +1,5 @@
-//! Signed tokens: each says whose it is and when it ends, and is good at every member that has the
-//! key, without the log (RFC 7519; etcd: `server/auth/jwt.go`).
+//! JSON Web Tokens. A token names its user and its expiry, and any member that has the key can
+//! verify it without the Raft log (RFC 7519; etcd: `server/auth/jwt.go`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::EtcdError;
 use crate::error::EtcdResult;
 use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate, unix_now_secs};
 
-/// How long a token lives (etcd: `DefaultTTL`).
+/// How long a JWT is valid by default (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
@@ -35,44 +35,51 @@ struct JwtHeader<'a> {
     typ: &'a str,
 }
 
-/// The second part of a token. Other programs write times with fractions.
+/// The second part of a token: its claims. Times are floats, because other programs write
+/// fractional seconds.
 #[derive(Deserialize)]
 struct JwtClaims {
     username: String,
-    /// That of the users and roles when it was made: after a later one it opens no keys.
+    /// The auth revision when the token was issued. Once users or roles change, the token no longer
+    /// grants access to keys.
     revision: u64,
-    /// When it ends, in seconds since 1970.
+    /// The expiry, in seconds since the Unix epoch.
     exp: Option<f64>,
     nbf: Option<f64>,
     iat: Option<f64>,
 }
 
 impl JwtTokenProvider {
-    /// Makes sense of `--auth-token`: `simple` is none, and `jwt` has its options behind it, as in
-    /// `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m`.
+    /// Parses `--auth-token`. Returns `None` for `simple`, and a signer for `jwt` and its options,
+    /// as in `jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m`.
     pub fn from_auth_token_flag(text: &str) -> Result<Option<Arc<Self>>> {
-        let mut words = text.split(',');
-        let kind = words.next().unwrap_or_default();
-        let wrong = |why: String| {
-            Error::usage(format!("--auth-token: {why}"))
+        let mut parts = text.split(',');
+        let kind = parts.next().unwrap_or_default();
+        let usage_error = |reason: String| {
+            Error::usage(format!("--auth-token: {reason}"))
                 .with_hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
         };
+
         let mut options = BTreeMap::new();
-        for word in words {
-            let option = word.split_once('=').filter(|(_, v)| !v.contains('='));
-            let (name, value) = option
-                .ok_or_else(|| wrong(format!("unknown option `{}`", escape_and_truncate(word))))?;
+        for part in parts {
+            let option = part
+                .split_once('=')
+                .filter(|(_, value)| !value.contains('='));
+            let (name, value) = option.ok_or_else(|| {
+                usage_error(format!("unknown option `{}`", escape_and_truncate(part)))
+            })?;
             if options.insert(name, value).is_some() {
-                return Err(wrong(format!(
+                return Err(usage_error(format!(
                     "`{}` is given twice",
                     escape_and_truncate(name)
                 )));
             }
         }
+
         match kind {
             "simple" => Ok(None),
             "jwt" => Self::new(&options).map(|signer| Some(Arc::new(signer))),
-            _ => Err(wrong(format!(
+            _ => Err(usage_error(format!(
                 "there is no kind `{}`",
                 escape_and_truncate(kind)
             ))),
@@ -81,12 +88,14 @@ impl JwtTokenProvider {
 
     fn new(options: &BTreeMap<&str, &str>) -> Result<Self> {
         let option = |name: &str| options.get(name).filter(|value| !value.is_empty());
-        let file = |name: &str| {
-            let path = option(name);
-            let read = |path| fs::read(path).or_fail_with(|| format!("cannot read `{path}`"));
-            let bytes = path.map(read).transpose()?;
-            Ok::<_, Error>(bytes.map(netpipe_base::strip_bom))
+        let read_key_file = |name: &str| {
+            let Some(path) = option(name) else {
+                return Ok(None);
+            };
+            let bytes = fs::read(path).or_fail_with(|| format!("cannot read `{path}`"))?;
+            Ok::<_, Error>(Some(netpipe_base::strip_bom(bytes)))
         };
+
         let ttl = match option("ttl") {
             None => DEFAULT_JWT_TTL,
             Some(text) => duration::parse(text).ok_or_else(|| {
@@ -97,10 +106,11 @@ impl JwtTokenProvider {
         let method = option("sign-method").copied().unwrap_or_default();
         let key = JwtKey::new(
             method,
-            file("priv-key")?.as_deref(),
-            file("pub-key")?.as_deref(),
+            read_key_file("priv-key")?.as_deref(),
+            read_key_file("pub-key")?.as_deref(),
         )
         .map_err(|error| error.with_prefix("--auth-token"))?;
+
         Ok(Self {
             method: method.to_owned(),
             key,
@@ -108,53 +118,62 @@ impl JwtTokenProvider {
         })
     }
 
-    /// Makes a token for a user whose password was right as of `revision`.
+    /// Issues a token for `user`, whose password was checked at the auth revision `revision`.
     pub fn sign(&self, user: &str, revision: u64) -> EtcdResult<String> {
         let header = JwtHeader {
             alg: &self.method,
             typ: "JWT",
         };
-        let end = unix_now_secs().saturating_add(self.ttl.as_secs());
-        let claims = json!({ "username": user, "revision": revision, "exp": end });
-        let text = format!(
+        let expiry = unix_now_secs().saturating_add(self.ttl.as_secs());
+        let claims = json!({ "username": user, "revision": revision, "exp": expiry });
+
+        let signing_input = format!(
             "{}.{}",
             encode_base64url_json(&header)?,
             encode_base64url_json(&claims)?
         );
-        let signature = self.key.sign(text.as_bytes()).ok_or_else(|| {
+        let signature = self.key.sign(signing_input.as_bytes()).ok_or_else(|| {
             EtcdError::unknown("auth: token signing attempted with verify-only key")
         })?;
-        Ok(format!("{text}.{}", BASE64.encode(signature)))
+
+        Ok(format!("{signing_input}.{}", BASE64.encode(signature)))
     }
 
-    /// The user of a token; `None` if it is not signed with this key and method, has expired, or
-    /// does not name a user.
+    /// Returns a token's user, or `None` if the token is not signed with this key and method, has
+    /// expired, or names no user.
     pub fn verify_token(&self, token: &str) -> Option<UserIdentity> {
-        let (text, signature) = token.rsplit_once('.')?;
-        let (header, claims) = text.split_once('.')?;
+        let (signing_input, signature) = token.rsplit_once('.')?;
+        let (header, claims) = signing_input.split_once('.')?;
         let header = BASE64.decode(header).ok()?;
         let header: JwtHeader<'_> = serde_json::from_slice(&header).ok()?;
-        // The token does not get to choose.
+
+        // Accept only the configured algorithm: a token must not choose how it is verified.
         if header.alg != self.method {
             return None;
         }
         let signature = BASE64.decode(signature).ok()?;
-        if !self.key.is_valid_signature(text.as_bytes(), &signature) {
+        if !self
+            .key
+            .is_valid_signature(signing_input.as_bytes(), &signature)
+        {
             return None;
         }
+
         let claims: JwtClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
         let now = unix_now_secs() as f64;
-        let begun = [claims.nbf, claims.iat]
+        let started = [claims.nbf, claims.iat]
             .into_iter()
             .flatten()
-            .all(|begin| begin <= now);
-        let known = UserIdentity {
+            .all(|start| start <= now);
+        let identity = UserIdentity {
             user: claims.username,
             auth_revision: claims.revision,
         };
-        let good = begun && claims.exp.is_none_or(|end| now < end);
-        // A member itself has an identity that none may claim.
-        (good && !known.user.is_empty() && !known.is_internal()).then_some(known)
+        let in_validity_period = started && claims.exp.is_none_or(|expiry| now < expiry);
+
+        // No token may claim the server's internal identity.
+        (in_validity_period && !identity.user.is_empty() && !identity.is_internal())
+            .then_some(identity)
     }
 }
 
@@ -173,21 +192,22 @@ mod tests {
         fs::write(key.path(), "secret").unwrap();
         let signer = |ttl: &str| {
             let path = key.path().display();
-            let asked = format!("jwt,sign-method=HS256,priv-key={path},ttl={ttl}");
-            JwtTokenProvider::from_auth_token_flag(&asked)
+            let flag = format!("jwt,sign-method=HS256,priv-key={path},ttl={ttl}");
+            JwtTokenProvider::from_auth_token_flag(&flag)
                 .unwrap()
                 .unwrap()
         };
-        let read = |ttl: &str, user: &str, revision| {
+        let sign_and_verify = |ttl: &str, user: &str, revision| {
             let token = signer(ttl).sign(user, revision).unwrap();
             signer("1m")
                 .verify_token(&token)
-                .map(|who| (who.user, who.auth_revision))
+                .map(|identity| (identity.user, identity.auth_revision))
         };
-        assert_eq!(read("1m", "alice", 3), Some(("alice".into(), 3)));
-        assert_eq!(read("0s", "alice", 3), None);
-        assert_eq!(read("1m", "", 3), None);
-        // Nobody is a member itself.
-        assert_eq!(read("1m", "alice", u64::MAX), None);
+
+        assert_eq!(sign_and_verify("1m", "alice", 3), Some(("alice".into(), 3)));
+        assert_eq!(sign_and_verify("0s", "alice", 3), None);
+        assert_eq!(sign_and_verify("1m", "", 3), None);
+        // A token cannot claim the server's internal identity, whose revision is `u64::MAX`.
+        assert_eq!(sign_and_verify("1m", "alice", u64::MAX), None);
     }
 }

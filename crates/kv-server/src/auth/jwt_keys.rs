@@ -1,4 +1,4 @@
-//! The keys that tokens are signed with, and how (RFC 7518, section 3), as far as etcd takes them.
+//! The keys and algorithms that sign JWTs (RFC 7518, section 3), limited to what etcd accepts.
 
 use ring::hmac;
 use ring::rand::SystemRandom;
@@ -10,12 +10,12 @@ use yasna::models::ObjectIdentifier;
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
-/// A key, with the one way in which it signs.
+/// A signing key, bound to one algorithm.
 #[derive(Debug)]
 pub(super) enum JwtKey {
-    /// One secret for both.
+    /// An HMAC secret, used both to sign and to verify.
     Shared(hmac::Key),
-    /// A private key, unless this member only checks, and its public one.
+    /// A private key (`None` if this member only verifies tokens) and its public key.
     Pair(Option<JwtPrivateKey>, UnparsedPublicKey<Vec<u8>>),
 }
 
@@ -25,7 +25,7 @@ pub(super) enum JwtPrivateKey {
     Ecdsa(Box<EcdsaKeyPair>),
 }
 
-/// How a key pair signs and is checked.
+/// The signing and verification algorithms of a key pair.
 enum SignatureAlgorithm {
     Rsa(
         &'static dyn signature::RsaEncoding,
@@ -38,10 +38,11 @@ enum SignatureAlgorithm {
 }
 
 impl JwtKey {
-    /// Reads the keys, which are PEM, or any bytes for a shared one.
+    /// Parses the keys for the algorithm `method`: PEM for a key pair, or arbitrary bytes for an
+    /// HMAC secret.
     pub(super) fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self> {
         use signature as s;
-        let way = match method {
+        let algorithm = match method {
             "HS256" => return Self::from_hmac_secret(hmac::HMAC_SHA256, private),
             "HS384" => return Self::from_hmac_secret(hmac::HMAC_SHA384, private),
             "HS512" => return Self::from_hmac_secret(hmac::HMAC_SHA512, private),
@@ -70,16 +71,18 @@ impl JwtKey {
                     .with_hint("it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256 and ES384"));
             }
         };
-        way.parse_key_pair(private, public)
+
+        algorithm.parse_key_pair(private, public)
     }
 
     fn from_hmac_secret(algorithm: hmac::Algorithm, secret: Option<&[u8]>) -> Result<Self> {
-        let secret = secret.filter(|secret| !secret.is_empty());
-        let secret = secret.ok_or_else(|| missing_key_error("priv-key"))?;
+        let secret = secret
+            .filter(|secret| !secret.is_empty())
+            .ok_or_else(|| missing_key_error("priv-key"))?;
         Ok(Self::Shared(hmac::Key::new(algorithm, secret)))
     }
 
-    /// Signs `text`; `None` without a private key.
+    /// Signs `text`. Returns `None` if there is no private key, or signing fails.
     pub(super) fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
         let random = SystemRandom::new();
         match self {
@@ -108,40 +111,46 @@ impl SignatureAlgorithm {
     fn parse_key_pair(self, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKey> {
         let private = private.map(|pem| self.parse_private_key(pem)).transpose()?;
         let public = public.map(|pem| self.parse_public_key(pem)).transpose()?;
-        let own = private.as_ref().map(|private| match private {
+
+        let derived_public = private.as_ref().map(|private| match private {
             JwtPrivateKey::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
             JwtPrivateKey::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
         });
-        if let (Some(own), Some(public)) = (&own, &public)
-            && own != public
+        if let (Some(derived_public), Some(public)) = (&derived_public, &public)
+            && derived_public != public
         {
             return Err(Error::usage("pub-key does not belong to priv-key"));
         }
-        let public = own
+
+        let public = derived_public
             .or(public)
             .ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
         Ok(JwtKey::Pair(
             private,
             match self {
-                Self::Rsa(_, check) => UnparsedPublicKey::new(check, public),
-                Self::Ecdsa(_, check) => UnparsedPublicKey::new(check, public),
+                Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public),
+                Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public),
             },
         ))
     }
 
     fn parse_public_key(&self, pem: &[u8]) -> Result<Vec<u8>> {
-        let kind: &[u64] = match self {
+        let expected_oid: &[u64] = match self {
             Self::Rsa(..) => &[1, 2, 840, 113_549, 1, 1, 1],
             Self::Ecdsa(..) => &[1, 2, 840, 10_045, 2, 1],
         };
-        let key = parse_public_key_info(pem).filter(|(found, _)| found.components() == kind);
-        let wrong = || Error::usage("pub-key is not a PEM public key for this sign-method");
-        key.map(|(_, key)| key).ok_or_else(wrong)
+
+        let key = parse_public_key_info(pem).filter(|(oid, _)| oid.components() == expected_oid);
+        let invalid_key_error =
+            || Error::usage("pub-key is not a PEM public key for this sign-method");
+        key.map(|(_, key)| key).ok_or_else(invalid_key_error)
     }
 
     fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {
-        let wrong = || Error::usage("priv-key is not a PEM private key for this sign-method");
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| wrong())?;
+        let invalid_key_error =
+            || Error::usage("priv-key is not a PEM private key for this sign-method");
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_key_error())?;
+
         let random = SystemRandom::new();
         let pair = match (self, &key) {
             (Self::Rsa(encoding, _), PrivateKeyDer::Pkcs1(key)) => {
@@ -157,18 +166,20 @@ impl SignatureAlgorithm {
                     .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
             }
             (Self::Ecdsa(curve, _), PrivateKeyDer::Sec1(key)) => {
-                let (private, public) = parse_sec1_key(key.secret_sec1_der()).ok_or_else(wrong)?;
+                let (private, public) =
+                    parse_sec1_key(key.secret_sec1_der()).ok_or_else(invalid_key_error)?;
                 EcdsaKeyPair::from_private_key_and_public_key(curve, &private, &public, &random)
                     .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid_key_error()),
         };
-        pair.map_err(|cause| wrong().with_cause(anyhow::Error::msg(cause)))
+
+        pair.map_err(|cause| invalid_key_error().with_cause(anyhow::Error::msg(cause)))
     }
 }
 
-/// Reads the kind and the bytes of the key from a public key or a certificate (RFC 5280, section
-/// 4.1).
+/// Returns the algorithm's OID and the key's bytes from a PEM public key or certificate (RFC 5280,
+/// section 4.1).
 fn parse_public_key_info(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
     let info = match CertificateDer::from_pem_slice(pem) {
         Ok(certificate) => EndEntityCert::try_from(&certificate)
@@ -176,26 +187,30 @@ fn parse_public_key_info(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
             .subject_public_key_info(),
         Err(_) => SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?,
     };
+
     let key = yasna::parse_der(&info, |info| {
         info.read_sequence(|info| {
-            let kind = info.next().read_sequence(|kind| {
-                let of = kind.next().read_oid()?;
-                kind.read_optional(|options| options.read_der())?;
-                Ok(of)
+            let algorithm = info.next().read_sequence(|algorithm| {
+                let oid = algorithm.next().read_oid()?;
+                algorithm.read_optional(|options| options.read_der())?;
+                Ok(oid)
             })?;
-            Ok((kind, info.next().read_bitvec_bytes()?.0))
+            Ok((algorithm, info.next().read_bitvec_bytes()?.0))
         })
     });
     key.ok()
 }
 
-/// The private and the public key within openssl's older form for elliptic curves (RFC 5915).
+/// Returns the private and public key from a SEC1 key, OpenSSL's older format for elliptic curves
+/// (RFC 5915).
 fn parse_sec1_key(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let keys = yasna::parse_der(der, |key| {
         key.read_sequence(|key| {
             key.next().read_u8()?;
             let private = key.next().read_bytes()?;
-            key.read_optional(|curve| curve.read_tagged(yasna::Tag::context(0), |c| c.read_der()))?;
+            key.read_optional(|curve| {
+                curve.read_tagged(yasna::Tag::context(0), |parameters| parameters.read_der())
+            })?;
             let public = key
                 .next()
                 .read_tagged(yasna::Tag::context(1), |public| public.read_bitvec_bytes())?;
@@ -205,6 +220,6 @@ fn parse_sec1_key(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     keys.ok()
 }
 
-fn missing_key_error(what: &str) -> Error {
-    Error::usage(format!("there is no {what}")).with_hint("specify the file: priv-key=FILE")
+fn missing_key_error(option_name: &str) -> Error {
+    Error::usage(format!("there is no {option_name}")).with_hint("specify the file: priv-key=FILE")
 }

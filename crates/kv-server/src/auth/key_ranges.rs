@@ -2,9 +2,8 @@
 
 use std::cmp::Ordering;
 
-/// A point on the line of keys; an end that is open lies behind every key.
-///
-/// The order is that of etcd's `BytesAffineComparable`: the empty string is the greatest.
+/// The start or end of a key range. The empty string is an open end and sorts after every key, as
+/// in etcd's `BytesAffineComparable`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct KeyBound(Vec<u8>);
 
@@ -23,8 +22,8 @@ fn compare_bounds_empty_as_infinity(left: &[u8], right: &[u8]) -> Ordering {
     }
 }
 
-/// The interval of a request's (or permission's) key and range end: a start, and an end that is
-/// empty if it is open.
+/// Converts etcd's `key` and `range_end` to a half-open interval. An empty end in the result means
+/// unbounded.
 fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let end = match range_end {
         [] => [key, &[0]].concat(),
@@ -34,50 +33,52 @@ fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (key.to_vec(), end)
 }
 
-/// Returns whether a permission on a range can be given: a key, and an end that is none, open,
-/// or behind the key (etcd: `isValidPermissionRange`).
+/// Returns whether a permission's range is valid: the key is not empty, and the end is absent,
+/// open, or greater than the key (etcd: `isValidPermissionRange`).
 pub(super) fn is_valid_permission_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
 }
 
-/// A set of keys: ranges that neither overlap nor touch, in order.
+/// A set of keys, stored as sorted ranges that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct KeyRangeSet(Vec<(KeyBound, KeyBound)>);
 
 impl KeyRangeSet {
-    /// The union of ranges that are given as key and range end.
+    /// Returns the union of `ranges`, each an etcd `key` and `range_end`.
     pub(super) fn union<'a>(ranges: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
         let mut sorted: Vec<_> = ranges
             .into_iter()
             .map(|(key, end)| key_range_to_interval(key, end))
             .collect();
         sorted.sort_by(|left, right| compare_bounds_empty_as_infinity(&left.0, &right.0));
+
         let mut merged: Vec<(KeyBound, KeyBound)> = Vec::new();
         for (begin, end) in sorted {
             match merged.last_mut() {
-                Some((_, last)) if last.compare(&begin).is_ge() => {
-                    if last.compare(&end).is_lt() {
-                        *last = KeyBound(end);
+                Some((_, last_end)) if last_end.compare(&begin).is_ge() => {
+                    if last_end.compare(&end).is_lt() {
+                        *last_end = KeyBound(end);
                     }
                 }
                 _ => merged.push((KeyBound(begin), KeyBound(end))),
             }
         }
+
         Self(merged)
     }
 
-    /// Whether every key that a request names is in the set. If a request names none, because its
-    /// end is not after its key, the key must be (etcd: `IntervalTree.Contains`).
+    /// Returns whether every key of the range is in the set. For an empty range, whose end is not
+    /// after `key`, returns whether `key` is in the set (etcd: `IntervalTree.Contains`).
     pub(super) fn contains_range(&self, key: &[u8], range_end: &[u8]) -> bool {
         let (begin, end) = key_range_to_interval(key, range_end);
-        // Those that begin at or before the request; the last of them reaches the furthest.
-        let before = self
+        // Only the last range that starts at or before `begin` can contain the request.
+        let candidates = self
             .0
-            .partition_point(|(first, _)| first.compare(&begin).is_le());
-        let Some((_, last)) = before.checked_sub(1).map(|last| &self.0[last]) else {
+            .partition_point(|(start, _)| start.compare(&begin).is_le());
+        let Some((_, set_end)) = candidates.checked_sub(1).map(|index| &self.0[index]) else {
             return false;
         };
-        last.compare(&begin).is_gt() && last.compare(&end).is_ge()
+        set_end.compare(&begin).is_gt() && set_end.compare(&end).is_ge()
     }
 }
 
@@ -113,7 +114,7 @@ mod tests {
         assert!(!set.contains_range(b"a", b"b"));
         assert!(!set.contains_range(b"a\0", b""));
         assert!(!set.contains_range(b"aa", b""));
-        // Two neighbours are a range.
+        // Two adjacent keys merge into one range.
         assert!(build_range_set(&[("a", ""), ("a\0", "")]).contains_range(b"a", b"a\0\0"));
     }
 

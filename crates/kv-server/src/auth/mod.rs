@@ -1,15 +1,15 @@
-//! Users, roles, permissions and tokens of a cluster, as etcd's.
+//! A cluster's users, roles, permissions and tokens, compatible with etcd's.
 //!
-//! [`AuthState`] is the replicated part: users and roles, changed by [`AuthCommand`]s from the
-//! log and by nothing else. [`AuthStore`] is what a member has of it in memory, with the tokens, and
-//! is shared by the state machine and the services:
+//! [`AuthState`] is the replicated part: users and roles, changed only by [`AuthCommand`]s from the
+//! log. [`AuthStore`] holds that state and the tokens in a member's memory. The state machine and
+//! the services share it:
 //!
-//! - The state machine reads it from its rows at the start and from a snapshot
-//!   ([`AuthStore::replace_state`]), applies commands ([`AuthStore::apply`]) and writes the rows that it gets
-//!   back, checks every other command with [`AuthState::check_change`] before it is applied, and
-//!   tells ([`AuthStore::set_applied_index`]) how far it is.
-//! - A service finds out who asks ([`AuthStore::identify_user`]) and puts the [`UserIdentity`] into the
-//!   command, or checks it itself, with the `check_…` functions, where nothing enters the log:
+//! - The state machine loads the state at startup and from snapshots ([`AuthStore::replace_state`]),
+//!   applies auth commands ([`AuthStore::apply`]) and stores the returned rows, checks every other
+//!   command with [`AuthState::check_change`] before applying it, and reports its progress
+//!   ([`AuthStore::set_applied_index`]).
+//! - A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`] into
+//!   the command. For requests that do not enter the log, it calls the `check_…` functions itself:
 //!
 //!   | request | check |
 //!   |---|---|
@@ -56,23 +56,22 @@ pub use state::{AuthState, AuthUser};
 use super::error::{EtcdError, EtcdResult};
 use netpipe_base::lock_ignoring_poison;
 
-/// How long a token lives after it was last used, unless told otherwise (etcd:
-/// `--auth-token-ttl`).
+/// How long a token stays valid after its last use, by default (etcd: `--auth-token-ttl`).
 pub const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
 
-/// How long a request waits for its token, which this member has not heard of yet.
+/// How long a request waits for its token to be replicated to this member.
 const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The authentication settings of this member alone.
+/// The authentication settings that are local to a member, and not replicated.
 #[derive(Debug, Clone)]
 pub struct MemberAuthConfig {
     pub token_ttl: Duration,
-    /// The signer of tokens; without one they are random and remembered.
+    /// Signs tokens as JWTs. With `None`, tokens are random strings kept in memory.
     pub signer: Option<Arc<JwtTokenProvider>>,
-    /// The cost of a password's hash: 4 to 31, each twice the one before.
+    /// The bcrypt cost for password hashes: 4 to 31. Each step doubles the work.
     pub bcrypt_cost: u32,
-    /// Whether the name in a client's certificate says who it is, where there is no token
-    /// (etcd: `--client-cert-auth`).
+    /// Whether the common name of a client certificate identifies the user when a request has no
+    /// token (etcd: `--client-cert-auth`).
     pub client_cert_auth: bool,
 }
 
@@ -90,12 +89,12 @@ impl Default for MemberAuthConfig {
 /// A member's users, roles and tokens.
 #[derive(Debug)]
 pub struct AuthStore {
-    /// A copy of the flag in `state`, for the many requests of a store without users.
+    /// A copy of `state.enabled`, so that requests need no lock while authentication is off.
     enabled: AtomicBool,
     state: RwLock<AuthState>,
     tokens: Mutex<SimpleTokens>,
     signer: Option<Arc<JwtTokenProvider>>,
-    /// The index of the last command applied.
+    /// The log index of the last applied command.
     applied: watch::Sender<u64>,
     passwords: PasswordHasher,
     client_cert_auth: bool,
@@ -103,15 +102,15 @@ pub struct AuthStore {
 }
 
 impl AuthStore {
-    pub fn new(options: &MemberAuthConfig, state: AuthState) -> Self {
+    pub fn new(config: &MemberAuthConfig, state: AuthState) -> Self {
         Self {
             enabled: AtomicBool::new(state.enabled()),
             state: RwLock::new(state),
-            tokens: Mutex::new(SimpleTokens::new(options.token_ttl)),
-            signer: options.signer.clone(),
+            tokens: Mutex::new(SimpleTokens::new(config.token_ttl)),
+            signer: config.signer.clone(),
             applied: watch::Sender::new(0),
-            passwords: PasswordHasher::new(options.bcrypt_cost),
-            client_cert_auth: options.client_cert_auth,
+            passwords: PasswordHasher::new(config.bcrypt_cost),
+            client_cert_auth: config.client_cert_auth,
             token_wait: TOKEN_REPLICATION_TIMEOUT,
         }
     }
@@ -120,13 +119,13 @@ impl AuthStore {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// The users and roles, to be checked or read. Not to be held over an `await`.
+    /// Returns a read guard for the users and roles. Do not hold the guard across an `await`.
     pub fn state(&self) -> RwLockReadGuard<'_, AuthState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the users and roles of a snapshot over. The tokens stay, as they are known to the
-    /// other members too, unless authentication is off.
+    /// Replaces the users and roles with a snapshot's. Tokens stay valid, as they do on the other
+    /// members, unless the snapshot has authentication off.
     pub fn replace_state(&self, state: AuthState) {
         let enabled = state.enabled();
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
@@ -136,8 +135,8 @@ impl AuthStore {
         }
     }
 
-    /// Applies the command at `index` of the log, asked for by `who`. The rows that it
-    /// returns are to be stored; a refusal changes nothing.
+    /// Applies `command`, which `identity` requested and which is at `index` in the log. The caller
+    /// must store the returned rows. A rejected command changes nothing.
     pub fn apply(
         &self,
         index: u64,
@@ -145,13 +144,14 @@ impl AuthStore {
         command: &AuthCommand,
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
-        let applied = state.apply(index, identity, command)?;
+        let result = state.apply(index, identity, command)?;
         let enabled = state.enabled();
         drop(state);
         self.enabled.store(enabled, Ordering::Release);
+
         match command {
             AuthCommand::Authenticate { user, .. } => {
-                if let Some(token) = &applied.token {
+                if let Some(token) = &result.token {
                     lock_ignoring_poison(&self.tokens).add(token.clone(), user, Instant::now());
                 }
             }
@@ -161,23 +161,25 @@ impl AuthStore {
             AuthCommand::Disable => lock_ignoring_poison(&self.tokens).revoke_all(),
             _ => {}
         }
-        Ok(applied)
+
+        Ok(result)
     }
 
-    /// Takes note that everything up to `index` of the log is applied: a token that is not known
-    /// by then is none.
+    /// Records that the log has been applied up to `index`. A token from that part of the log that
+    /// is still unknown is invalid.
     pub fn set_applied_index(&self, index: u64) {
-        self.applied.send_if_modified(|applied| {
-            let later = index > *applied;
-            *applied = index.max(*applied);
-            later
+        self.applied.send_if_modified(|applied_index| {
+            let advanced = index > *applied_index;
+            *applied_index = index.max(*applied_index);
+            advanced
         });
     }
 
-    /// Finds out the user of a request: the owner of the token, else the name in the certificate,
-    /// if certificates count, else none. There are no users while authentication is off.
+    /// Identifies the user of a request: the token's owner, or else the certificate's common name
+    /// if `client_cert_auth` is set, or else anonymous. Every request is anonymous while
+    /// authentication is off.
     ///
-    /// A token that the other members know already is waited for.
+    /// Waits for a token that has not been replicated to this member yet.
     pub async fn identify_user(
         &self,
         credentials: &RequestCredentials,
@@ -185,6 +187,7 @@ impl AuthStore {
         if !self.enabled() {
             return Ok(UserIdentity::anonymous());
         }
+
         let user = match (&credentials.token, &credentials.common_name) {
             (Some(token), _) => match &self.signer {
                 Some(signer) => {
@@ -197,6 +200,7 @@ impl AuthStore {
             (None, Some(name)) if self.client_cert_auth => name.clone(),
             (None, _) => return Ok(UserIdentity::anonymous()),
         };
+
         Ok(UserIdentity {
             user,
             auth_revision: self.state().revision(),
@@ -206,28 +210,30 @@ impl AuthStore {
     async fn resolve_and_renew_token(&self, token: &str) -> EtcdResult<String> {
         let index =
             simple_token::parse_token_raft_index(token).ok_or(EtcdError::InvalidAuthToken)?;
-        let known = || lock_ignoring_poison(&self.tokens).renew_and_get_user(token, Instant::now());
-        if let Some(user) = known() {
+        let look_up_user =
+            || lock_ignoring_poison(&self.tokens).renew_and_get_user(token, Instant::now());
+        if let Some(user) = look_up_user() {
             return Ok(user);
         }
-        let mut applied = self.applied.subscribe();
-        let caught_up = applied.wait_for(|applied| *applied >= index);
-        // If it takes too long, the result is the same: the user is unknown.
+
+        let mut applied_index = self.applied.subscribe();
+        let caught_up = applied_index.wait_for(|applied_index| *applied_index >= index);
+        // A timeout needs no error of its own: the lookup below then rejects the token.
         let _ = tokio::time::timeout(self.token_wait, caught_up).await;
-        known().ok_or(EtcdError::InvalidAuthToken)
+        look_up_user().ok_or(EtcdError::InvalidAuthToken)
     }
 
-    /// The signer of tokens, if they are signed.
+    /// Returns the JWT signer, or `None` if the member issues simple tokens.
     pub fn signer(&self) -> Option<&JwtTokenProvider> {
         self.signer.as_deref()
     }
 
-    /// Hashes a password, away from the thread that serves.
+    /// Hashes a password on another thread, so that bcrypt does not block request handling.
     pub async fn hash_password(&self, password: String) -> EtcdResult<Vec<u8>> {
         self.passwords.hash(password).await
     }
 
-    /// Checks a password; returns the revision of the users and roles as of which it is right.
+    /// Checks a user's password, and returns the auth revision at which the password was valid.
     pub async fn check_password(&self, name: &str, password: String) -> EtcdResult<u64> {
         let (hash, revision) = {
             let state = self.state();
@@ -240,16 +246,18 @@ impl AuthStore {
             }
             (user.hash.clone(), state.revision())
         };
+
         if self.passwords.verify(password, hash).await? {
             return Ok(revision);
         }
+
         tracing::info!("a wrong password was given for the user `{name}`");
         Err(EtcdError::AuthFailed)
     }
 }
 
-/// etcd's answer to a password for a user without one: an error that is not in its table
-/// (`auth.ErrNoPasswordUser`).
+/// Returns etcd's error for a password sent for a user who has none (`auth.ErrNoPasswordUser`,
+/// which is not in etcd's gRPC error table).
 pub(super) fn no_password_user_error() -> EtcdError {
     EtcdError::unknown("auth: authentication failed, password was given for no password user")
 }

@@ -1,4 +1,4 @@
-//! Passwords: bcrypt hashes, made and compared away from the thread that serves.
+//! Hashes and verifies passwords with bcrypt, on blocking threads.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use tokio::sync::Semaphore;
 use crate::error::{EtcdError, EtcdResult};
 use netpipe_base::Error;
 
-/// The cost of a hash if none is asked for; 1 more is twice the time (etcd: `--bcrypt-cost`).
+/// The default bcrypt cost; each step doubles the hashing time (etcd: `--bcrypt-cost`).
 pub const DEFAULT_BCRYPT_COST: u32 = 10;
 
 const BCRYPT_COST_RANGE: std::ops::RangeInclusive<u32> = 4..=31;
 
-/// Makes and compares hashes. A hash takes tens of milliseconds of one CPU, so that no more are
-/// worked on at once than half the CPUs do: those who guess passwords cannot stop the others.
+/// Computes and verifies bcrypt hashes. A hash takes tens of milliseconds, so at most half the CPUs
+/// hash at once: password guessing must not starve other clients.
 #[derive(Debug)]
 pub(super) struct PasswordHasher {
     cost: u32,
@@ -22,7 +22,8 @@ pub(super) struct PasswordHasher {
 }
 
 impl PasswordHasher {
-    /// Hashes with this cost; with the default one if there is no such cost.
+    /// Creates a hasher with the bcrypt cost `cost`, or with the default cost if `cost` is out of
+    /// range.
     pub(super) fn new(cost: u32) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let cost = if BCRYPT_COST_RANGE.contains(&cost) {
@@ -31,6 +32,7 @@ impl PasswordHasher {
             tracing::warn!("invalid bcrypt cost {cost}: using {DEFAULT_BCRYPT_COST}");
             DEFAULT_BCRYPT_COST
         };
+
         Self {
             cost,
             turns: Arc::new(Semaphore::new((cpus / 2).max(1))),
@@ -41,7 +43,7 @@ impl PasswordHasher {
         let cost = self.cost;
         self.run_blocking_with_permit(move || match bcrypt::non_truncating_hash(password, cost) {
             Ok(hash) => Ok(hash.into_bytes()),
-            // Go's words, for they reach the client as they are.
+            // Use the message of Go's bcrypt, which etcd passes to its clients unchanged.
             Err(bcrypt::BcryptError::Truncation(_)) => Err(EtcdError::unknown(
                 "bcrypt: password length exceeds 72 bytes",
             )),
@@ -50,7 +52,7 @@ impl PasswordHasher {
         .await?
     }
 
-    /// Whether a password is the one that was hashed; it is not if the hash is none.
+    /// Returns whether `password` matches `hash`. An invalid hash matches nothing.
     pub(super) async fn verify(&self, password: String, hash: Vec<u8>) -> EtcdResult<bool> {
         self.run_blocking_with_permit(move || {
             std::str::from_utf8(&hash)
@@ -63,13 +65,13 @@ impl PasswordHasher {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> EtcdResult<T> {
-        let turns = Arc::clone(&self.turns);
-        let turn = turns.acquire_owned().await.map_err(hash_failed_error)?;
-        let done = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+        let permits = Arc::clone(&self.turns);
+        let permit = permits.acquire_owned().await.map_err(hash_failed_error)?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
             work()
         });
-        done.await.map_err(hash_failed_error)
+        task.await.map_err(hash_failed_error)
     }
 }
 
@@ -97,17 +99,19 @@ mod tests {
             block_on(passwords.verify(password.to_owned(), hash.to_vec())).unwrap()
         };
         let hash = block_on(passwords.hash("secret".to_owned())).unwrap();
+
         assert!(matches("secret", &hash));
         assert!(!matches("Secret", &hash));
         assert!(!matches("", &hash));
-        for none in [&b""[..], b"secret", b"$2b$", b"\xff", &hash[..59]] {
-            assert!(!matches("secret", none), "{none:?}");
+        for invalid_hash in [&b""[..], b"secret", b"$2b$", b"\xff", &hash[..59]] {
+            assert!(!matches("secret", invalid_hash), "{invalid_hash:?}");
         }
-        let other = block_on(passwords.hash("secret".to_owned())).unwrap();
-        assert_ne!(hash, other);
+
+        let second_hash = block_on(passwords.hash("secret".to_owned())).unwrap();
+        assert_ne!(hash, second_hash);
     }
 
-    /// Go writes version `2a` where this code writes `2b`.
+    /// Go's bcrypt writes hash version `2a`, while netpipe writes `2b`.
     #[test]
     fn hashes_of_etcd_are_read() {
         let hash = bcrypt::hash_with_result("rootpwd", 4).unwrap();
@@ -121,8 +125,8 @@ mod tests {
     fn a_password_that_would_be_cut_is_refused() {
         let passwords = PasswordHasher::new(4);
         assert!(block_on(passwords.hash("x".repeat(71))).is_ok());
-        let refused = block_on(passwords.hash("x".repeat(73))).unwrap_err();
-        assert_eq!(refused.text(), "bcrypt: password length exceeds 72 bytes");
+        let error = block_on(passwords.hash("x".repeat(73))).unwrap_err();
+        assert_eq!(error.text(), "bcrypt: password length exceeds 72 bytes");
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! Users and roles as rows: a key and a value each, for the state machine to store and to send.
+//! Encodes users and roles as key-value rows, which the state machine stores and includes in
+//! snapshots.
 //!
-//! The values of users and roles are etcd's own messages (`authpb`).
+//! The values are etcd's `authpb` messages.
 
 use prost::Message;
 
@@ -9,17 +10,18 @@ use super::state::{AuthState, AuthUser};
 use netpipe_store::proto::authpb;
 use netpipe_store::{KvError, damaged_store_error};
 
-/// The key of what is neither a user nor a role.
+/// The key of the row that holds the enabled flag and the auth revision.
 pub const SETTINGS_KEY: &[u8] = b"settings";
 /// The prefix of a user's key; the name follows.
 pub const USER_KEY_PREFIX: &[u8] = b"user/";
 /// The prefix of a role's key; the name follows.
 pub const ROLE_KEY_PREFIX: &[u8] = b"role/";
 
-/// A row that was written, or is gone.
+/// A row's key and its new value, or `None` if the row is deleted.
 type RowUpdate = (Vec<u8>, Option<Vec<u8>>);
 
-/// The value of [`SETTINGS_KEY`]: whether authentication is on, and the revision.
+/// Encodes the value of the [`SETTINGS_KEY`] row: whether authentication is on, and the auth
+/// revision.
 pub fn encode_enabled_and_revision(enabled: bool, revision: u64) -> Vec<u8> {
     let mut value = vec![u8::from(enabled)];
     value.extend_from_slice(&revision.to_be_bytes());
@@ -69,8 +71,8 @@ impl AuthState {
             .collect()
     }
 
-    /// Reads what [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`] wrote; no rows are the state
-    /// of a new store.
+    /// Loads the rows from [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`].
+    /// Without rows, returns the state of a new store.
     pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
     where
         K: AsRef<[u8]>,
@@ -86,10 +88,11 @@ impl AuthState {
                     ))
                 })?;
         }
+
         let names: Vec<_> = state.users.keys().cloned().collect();
-        names
-            .iter()
-            .for_each(|name| state.rebuild_user_permissions(name));
+        for name in &names {
+            state.rebuild_user_permissions(name);
+        }
         Ok(state)
     }
 
@@ -112,10 +115,14 @@ impl AuthState {
         } else {
             let role = authpb::Role::decode(value).ok()?;
             let name = String::from_utf8(key.strip_prefix(ROLE_KEY_PREFIX)?.to_vec()).ok()?;
-            let permissions = role.key_permission.into_iter();
-            let permissions: Result<_, _> = permissions.map(TryInto::try_into).collect();
+            let permissions: Result<_, _> = role
+                .key_permission
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect();
             self.roles.insert(name, permissions.ok()?);
         }
+
         Some(())
     }
 }
@@ -127,6 +134,7 @@ impl From<Permission> for authpb::Permission {
             PermissionType::Write => authpb::permission::Type::Write,
             PermissionType::ReadWrite => authpb::permission::Type::Readwrite,
         };
+
         Self {
             perm_type: access.into(),
             key: permission.key,
@@ -144,6 +152,7 @@ impl TryFrom<authpb::Permission> for Permission {
             authpb::permission::Type::Write => PermissionType::Write,
             authpb::permission::Type::Readwrite => PermissionType::ReadWrite,
         };
+
         Ok(Self {
             access,
             key: permission.key,

@@ -1,5 +1,5 @@
-//! Simple tokens: drawn at random, known to every member through the log, kept in memory, and
-//! good for as long as they are used (etcd: `server/auth/simple_token.go`).
+//! Simple tokens: random strings that are replicated through the Raft log, kept in memory, and
+//! renewed on every use (etcd: `server/auth/simple_token.go`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,22 +8,23 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
 use netpipe_base::{Error, Result};
 
-/// How many letters a token starts with; with 52 of them to choose from, 91 random bits.
+/// The number of random letters that start a token; 16 of 52 letters give 91 random bits.
 const TOKEN_PREFIX_LEN: usize = 16;
 
-/// The most tokens that are looked at when one is added, to forget those that ran out.
+/// The maximum number of tokens checked for expiry each time a token is added.
 const MAX_TOKENS_PER_SWEEP: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
     ttl: Duration,
+    /// Each token's user and expiry.
     users: HashMap<String, (String, Instant)>,
-    /// In the order in which they were added.
+    /// The tokens in the order in which they are next checked for expiry.
     order: std::collections::VecDeque<String>,
 }
 
 impl SimpleTokens {
-    /// No tokens; one that is not used for `ttl` ends.
+    /// Creates an empty token table. A token expires once it has been unused for `ttl`.
     pub(super) fn new(ttl: Duration) -> Self {
         Self {
             ttl,
@@ -38,19 +39,21 @@ impl SimpleTokens {
         self.users.insert(token, (user.to_owned(), now + self.ttl));
     }
 
-    /// The user of the token. Looking it up renews the token.
+    /// Returns the token's user and renews the token, or returns `None` if the token is unknown or
+    /// expired.
     pub(super) fn renew_and_get_user(&mut self, token: &str, now: Instant) -> Option<String> {
-        let (user, end) = self.users.get_mut(token)?;
-        if *end <= now {
+        let (user, expiry) = self.users.get_mut(token)?;
+        if *expiry <= now {
             self.users.remove(token);
             return None;
         }
-        *end = now + self.ttl;
+
+        *expiry = now + self.ttl;
         Some(user.clone())
     }
 
     pub(super) fn revoke_for_user(&mut self, user: &str) {
-        self.users.retain(|_, (of, _)| of != user);
+        self.users.retain(|_, (owner, _)| owner != user);
     }
 
     pub(super) fn revoke_all(&mut self) {
@@ -58,15 +61,15 @@ impl SimpleTokens {
         self.order.clear();
     }
 
-    /// Forgets some of those that ran out: each addition looks at more than were added, so that
-    /// what is kept is bounded by what is in use.
+    /// Removes some expired tokens. Each `add` checks more tokens than it adds, so the table's size
+    /// stays proportional to the tokens in use.
     fn remove_expired(&mut self, now: Instant) {
         for _ in 0..MAX_TOKENS_PER_SWEEP.min(self.order.len()) {
             let Some(token) = self.order.pop_front() else {
                 return;
             };
             match self.users.get(&token) {
-                Some((_, end)) if *end > now => self.order.push_back(token),
+                Some((_, expiry)) if *expiry > now => self.order.push_back(token),
                 Some(_) => drop(self.users.remove(&token)),
                 None => {}
             }
@@ -78,12 +81,13 @@ pub fn generate_token_prefix() -> Result<String> {
     let provider: CryptoProvider = ring::default_provider();
     let mut prefix = String::with_capacity(TOKEN_PREFIX_LEN);
     let mut bytes = [0; 64];
+
     while prefix.len() < TOKEN_PREFIX_LEN {
         provider
             .secure_random
             .fill(&mut bytes)
             .map_err(|_| Error::failed("the system gave no random bytes"))?;
-        // 208 is four times 52: what is above would make some letters likelier than others.
+        // Discard bytes from 208 (4 × 52) up, which would make some letters likelier than others.
         let letters = bytes
             .iter()
             .filter(|byte| **byte < 208)
@@ -96,10 +100,11 @@ pub fn generate_token_prefix() -> Result<String> {
             })
         }));
     }
+
     Ok(prefix)
 }
 
-/// The index of the log at which a token was made known; `None` for what is no token.
+/// Returns the log index at which a token was issued, or `None` if the token is malformed.
 pub(super) fn parse_token_raft_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     index.parse().ok()
@@ -112,21 +117,22 @@ mod tests {
     #[test]
     fn a_token_lives_while_it_is_used() {
         let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
+        let time_at = |seconds| start + Duration::from_secs(seconds);
         let mut tokens = SimpleTokens::new(Duration::from_secs(10));
-        tokens.add("a.1".to_owned(), "alice", at(0));
-        tokens.add("b.2".to_owned(), "bob", at(0));
+        tokens.add("a.1".to_owned(), "alice", time_at(0));
+        tokens.add("b.2".to_owned(), "bob", time_at(0));
+
         assert_eq!(
-            tokens.renew_and_get_user("a.1", at(9)).as_deref(),
+            tokens.renew_and_get_user("a.1", time_at(9)).as_deref(),
             Some("alice")
         );
         assert_eq!(
-            tokens.renew_and_get_user("a.1", at(18)).as_deref(),
+            tokens.renew_and_get_user("a.1", time_at(18)).as_deref(),
             Some("alice")
         );
-        assert_eq!(tokens.renew_and_get_user("b.2", at(18)), None);
-        assert_eq!(tokens.renew_and_get_user("a.1", at(28)), None);
-        assert_eq!(tokens.renew_and_get_user("a.1", at(0)), None);
+        assert_eq!(tokens.renew_and_get_user("b.2", time_at(18)), None);
+        assert_eq!(tokens.renew_and_get_user("a.1", time_at(28)), None);
+        assert_eq!(tokens.renew_and_get_user("a.1", time_at(0)), None);
     }
 
     #[test]
@@ -136,6 +142,7 @@ mod tests {
         for (token, user) in [("a.1", "alice"), ("a.2", "alice"), ("b.3", "bob")] {
             tokens.add(token.to_owned(), user, now);
         }
+
         tokens.revoke_for_user("alice");
         assert_eq!(tokens.renew_and_get_user("a.1", now), None);
         assert_eq!(tokens.renew_and_get_user("a.2", now), None);
@@ -143,6 +150,7 @@ mod tests {
             tokens.renew_and_get_user("b.3", now).as_deref(),
             Some("bob")
         );
+
         tokens.revoke_all();
         assert_eq!(tokens.renew_and_get_user("b.3", now), None);
     }
@@ -155,6 +163,7 @@ mod tests {
             let now = start + Duration::from_secs(number * 2);
             tokens.add(format!("a.{number}"), "alice", now);
         }
+
         assert!(tokens.users.len() <= 2 && tokens.order.len() <= 2);
     }
 
@@ -168,10 +177,10 @@ mod tests {
 
     #[test]
     fn prefixes_are_letters_and_differ() {
-        let drawn: std::collections::HashSet<_> =
+        let prefixes: std::collections::HashSet<_> =
             (0..100).map(|_| generate_token_prefix().unwrap()).collect();
-        assert_eq!(drawn.len(), 100);
-        for prefix in drawn {
+        assert_eq!(prefixes.len(), 100);
+        for prefix in prefixes {
             assert_eq!(prefix.len(), TOKEN_PREFIX_LEN);
             assert!(
                 prefix.bytes().all(|byte| byte.is_ascii_alphabetic()),

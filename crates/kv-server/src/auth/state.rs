@@ -1,6 +1,6 @@
-//! The users and roles, the same on every member, and what changes them.
+//! The replicated users and roles, and how commands change them.
 //!
-//! The rules and the order of the refusals are those of etcd's `server/auth/store.go`.
+//! The rules and the order of the errors follow etcd's `server/auth/store.go`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,17 +9,17 @@ use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
 
-/// How many bytes the permissions of a role may take: they are one row of the state.
+/// The maximum total size of a role's permissions, which are stored in one row.
 const MAX_ROLE_PERMISSION_BYTES: usize = 8 << 20;
 
-/// The user who can do everything, and the role that allows it.
+/// The name of the administrator user, and of the role that grants every permission.
 pub(super) const ROOT_NAME: &str = "root";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthUser {
-    /// The password's bcrypt hash; empty if there is none.
+    /// The password's bcrypt hash; empty if the user has no password.
     pub hash: Vec<u8>,
-    /// Whether the user can only come with a certificate.
+    /// Whether the user can only authenticate with a certificate.
     pub no_password: bool,
     pub roles: Vec<String>,
 }
@@ -41,19 +41,20 @@ pub(super) struct UserPermittedRanges {
     pub(super) write: KeyRangeSet,
 }
 
-/// The users, the roles, and whether they are asked for.
+/// The users, the roles, and whether authentication is enabled.
 #[derive(Debug, PartialEq, Eq)]
 pub struct AuthState {
     pub(super) enabled: bool,
     pub(super) revision: u64,
     pub(super) users: BTreeMap<String, AuthUser>,
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
-    /// Made from the above: each user's rights.
+    /// Each user's permitted key ranges, derived from `users` and `roles`.
     pub(super) rights: HashMap<String, UserPermittedRanges>,
 }
 
 impl Default for AuthState {
-    /// Nobody, and authentication is off; the revision of an empty store is 1, as etcd's.
+    /// Returns a state with no users and authentication off. As in etcd, the auth revision starts
+    /// at 1.
     fn default() -> Self {
         Self {
             enabled: false,
@@ -66,7 +67,8 @@ impl Default for AuthState {
 }
 
 impl AuthState {
-    /// Applies the command at `index` of the log, asked for by `who`. A refusal changes nothing.
+    /// Applies `command`, which `identity` requested and which is at `index` in the log. A rejected
+    /// command changes nothing.
     pub fn apply(
         &mut self,
         index: u64,
@@ -76,6 +78,7 @@ impl AuthState {
         if !matches!(command, AuthCommand::Authenticate { .. }) {
             self.check_admin(identity)?;
         }
+
         match command {
             AuthCommand::Enable => self.enable(),
             AuthCommand::Disable => Ok(self.disable()),
@@ -104,6 +107,7 @@ impl AuthState {
         if self.enabled {
             return Ok(IssuedTokenAndAuthRowUpdates::default());
         }
+
         let root = self
             .users
             .get(ROOT_NAME)
@@ -111,6 +115,7 @@ impl AuthState {
         if !root.is_root() {
             return Err(EtcdError::RootRoleNotExist);
         }
+
         self.enabled = true;
         Ok(IssuedTokenAndAuthRowUpdates {
             rows: vec![rows::encode_enabled_and_revision_row(self)],
@@ -135,6 +140,7 @@ impl AuthState {
         if !self.enabled {
             return Err(EtcdError::AuthNotEnabled);
         }
+
         match self.users.get(user) {
             Some(user) if !user.no_password => Ok(IssuedTokenAndAuthRowUpdates {
                 token: Some(format!("{prefix}.{index}")),
@@ -155,6 +161,7 @@ impl AuthState {
         if self.users.contains_key(name) {
             return Err(EtcdError::UserAlreadyExists);
         }
+
         let user = AuthUser {
             hash: hash.unwrap_or_default().to_vec(),
             no_password: hash.is_none(),
@@ -185,14 +192,15 @@ impl AuthState {
     }
 
     fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
-        let known = role == ROOT_NAME || self.roles.contains_key(role);
+        let role_exists = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(name)?;
-        if !known {
+        if !role_exists {
             return Err(EtcdError::RoleNotFound);
         }
         if user.has_role(role) {
             return Ok(IssuedTokenAndAuthRowUpdates::default());
         }
+
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
         Ok(self.bump_revision_and_encode(&[name], &[]))
@@ -202,6 +210,7 @@ impl AuthState {
         if self.enabled && name == ROOT_NAME && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
+
         let user = self.user_mut(name)?;
         if !user.has_role(role) {
             return Err(EtcdError::RoleNotGranted);
@@ -225,13 +234,14 @@ impl AuthState {
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
+
         self.roles.remove(role).ok_or(EtcdError::RoleNotFound)?;
-        let had = self.users_with_role(role);
-        for name in &had {
+        let affected_users = self.users_with_role(role);
+        for name in &affected_users {
             self.user_mut(name)?.roles.retain(|name| name != role);
         }
-        let had: Vec<_> = had.iter().map(String::as_str).collect();
-        Ok(self.bump_revision_and_encode(&had, &[role]))
+        let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
+        Ok(self.bump_revision_and_encode(&affected_users, &[role]))
     }
 
     fn grant_permission(
@@ -242,22 +252,26 @@ impl AuthState {
         if !is_valid_permission_range(&permission.key, &permission.range_end) {
             return Err(EtcdError::InvalidAuthMgmt);
         }
+
         let permissions = self.role_mut(role)?;
-        let bytes = |one: &Permission| one.key.len() + one.range_end.len();
-        if permissions.iter().map(bytes).sum::<usize>() + bytes(permission)
+        let size_of_range =
+            |permission: &Permission| permission.key.len() + permission.range_end.len();
+        if permissions.iter().map(size_of_range).sum::<usize>() + size_of_range(permission)
             > MAX_ROLE_PERMISSION_BYTES
         {
             return Err(EtcdError::RequestTooLarge);
         }
-        let same = permissions
-            .iter_mut()
-            .find(|given| given.key == permission.key && given.range_end == permission.range_end);
-        if let Some(given) = same {
-            given.access = permission.access;
+
+        let existing = permissions.iter_mut().find(|granted| {
+            granted.key == permission.key && granted.range_end == permission.range_end
+        });
+        if let Some(granted) = existing {
+            granted.access = permission.access;
         } else {
             permissions.push(permission.clone());
             permissions.sort_by(|left, right| left.key.cmp(&right.key));
         }
+
         Ok(self.finish_role_change(role))
     }
 
@@ -268,11 +282,12 @@ impl AuthState {
         end: &[u8],
     ) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         let permissions = self.role_mut(role)?;
-        let before = permissions.len();
-        permissions.retain(|given| given.key != key || given.range_end != end);
-        if permissions.len() == before {
+        let count_before = permissions.len();
+        permissions.retain(|granted| granted.key != key || granted.range_end != end);
+        if permissions.len() == count_before {
             return Err(EtcdError::PermissionNotGranted);
         }
+
         Ok(self.finish_role_change(role))
     }
 
@@ -285,8 +300,8 @@ impl AuthState {
     }
 
     fn users_with_role(&self, role: &str) -> Vec<String> {
-        let users = self.users.iter();
-        users
+        self.users
+            .iter()
             .filter(|(_, user)| user.has_role(role))
             .map(|(name, _)| name.clone())
             .collect()
@@ -299,7 +314,8 @@ impl AuthState {
         self.bump_revision_and_encode(&[], &[role])
     }
 
-    /// Ends every change: raises the revision, and gathers the rows of what was changed.
+    /// Completes a change: increments the auth revision, and returns the rows of the changed users
+    /// and roles.
     fn bump_revision_and_encode(
         &mut self,
         users: &[&str],
@@ -309,6 +325,7 @@ impl AuthState {
         for name in users {
             self.rebuild_user_permissions(name);
         }
+
         let users = users.iter().map(|name| rows::encode_user_row(self, name));
         let roles = roles.iter().map(|name| rows::encode_role_row(self, name));
         IssuedTokenAndAuthRowUpdates {
@@ -325,23 +342,25 @@ impl AuthState {
             self.rights.remove(name);
             return;
         };
-        let given = || {
+
+        let permissions = || {
             user.roles
                 .iter()
                 .filter_map(|role| self.roles.get(role))
                 .flatten()
         };
-        let of = |access: fn(&Permission) -> bool| {
+        let ranges_with = |allows: fn(&Permission) -> bool| {
             KeyRangeSet::union(
-                given()
-                    .filter(|permission| access(permission))
-                    .map(|given| (given.key.as_slice(), given.range_end.as_slice())),
+                permissions()
+                    .filter(|permission| allows(permission))
+                    .map(|permission| (permission.key.as_slice(), permission.range_end.as_slice())),
             )
         };
-        let rights = UserPermittedRanges {
-            read: of(|permission| permission.access.includes_read()),
-            write: of(|permission| permission.access.includes_write()),
+
+        let ranges = UserPermittedRanges {
+            read: ranges_with(|permission| permission.access.includes_read()),
+            write: ranges_with(|permission| permission.access.includes_write()),
         };
-        self.rights.insert(name.to_owned(), rights);
+        self.rights.insert(name.to_owned(), ranges);
     }
 }

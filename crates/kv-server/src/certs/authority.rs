@@ -1,4 +1,4 @@
-//! The CA.
+//! The cluster's certificate authority: creates or loads the CA, and signs certificates.
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ use crate::auth::generate_token_prefix;
 use crate::tls;
 use netpipe_base::{Error, Result, since_epoch};
 
-/// How many days a CA is good for, and a certificate at the most.
+/// The validity of a CA in days, which is also the maximum for any certificate.
 pub(super) const CA_VALIDITY_DAYS: u32 = 3650;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How far before now a certificate begins, as the clocks of hosts differ.
+/// How far a certificate's start is backdated, because the clocks of hosts differ.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
 const CA_FILE_STEM: &str = "ca";
 
-/// Makes a certificate good from now on, for so many days; returns the last, as `2027-11-23`.
+/// Makes the certificate valid from now for `days`. Returns the last day, such as `2027-11-23`.
 pub(super) fn set_cert_validity_period(params: &mut CertificateParams, days: u32) -> String {
     let now = since_epoch();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
@@ -46,8 +46,9 @@ impl ClusterCa {
     pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let cert = directory.cert_path(CA_FILE_STEM);
         let key = directory.key_path(CA_FILE_STEM);
-        let there = [&cert, &key].map(|path| path.symlink_metadata().is_ok());
-        match there {
+
+        let files_exist = [&cert, &key].map(|path| path.symlink_metadata().is_ok());
+        match files_exist {
             [true, true] => Self::load(directory),
             [false, false] => Self::create(directory),
             [true, false] => Err(Error::conflict(format!(
@@ -65,35 +66,41 @@ impl ClusterCa {
     }
 
     fn create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
-        let failed = |cause: rcgen::Error| Error::failed("cannot create a CA").with_cause(cause);
-        // Two CAs can be told apart.
+        let creation_error =
+            |cause: rcgen::Error| Error::failed("cannot create a CA").with_cause(cause);
+
+        // The random suffix gives each CA a distinct name.
         let name = format!("netpipe CA {}", generate_token_prefix()?);
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate().map_err(creation_error)?;
         let mut params = build_ca_params(&name);
         let until = set_cert_validity_period(&mut params, CA_VALIDITY_DAYS);
-        let cert = params.self_signed(&key).map_err(failed)?;
+        let cert = params.self_signed(&key).map_err(creation_error)?;
+
         directory.write_key(CA_FILE_STEM, &key.serialize_pem())?;
         directory.write_cert(CA_FILE_STEM, &cert.pem())?;
-        let made = build_ca_summary(directory, &name, Some(until));
+
+        let summary = build_ca_summary(directory, &name, Some(until));
         let authority = Self {
             cert: cert.der().clone(),
             issuer: Issuer::new(params, key),
-            path: made.cert.display().to_string(),
+            path: summary.cert.display().to_string(),
         };
-        Ok((authority, made))
+        Ok((authority, summary))
     }
 
     fn load(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let path = directory.cert_path(CA_FILE_STEM);
         let key = directory.key_path(CA_FILE_STEM);
-        let unusable = |path: &std::path::Path, cause: anyhow::Error| {
+        let unusable_error = |path: &std::path::Path, cause: anyhow::Error| {
             Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
         };
         let cert = CertificateDer::from_pem_slice(CertDirectory::read_pem_file(&path)?.as_bytes())
-            .map_err(|cause| unusable(&path, cause.into()))?;
+            .map_err(|cause| unusable_error(&path, cause.into()))?;
         let pair = KeyPair::from_pem(&CertDirectory::read_pem_file(&key)?)
-            .map_err(|cause| unusable(&key, cause.into()))?;
-        let subject = EndEntityCert::try_from(&cert).map_err(|e| unusable(&path, e.into()))?;
+            .map_err(|cause| unusable_error(&key, cause.into()))?;
+
+        let subject =
+            EndEntityCert::try_from(&cert).map_err(|cause| unusable_error(&path, cause.into()))?;
         if subject.subject_public_key_info().as_ref() != pair.subject_public_key_info() {
             return Err(Error::failed(format!(
                 "{} is not the key of {}",
@@ -101,28 +108,33 @@ impl ClusterCa {
                 path.display()
             )));
         }
+
         let name = tls::parse_common_name(&cert).unwrap_or_default();
-        let made = build_ca_summary(directory, &name, None);
+        let summary = build_ca_summary(directory, &name, None);
         let authority = Self {
             cert,
             issuer: Issuer::new(build_ca_params(&name), pair),
-            path: made.cert.display().to_string(),
+            path: summary.cert.display().to_string(),
         };
-        Ok((authority, made))
+        Ok((authority, summary))
     }
 
     pub(super) fn sign(&self, params: &CertificateParams, key: &KeyPair) -> Result<Certificate> {
-        let failed = || Error::failed(format!("the CA {} cannot create a certificate", self.path));
-        let signed = params
+        let signing_error =
+            || Error::failed(format!("the CA {} cannot create a certificate", self.path));
+        let certificate = params
             .signed_by(key, &self.issuer)
-            .map_err(|cause| failed().with_cause(cause))?;
-        // It was signed with what this CA is said to be; a CA made elsewhere may be more.
-        self.verify_issued_cert(signed.der()).map_err(|cause| {
-            failed()
-                .with_cause(cause)
-                .with_hint("only CAs that `netpipe kv certs` created can be used here")
-        })?;
-        Ok(signed)
+            .map_err(|cause| signing_error().with_cause(cause))?;
+
+        // `issuer` was rebuilt from netpipe's CA parameters. A CA created by another tool may have
+        // other name fields, so check that the new certificate verifies.
+        self.verify_issued_cert(certificate.der())
+            .map_err(|cause| {
+                signing_error()
+                    .with_cause(cause)
+                    .with_hint("only CAs that `netpipe kv certs` created can be used here")
+            })?;
+        Ok(certificate)
     }
 
     fn verify_issued_cert(
@@ -156,7 +168,8 @@ fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>
     }
 }
 
-/// The properties of every netpipe CA, without its times. Certificates name their signer by these.
+/// Returns the parameters of a netpipe CA, without the validity period. Signed certificates take
+/// their issuer fields from these parameters.
 fn build_ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = build_distinguished_name(name);

@@ -1,5 +1,4 @@
-//! The directory of certificates: only its owner can read the keys, and files are written
-//! completely or not at all.
+//! The certificate directory. Only its owner can read the keys, and files are written atomically.
 
 use std::path::{Path, PathBuf};
 
@@ -13,10 +12,10 @@ const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 pub(super) struct CertDirectory(PathBuf);
 
 impl CertDirectory {
-    /// Opens it, and makes it (0700) if it is missing.
+    /// Opens the directory, and creates it with mode 0700 if it is missing.
     pub(super) fn open_or_create(path: &Path) -> Result<Self> {
-        let made = create_private_dir(path);
-        made.or_fail_with(|| format!("cannot create the directory {}", path.display()))?;
+        create_private_dir(path)
+            .or_fail_with(|| format!("cannot create the directory {}", path.display()))?;
         Ok(Self(path.to_owned()))
     }
 
@@ -38,7 +37,7 @@ impl CertDirectory {
         file::write_atomically(&path, pem.as_bytes(), FileMode::Public, Durability::Synced)
     }
 
-    /// Writes a key (0600) in the place of a former one.
+    /// Writes a key with mode 0600, replacing any existing key.
     pub(super) fn write_key(&self, name: &str, pem: &str) -> Result<()> {
         let path = self.key_path(name);
         file::write_atomically(&path, pem.as_bytes(), FileMode::Private, Durability::Synced)

@@ -1,7 +1,7 @@
-//! Certificates for a cluster and its clients: a CA of its own, and the certificates that it signs.
+//! Creates a cluster's CA, and the server, peer and client certificates that the CA signs.
 //!
-//! All is in one directory that only its owner can read. The CA is created once and never replaced:
-//! renewed certificates come from the same CA, so that clients need no new files.
+//! All files are in one directory that only its owner can read. The CA is created once and never
+//! replaced: renewed certificates come from that CA, so that clients need no new files.
 
 mod authority;
 mod files;
@@ -22,24 +22,23 @@ use files::CertDirectory;
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
-/// The user whom the certificate of clients names, if none is asked for: the one who may do
-/// everything.
+/// The administrator's user name, which the default client certificate carries.
 pub const ROOT_USER: &str = "root";
 
-/// The longest name of a user in a certificate (RFC 5280 appendix A: `ub-common-name`).
+/// The maximum length of a user name in a certificate (RFC 5280 appendix A: `ub-common-name`).
 const MAX_COMMON_NAME_LEN: usize = 64;
 
 #[derive(Debug, Clone)]
 pub struct CertGenerationOptions {
-    /// Where; made if it is missing.
+    /// The directory for the certificates; created if missing.
     pub directory: PathBuf,
-    /// The names and addresses by which the members are reached, beside those of the loopback.
+    /// The members' host names and IP addresses. The loopback's are always added.
     pub hosts: Vec<String>,
-    /// The users to make certificates for; none: the certificates of server and peer, and one
-    /// for the user `root`.
+    /// The users to create client certificates for. If empty, creates the server and peer
+    /// certificates, and a client certificate for `root`.
     pub users: Vec<String>,
     pub days: u32,
-    /// Whether certificates that are there are made anew.
+    /// Whether to overwrite existing certificates.
     pub force: bool,
 }
 
@@ -55,12 +54,12 @@ pub enum CertPurpose {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertSummary {
     pub purpose: CertPurpose,
-    /// Its common name; the user's, of a client's.
+    /// The certificate's common name; for a client certificate, the user name.
     pub name: String,
     pub cert: PathBuf,
     pub key: PathBuf,
     pub hosts: Vec<String>,
-    /// The last day it is good for, as `2027-11-23`; none of what was there already.
+    /// The last day of validity, such as `2027-11-23`; `None` for a CA that already existed.
     pub until: Option<String>,
 }
 
@@ -70,24 +69,27 @@ struct LeafCertSpec {
     name: String,
 }
 
-/// Makes certificates, and the CA if there is none; returns the CA and what was made.
+/// Creates the requested certificates, and the CA if there is none. Returns the CA, followed by the
+/// new certificates.
 ///
 /// # Errors
-/// A certificate is there already and `force` is not set (a conflict; nothing was made), or it
-/// is and no hosts are given, a host or a user is none, the CA in the directory is not netpipe's,
-/// or a file cannot be written.
-pub fn create_certificates(request: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
-    let hosts = build_subject_alt_names(&request.hosts)?;
-    let leaves = build_leaf_specs(&request.users)?;
-    if !(1..=authority::CA_VALIDITY_DAYS).contains(&request.days) {
-        let most = authority::CA_VALIDITY_DAYS;
+///
+/// A certificate already exists, and either `force` is not set or no hosts were passed (nothing is
+/// created); a host or user name is invalid; the CA in the directory was not created by netpipe; or
+/// a file cannot be written.
+pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
+    let hosts = build_subject_alt_names(&options.hosts)?;
+    let leaves = build_leaf_specs(&options.users)?;
+    if !(1..=authority::CA_VALIDITY_DAYS).contains(&options.days) {
+        let max_days = authority::CA_VALIDITY_DAYS;
         return Err(Error::usage(format!(
-            "a certificate is valid for 1 to {most} days, not {}",
-            request.days
+            "a certificate is valid for 1 to {max_days} days, not {}",
+            options.days
         )));
     }
-    let directory = CertDirectory::open_or_create(&request.directory)?;
-    let there = leaves
+
+    let directory = CertDirectory::open_or_create(&options.directory)?;
+    let existing_file = leaves
         .iter()
         .flat_map(|leaf| {
             [
@@ -96,26 +98,28 @@ pub fn create_certificates(request: &CertGenerationOptions) -> Result<Vec<CertSu
             ]
         })
         .find(|path| path.symlink_metadata().is_ok());
-    if let Some(path) = there {
-        check_overwrite_allowed(request, &path)?;
+    if let Some(path) = existing_file {
+        check_overwrite_allowed(options, &path)?;
     }
-    let (authority, ca) = ClusterCa::load_or_create(&directory)?;
-    let mut made = vec![ca];
+
+    let (authority, ca_summary) = ClusterCa::load_or_create(&directory)?;
+    let mut summaries = vec![ca_summary];
     for leaf in &leaves {
-        made.push(leaf.issue_and_write(&directory, &authority, &hosts, request.days)?);
+        summaries.push(leaf.issue_and_write(&directory, &authority, &hosts, options.days)?);
     }
-    Ok(made)
+    Ok(summaries)
 }
 
-/// Refuses to write over what is there, if not asked to, or if a cluster would miss it: hosts that
-/// are not told again are not in the new certificates.
-fn check_overwrite_allowed(request: &CertGenerationOptions, path: &Path) -> Result<()> {
+/// Fails unless the existing file `path` may be overwritten. That requires `force`, and for member
+/// certificates also the hosts, because hosts are not copied from the old certificates.
+fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Result<()> {
     let path = path.display();
-    if !request.force {
+    if !options.force {
         return Err(Error::conflict(format!("{path} exists"))
             .with_hint("pass --force to renew it with the same CA"));
     }
-    if request.users.is_empty() && request.hosts.is_empty() {
+
+    if options.users.is_empty() && options.hosts.is_empty() {
         return Err(Error::usage(format!(
             "{path} exists, and a new one would be only for this host"
         ))
@@ -137,17 +141,20 @@ fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
             leaf(CertPurpose::Client, "client", ROOT_USER),
         ]);
     }
+
     users
         .iter()
         .map(|user| {
-            let fits = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
-            if user.is_empty() || user.len() > MAX_COMMON_NAME_LEN || !user.chars().all(fits) {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+            if user.is_empty() || user.len() > MAX_COMMON_NAME_LEN || !user.chars().all(is_allowed)
+            {
                 return Err(Error::usage(format!(
                     "cannot create a certificate for the user `{}`",
                     escape_and_truncate(user)
                 ))
                 .with_hint("a name has at most 64 letters, digits, `.`, `_`, `-` and `@`"));
             }
+
             Ok(LeafCertSpec {
                 purpose: CertPurpose::Client,
                 file: format!("client-{user}"),
@@ -157,21 +164,24 @@ fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
         .collect()
 }
 
-/// The names and addresses of servers and peers: those asked for, and the loopback's.
-fn build_subject_alt_names(asked: &[String]) -> Result<Vec<SanType>> {
-    let mut all = Vec::new();
-    for host in asked {
+/// Returns the subject alternative names for server and peer certificates: `hosts` and the
+/// loopback's, without duplicates.
+fn build_subject_alt_names(hosts: &[String]) -> Result<Vec<SanType>> {
+    let mut names = Vec::new();
+    for host in hosts {
         let san = match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
             Err(_) => SanType::DnsName(parse_dns_name(host)?),
         };
-        all.push(san);
+        names.push(san);
     }
-    all.push(SanType::DnsName(parse_dns_name("localhost")?));
-    all.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
-    all.push(SanType::IpAddress(Ipv6Addr::LOCALHOST.into()));
+
+    names.push(SanType::DnsName(parse_dns_name("localhost")?));
+    names.push(SanType::IpAddress(Ipv4Addr::LOCALHOST.into()));
+    names.push(SanType::IpAddress(Ipv6Addr::LOCALHOST.into()));
+
     let mut unique: Vec<SanType> = Vec::new();
-    for san in all {
+    for san in names {
         if !unique.contains(&san) {
             unique.push(san);
         }
@@ -182,15 +192,16 @@ fn build_subject_alt_names(asked: &[String]) -> Result<Vec<SanType>> {
 fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
     use tokio_rustls::rustls::pki_types::DnsName;
     let name = host.strip_prefix("*.").unwrap_or(host);
-    let wrong = || {
+    let invalid_host_error = || {
         Error::usage(format!(
             "`{}` is not a host name or address",
             escape_and_truncate(host)
         ))
         .with_hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
     };
-    DnsName::try_from(name).map_err(|_| wrong())?;
-    host.try_into().map_err(|_| wrong())
+
+    DnsName::try_from(name).map_err(|_| invalid_host_error())?;
+    host.try_into().map_err(|_| invalid_host_error())
 }
 
 impl LeafCertSpec {
@@ -202,15 +213,18 @@ impl LeafCertSpec {
         days: u32,
     ) -> Result<CertSummary> {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
+
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.name);
         let until = authority::set_cert_validity_period(&mut params, days);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+
         if self.purpose != CertPurpose::Client {
-            // Both: members dial each other with the certificate that they listen with, and
-            // etcd's JSON gateway dials its own server with the server's.
+            // Member certificates need both usages: members connect to each other with the
+            // certificate that they listen with, and etcd's JSON gateway connects to its own server
+            // with the server certificate.
             params
                 .extended_key_usages
                 .insert(0, ExtendedKeyUsagePurpose::ServerAuth);
@@ -221,9 +235,11 @@ impl LeafCertSpec {
             .iter()
             .map(format_subject_alt_name)
             .collect();
+
         let cert = authority.sign(&params, &key)?;
         directory.write_key(&self.file, &key.serialize_pem())?;
         directory.write_cert(&self.file, &cert.pem())?;
+
         Ok(CertSummary {
             purpose: self.purpose,
             name: self.name.clone(),
@@ -240,9 +256,9 @@ impl LeafCertSpec {
 }
 
 fn build_distinguished_name(name: &str) -> DistinguishedName {
-    let mut all = DistinguishedName::new();
-    all.push(DnType::CommonName, name);
-    all
+    let mut distinguished_name = DistinguishedName::new();
+    distinguished_name.push(DnType::CommonName, name);
+    distinguished_name
 }
 
 fn format_subject_alt_name(san: &SanType) -> String {
@@ -253,8 +269,8 @@ fn format_subject_alt_name(san: &SanType) -> String {
     }
 }
 
-/// Makes a certificate that vouches for itself for so many days, for a member that was given none
-/// (etcd: `--auto-tls`); returns the certificate and the key. Existing files are kept.
+/// Creates a self-signed certificate that is valid for `days`, unless the files already exist
+/// (etcd: `--auto-tls`). Returns the paths of the certificate and the key.
 pub fn ensure_self_signed(
     directory: &Path,
     hosts: &[String],
@@ -267,9 +283,10 @@ pub fn ensure_self_signed(
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
-    let failed =
+
+    let creation_error =
         |cause: rcgen::Error| Error::failed("cannot create a certificate").with_cause(cause);
-    let pair = KeyPair::generate().map_err(failed)?;
+    let pair = KeyPair::generate().map_err(creation_error)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = build_distinguished_name("netpipe");
     params.subject_alt_names = self::build_subject_alt_names(hosts)?;
@@ -278,8 +295,9 @@ pub fn ensure_self_signed(
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let made = params.self_signed(&pair).map_err(failed)?;
+
+    let certificate = params.self_signed(&pair).map_err(creation_error)?;
     directory.write_key(CERT_FILE_STEM, &pair.serialize_pem())?;
-    directory.write_cert(CERT_FILE_STEM, &made.pem())?;
+    directory.write_cert(CERT_FILE_STEM, &certificate.pem())?;
     Ok((cert, key))
 }

@@ -1,4 +1,4 @@
-//! Certificates, in the eyes of openssl.
+//! Tests of certificate creation, verified with the `openssl` command.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
@@ -30,15 +30,22 @@ fn read_file(directory: &Path, file: &str) -> Vec<u8> {
     std::fs::read(directory.join(file)).unwrap()
 }
 
-/// Has openssl verify a certificate in the directory of its authority.
-fn verify_with_openssl(cert: &Path, more: &[&str]) -> (bool, String) {
+/// Runs `openssl verify` on `cert`, against the `ca.crt` in its directory.
+fn verify_with_openssl(cert: &Path, extra_args: &[&str]) -> (bool, String) {
     let ca = cert.with_file_name("ca.crt");
     let ca = ca.to_str().unwrap();
     let cert = cert.to_str().unwrap();
-    run_openssl(&[&["verify", "-x509_strict", "-CAfile", ca], more, &[cert]].concat())
+    run_openssl(
+        &[
+            &["verify", "-x509_strict", "-CAfile", ca],
+            extra_args,
+            &[cert],
+        ]
+        .concat(),
+    )
 }
 
-/// The purposes that a certificate must have.
+/// Returns the sets of `openssl verify` arguments that a certificate of this purpose must pass.
 fn verify_args_for_purpose(purpose: CertPurpose) -> &'static [&'static [&'static str]] {
     match purpose {
         CertPurpose::Ca => &[&["-check_ss_sig"]],
@@ -63,27 +70,40 @@ fn verify_args_for_purpose(purpose: CertPurpose) -> &'static [&'static [&'static
 #[ignore = "needs openssl; scripts/test runs it"]
 fn openssl_agrees() {
     let root = tempfile::tempdir().unwrap();
-    let made = create_certificates(&sample_cert_options(root.path())).unwrap();
-    assert_eq!(made.len(), 4);
-    for one in &made {
-        for more in verify_args_for_purpose(one.purpose) {
-            let (good, text) = verify_with_openssl(&one.cert, more);
-            assert!(good, "{more:?}: {text}");
+    let summaries = create_certificates(&sample_cert_options(root.path())).unwrap();
+    assert_eq!(summaries.len(), 4);
+
+    for summary in &summaries {
+        for extra_args in verify_args_for_purpose(summary.purpose) {
+            let (success, text) = verify_with_openssl(&summary.cert, extra_args);
+            assert!(success, "{extra_args:?}: {text}");
         }
-        let (good, key) =
-            run_openssl(&["pkey", "-noout", "-check", "-in", one.key.to_str().unwrap()]);
-        assert!(good, "{key}");
-        let (_, text) =
-            run_openssl(&["x509", "-noout", "-text", "-in", one.cert.to_str().unwrap()]);
-        // OpenSSL before 3.2 prints blanks around the sign.
+        let (success, key) = run_openssl(&[
+            "pkey",
+            "-noout",
+            "-check",
+            "-in",
+            summary.key.to_str().unwrap(),
+        ]);
+        assert!(success, "{key}");
+
+        let (_, text) = run_openssl(&[
+            "x509",
+            "-noout",
+            "-text",
+            "-in",
+            summary.cert.to_str().unwrap(),
+        ]);
+        // OpenSSL before 3.2 prints spaces around `=`.
         let text = text.replace(" = ", "=");
-        assert!(text.contains(&format!("CN={}", one.name)), "{text}");
+        assert!(text.contains(&format!("CN={}", summary.name)), "{text}");
         assert_eq!(
             text.contains("CA:TRUE"),
-            one.purpose == CertPurpose::Ca,
+            summary.purpose == CertPurpose::Ca,
             "{text}"
         );
     }
+
     let client = root.path().join("client.crt");
     assert!(!verify_with_openssl(&client, &["-purpose", "sslserver"]).0);
     let server = root.path().join("server.crt");
@@ -95,8 +115,8 @@ fn the_keys_are_for_their_owner() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("new/certs");
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    for one in create_certificates(&sample_cert_options(&directory)).unwrap() {
-        assert_eq!((mode(&one.key), mode(&one.cert)), (0o600, 0o644));
+    for summary in create_certificates(&sample_cert_options(&directory)).unwrap() {
+        assert_eq!((mode(&summary.key), mode(&summary.cert)), (0o600, 0o644));
     }
     assert_eq!(mode(&directory), 0o700);
 }
@@ -106,7 +126,8 @@ fn the_keys_are_for_their_owner() {
 fn they_are_good_for_so_many_days() {
     let root = tempfile::tempdir().unwrap();
     create_certificates(&sample_cert_options(root.path())).unwrap();
-    let ends = |cert: &Path, days: u32| {
+
+    let expires_within = |cert: &Path, days: u32| {
         let seconds = (days * 24 * 60 * 60).to_string();
         !run_openssl(&[
             "x509",
@@ -118,10 +139,11 @@ fn they_are_good_for_so_many_days() {
         ])
         .0
     };
+
     let ca = root.path().join("ca.crt");
     let server = root.path().join("server.crt");
-    assert!(!ends(&server, 29) && ends(&server, 31));
-    assert!(!ends(&ca, 3649) && ends(&ca, 3651));
+    assert!(!expires_within(&server, 29) && expires_within(&server, 31));
+    assert!(!expires_within(&ca, 3649) && expires_within(&ca, 3651));
 }
 
 #[test]
@@ -133,14 +155,17 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let files = ["ca.crt", "ca.key", "server.crt", "server.key", "client.crt"];
     let read = || files.map(|file| read_file(directory, file));
     let before = read();
-    let refused = create_certificates(&sample_cert_options(directory)).unwrap_err();
-    assert_eq!(refused.exit_code(), 3);
-    assert!(refused.to_string().contains("server.crt"), "{refused}");
+
+    let error = create_certificates(&sample_cert_options(directory)).unwrap_err();
+    assert_eq!(error.exit_code(), 3);
+    assert!(error.to_string().contains("server.crt"), "{error}");
     assert!(read() == before);
-    // A key alone is not overwritten either.
+
+    // A key whose certificate is missing is not overwritten either.
     std::fs::remove_file(directory.join("server.crt")).unwrap();
-    let refused = create_certificates(&sample_cert_options(directory)).unwrap_err();
-    assert!(refused.to_string().contains("server.key"), "{refused}");
+    let error = create_certificates(&sample_cert_options(directory)).unwrap_err();
+    assert!(error.to_string().contains("server.key"), "{error}");
+
     let forced = CertGenerationOptions {
         force: true,
         ..sample_cert_options(directory)
@@ -150,19 +175,21 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
         ..forced.clone()
     };
     assert_eq!(create_certificates(&no_hosts).unwrap_err().exit_code(), 2);
+
     create_certificates(&forced).unwrap();
     let after = read();
     assert!(after[..2] == before[..2]);
     assert!((2..5).all(|file| after[file] != before[file]));
+
     let ca = directory.join("ca.crt");
-    let (good, text) = run_openssl(&[
+    let (success, text) = run_openssl(&[
         "verify",
         "-x509_strict",
         "-CAfile",
         ca.to_str().unwrap(),
         directory.join("server.crt").to_str().unwrap(),
     ]);
-    assert!(good, "{text}");
+    assert!(success, "{text}");
 }
 
 #[test]
@@ -173,16 +200,23 @@ fn users_get_certificates_of_their_own() {
         users: users.iter().map(|user| (*user).to_owned()).collect(),
         ..sample_cert_options(root.path())
     };
-    let made = create_certificates(&users(&["alice", "bob@example.net"])).unwrap();
-    let names: Vec<_> = made.iter().map(|one| one.name.as_str()).collect();
+
+    let summaries = create_certificates(&users(&["alice", "bob@example.net"])).unwrap();
+    let names: Vec<_> = summaries
+        .iter()
+        .map(|summary| summary.name.as_str())
+        .collect();
     assert_eq!(names[1..], ["alice", "bob@example.net"]);
     assert!(root.path().join("client-alice.crt").exists());
+
     let long = "x".repeat(65);
-    for bad in ["", "a/b", "..//x", "a b", "ä", &long] {
+    for invalid_name in ["", "a/b", "..//x", "a b", "ä", &long] {
         assert_eq!(
-            create_certificates(&users(&[bad])).unwrap_err().exit_code(),
+            create_certificates(&users(&[invalid_name]))
+                .unwrap_err()
+                .exit_code(),
             2,
-            "{bad}"
+            "{invalid_name}"
         );
     }
 }
@@ -192,25 +226,27 @@ fn what_makes_no_sense_makes_nothing() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path().join("certs");
     for host in ["", "10.0.0.1:2379", "https://a", "a b", "*", "10.0.0.0/24"] {
-        let mut wrong = sample_cert_options(&directory);
-        wrong.hosts.push(host.to_owned());
+        let mut options = sample_cert_options(&directory);
+        options.hosts.push(host.to_owned());
         assert_eq!(
-            create_certificates(&wrong).unwrap_err().exit_code(),
+            create_certificates(&options).unwrap_err().exit_code(),
             2,
             "{host}"
         );
     }
+
     for days in [0, 3651] {
-        let wrong = CertGenerationOptions {
+        let options = CertGenerationOptions {
             days,
             ..sample_cert_options(&directory)
         };
         assert_eq!(
-            create_certificates(&wrong).unwrap_err().exit_code(),
+            create_certificates(&options).unwrap_err().exit_code(),
             2,
             "{days}"
         );
     }
+
     assert!(!directory.exists());
 }
 
@@ -218,35 +254,40 @@ fn what_makes_no_sense_makes_nothing() {
 #[ignore = "needs openssl; scripts/test runs it"]
 fn only_a_whole_ca_of_netpipe_is_used() {
     let root = tempfile::tempdir().unwrap();
-    let other = tempfile::tempdir().unwrap();
+    let other_root = tempfile::tempdir().unwrap();
     let directory = root.path();
     create_certificates(&sample_cert_options(directory)).unwrap();
-    create_certificates(&sample_cert_options(other.path())).unwrap();
+    create_certificates(&sample_cert_options(other_root.path())).unwrap();
     let forced = CertGenerationOptions {
         force: true,
         ..sample_cert_options(directory)
     };
     let before = read_file(directory, "server.crt");
-    let refused = |why: &str| {
+
+    let assert_rejected = |reason: &str| {
         let error = create_certificates(&forced).unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(reason), "{error}");
         assert!(read_file(directory, "server.crt") == before);
     };
-    // The key of another.
-    std::fs::copy(other.path().join("ca.key"), directory.join("ca.key")).unwrap();
-    refused("is not the key of");
+
+    // Replace the CA's key with the key of another CA.
+    std::fs::copy(other_root.path().join("ca.key"), directory.join("ca.key")).unwrap();
+    assert_rejected("is not the key of");
     std::fs::remove_file(directory.join("ca.key")).unwrap();
-    refused("but not its key");
-    // One with a longer name, which netpipe would not write in the same way.
+    assert_rejected("but not its key");
+
+    // A CA from openssl whose name has an organisation field, which netpipe cannot reproduce as the
+    // issuer.
     let key = directory.join("ca.key");
     let cert = directory.join("ca.crt");
-    let how = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Example/CN=CA";
-    let mut arguments: Vec<_> = how.split(' ').collect();
+    let command =
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Example/CN=CA";
+    let mut arguments: Vec<_> = command.split(' ').collect();
     arguments.extend(["-days", "9", "-keyout", key.to_str().unwrap()]);
     arguments.extend(["-out", cert.to_str().unwrap()]);
-    let (made, text) = run_openssl(&arguments);
-    assert!(made, "{text}");
-    refused("cannot create a certificate");
+    let (success, text) = run_openssl(&arguments);
+    assert!(success, "{text}");
+    assert_rejected("cannot create a certificate");
 }
 
 #[test]
@@ -255,8 +296,9 @@ fn a_certificate_of_its_own_is_kept() {
     let root = tempfile::tempdir().unwrap();
     let hosts = ["10.0.0.1".to_owned()];
     let (cert, key) = ensure_self_signed(root.path(), &hosts, 365).unwrap();
-    let first = std::fs::read(&cert).unwrap();
-    let (good, text) = run_openssl(&[
+    let original = std::fs::read(&cert).unwrap();
+
+    let (success, text) = run_openssl(&[
         "verify",
         "-CAfile",
         cert.to_str().unwrap(),
@@ -264,10 +306,11 @@ fn a_certificate_of_its_own_is_kept() {
         "10.0.0.1",
         cert.to_str().unwrap(),
     ]);
-    assert!(good, "{text}");
+    assert!(success, "{text}");
+
     assert_eq!(
         ensure_self_signed(root.path(), &hosts, 365).unwrap(),
         (cert.clone(), key)
     );
-    assert!(std::fs::read(cert).unwrap() == first);
+    assert!(std::fs::read(cert).unwrap() == original);
 }

@@ -1,5 +1,5 @@
-//! The first members of a cluster where nobody names them: they find each other by the keys of another
-//! store (etcd 3.6: `v3discovery`), or are in the DNS.
+//! Discovers a new cluster's members when `--initial-cluster` does not list them: through keys in
+//! another store (etcd 3.6: `v3discovery`), or through DNS SRV records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,48 +21,55 @@ use xxhash_rust::xxh3::xxh3_64;
 
 type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
 
-/// The key below which a cluster's members are, by its token.
+/// Returns the key prefix under which the members of the cluster `token` register.
 pub fn cluster_key_prefix(token: &str) -> String {
     format!("/_etcd/registry/{token}")
 }
 
-/// The key that says how many members begin a cluster.
+/// Returns the key that holds the number of founding members of the cluster `token`.
 pub fn cluster_size_key(token: &str) -> String {
     format!("{}/_config/size", cluster_key_prefix(token))
 }
 
-/// The pause after which the others are looked for again when the store was away.
+/// The delay before retrying when the discovery store is unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After how long without a word another member of the store is asked: one without a leader says nothing.
+/// How long a watch may be silent before it is reopened. A store member without a leader sends
+/// nothing, so another member should get a turn.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RawFlagValueParser<'_> {
-    /// The first members, if they are to be found; none once this one has begun.
+    /// Registers this member and returns the founding members. Returns `None` if discovery is not
+    /// configured, or this member has already been bootstrapped.
     pub(super) fn register_and_discover_members(
         &self,
         name: &str,
-        own: &[MemberUrl],
-        data: &Path,
+        own_urls: &[MemberUrl],
+        data_dir: &Path,
     ) -> Result<Option<PeerUrlsByName>> {
         let domain = self.value_or_default("discovery-srv");
-        let at = self.parse_discovery_flags()?;
-        if domain.is_empty() && at.is_none() || MemberBootstrapRecord::read(data)?.is_some() {
+        let discovery_store = self.parse_discovery_flags()?;
+        if domain.is_empty() && discovery_store.is_none()
+            || MemberBootstrapRecord::read(data_dir)?.is_some()
+        {
             return Ok(None);
         }
-        if own.iter().any(|url| url.port == 0) {
+
+        if own_urls.iter().any(|url| url.port == 0) {
             return Err(Error::usage("the other members must know this one's port")
                 .with_hint("pass --advertise-peer"));
         }
-        match at {
-            Some((access, token)) => ClusterDiscoveryClient::new(access, &token)?
-                .register_and_wait_for_members(name, own)
+
+        match discovery_store {
+            Some((client_config, token)) => ClusterDiscoveryClient::new(client_config, &token)?
+                .register_and_wait_for_members(name, own_urls)
                 .map(Some),
-            None => self.lookup_members_by_srv(domain, name, own).map(Some),
+            None => self.lookup_members_by_srv(domain, name, own_urls).map(Some),
         }
     }
 
-    /// Where the keys are, and the token.
+    /// Returns the client configuration for the discovery store and the token, or `None` if neither
+    /// is set.
     fn parse_discovery_flags(&self) -> Result<Option<(KvClientConfig, String)>> {
         let (urls, token) = match self.value_or_default("discovery") {
             "" => (
@@ -74,51 +81,57 @@ impl RawFlagValueParser<'_> {
         if urls.is_empty() && token.is_empty() {
             return Ok(None);
         }
-        let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if token.is_empty() || token.len() > 64 || !token.chars().all(fits) {
+
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+        if token.is_empty() || token.len() > 64 || !token.chars().all(is_allowed) {
             return Err(Error::usage("--discovery has no token")
                 .with_hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
-        let mut access = KvClientConfig::parse_endpoints(urls)?;
-        access.tls.ca = self.parse_path("discovery-cacert");
-        access.tls.cert = self.parse_path("discovery-cert");
-        access.tls.key = self.parse_path("discovery-key");
+
+        let mut client_config = KvClientConfig::parse_endpoints(urls)?;
+        client_config.tls.ca = self.parse_path("discovery-cacert");
+        client_config.tls.cert = self.parse_path("discovery-cert");
+        client_config.tls.key = self.parse_path("discovery-key");
         if !self.value_or_default("discovery-user").is_empty() {
-            access.user = Some(UserCredentials {
+            client_config.user = Some(UserCredentials {
                 name: self.value_or_default("discovery-user").into(),
                 password: self.value_or_default("discovery-password").into(),
             });
         }
-        Ok(Some((access, token.into())))
+
+        Ok(Some((client_config, token.into())))
     }
 
     fn lookup_members_by_srv(
         &self,
         domain: &str,
         name: &str,
-        own: &[MemberUrl],
+        own_urls: &[MemberUrl],
     ) -> Result<PeerUrlsByName> {
         let mut cluster = PeerUrlsByName::new();
-        for found in srv::lookup_service_urls(
+        for srv_url in srv::lookup_service_urls(
             srv::PEER_SERVICE_NAME,
             self.value_or_default("discovery-srv-name"),
             domain,
         )? {
-            let url: MemberUrl = found.parse()?;
-            // There may be records of the same members with TLS and without.
-            if own.iter().all(|own| own.tls != url.tls) {
+            let url: MemberUrl = srv_url.parse()?;
+            // DNS may list each member twice, with and without TLS. Keep only the scheme that this
+            // member uses.
+            if own_urls.iter().all(|own_urls| own_urls.tls != url.tls) {
                 continue;
             }
-            let name = if own.contains(&url) {
+            let name = if own_urls.contains(&url) {
                 name.to_owned()
             } else {
                 url.authority()
             };
             cluster.entry(name).or_default().push(url);
         }
+
         if cluster.contains_key(name) {
             return Ok(cluster);
         }
+
         let urls: Vec<_> = cluster
             .values()
             .flatten()
@@ -132,7 +145,7 @@ impl RawFlagValueParser<'_> {
     }
 }
 
-/// The keys of one cluster.
+/// A client for one cluster's keys in the discovery store.
 struct ClusterDiscoveryClient {
     access: KvClientConfig,
     kv: EtcdKv,
@@ -157,67 +170,78 @@ impl ClusterDiscoveryClient {
         })
     }
 
-    /// Notes this member, and waits until there are enough.
+    /// Registers this member in the discovery store, and waits until all founding members have
+    /// registered.
     #[allow(clippy::print_stderr)]
     fn register_and_wait_for_members(
         &self,
         name: &str,
-        own: &[MemberUrl],
+        own_urls: &[MemberUrl],
     ) -> Result<PeerUrlsByName> {
         let size = self.read_cluster_size()?;
-        let urls = own.iter().map(|url| format!("{name}={url}"));
-        let told = urls.collect::<Vec<_>>().join(",");
-        let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
-        let key = format!("{prefix}{:x}", xxh3_64(told.as_bytes()));
-        let all = RangeRequest::for_prefix(prefix.clone());
-        let there = self.kv.range(&all)?.kvs;
-        let has_name = format!("{name}=");
-        let is_other = |kv: &KeyValue| kv.key != key.as_bytes();
-        if there
+        let registration = own_urls
             .iter()
-            .any(|kv| is_other(kv) && kv.value.starts_with(has_name.as_bytes()))
+            .map(|url| format!("{name}={url}"))
+            .collect::<Vec<_>>()
+            .join(",");
+        let prefix = format!("{}/members/", cluster_key_prefix(&self.token));
+        let key = format!("{prefix}{:x}", xxh3_64(registration.as_bytes()));
+
+        let list_members = RangeRequest::for_prefix(prefix.clone());
+        let registered = self.kv.range(&list_members)?.kvs;
+        let name_prefix = format!("{name}=");
+        let is_other_member = |kv: &KeyValue| kv.key != key.as_bytes();
+        if registered
+            .iter()
+            .any(|kv| is_other_member(kv) && kv.value.starts_with(name_prefix.as_bytes()))
         {
             let text = format!("another member of the new cluster is called {name}");
             return Err(Error::conflict(text).with_hint("pass another --name to this member"));
         }
-        if there.iter().all(is_other) {
-            self.kv.put(key.as_bytes(), told.as_bytes())?;
+        if registered.iter().all(is_other_member) {
+            self.kv.put(key.as_bytes(), registration.as_bytes())?;
         }
-        let all = all.sorted_by(SortTarget::Create, SortOrder::Ascend);
+
+        let list_members = list_members.sorted_by(SortTarget::Create, SortOrder::Ascend);
         loop {
-            let found = match self.kv.range(&all).map_err(Error::from) {
+            let response = match self.kv.range(&list_members).map_err(Error::from) {
                 Err(error) if error.kind() == ErrorKind::Unreachable => {
                     eprintln!("{error}");
                     std::thread::sleep(RETRY_INTERVAL);
                     continue;
                 }
-                found => found?,
+                response => response?,
             };
-            let place = found.kvs.iter().position(|kv| kv.key == key.as_bytes());
-            if place.is_none_or(|place| place >= size) {
+
+            // The first `size` members to register found the cluster.
+            let position = response.kvs.iter().position(|kv| kv.key == key.as_bytes());
+            if position.is_none_or(|position| position >= size) {
                 return Err(
                     Error::conflict(format!("the cluster has its {size} members already"))
                         .with_hint("add this one with `netpipe kv member add` there"),
                 );
             }
-            if found.kvs.len() >= size {
-                let told = found.kvs.iter().take(size);
-                return parse_registered_member_urls(told.map(|kv| kv.value.as_slice()));
+            if response.kvs.len() >= size {
+                let registration = response.kvs.iter().take(size);
+                return parse_registered_member_urls(registration.map(|kv| kv.value.as_slice()));
             }
+
             eprintln!(
                 "{} of {size} members are there; waiting for the others",
-                found.kvs.len()
+                response.kvs.len()
             );
-            self.wait_for_registration(&prefix, found.revision)?;
+            self.wait_for_registration(&prefix, response.revision)?;
         }
     }
 
-    /// Returns when another member has come since a revision, or may have.
+    /// Waits until a member registers after `revision`. May also return after a timeout or a
+    /// connection error.
     fn wait_for_registration(&self, prefix: &str, revision: i64) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .build();
-        let runtime = runtime.or_fail_with(|| "cannot start a runtime".into())?;
+            .build()
+            .or_fail_with(|| "cannot start a runtime".into())?;
+
         runtime.block_on(async {
             let connection = self.access.connect().await;
             let changed = match &connection {
@@ -247,28 +271,30 @@ async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revisi
     let create = pb::WatchRequest {
         request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
     };
-    let (_open, requests) = new_channel_with_first_request(create);
-    let Ok(answers) = connection.watch().watch(requests).await else {
+    let (_sender, requests) = new_channel_with_first_request(create);
+
+    let Ok(responses) = connection.watch().watch(requests).await else {
         return false;
     };
-    let mut answers = answers.into_inner();
-    while let Some(Ok(answer)) = answers.next().await {
-        if !answer.events.is_empty() {
+
+    let mut responses = responses.into_inner();
+    while let Some(Ok(response)) = responses.next().await {
+        if !response.events.is_empty() {
             return true;
         }
-        if answer.canceled {
+        if response.canceled {
             break;
         }
     }
     false
 }
 
-/// Reads what each member has told of itself: `NAME=URL[,NAME=URL]…`.
+/// Parses the members' registrations, each of the form `NAME=URL[,NAME=URL]…`.
 fn parse_registered_member_urls<'a>(
-    told: impl Iterator<Item = &'a [u8]>,
+    registrations: impl Iterator<Item = &'a [u8]>,
 ) -> Result<PeerUrlsByName> {
     let mut cluster = PeerUrlsByName::new();
-    for text in told {
+    for text in registrations {
         let text =
             std::str::from_utf8(text).or_fail_with(|| "a member sent an invalid answer".into())?;
         for part in text.split(',') {

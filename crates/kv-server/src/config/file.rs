@@ -1,5 +1,5 @@
-//! etcd's configuration file (`server/embed/config.go`): YAML, whose keys are the flags, but for
-//! those of TLS, which are in two groups.
+//! Parses etcd's YAML configuration file (`server/embed/config.go`). Its keys are flag names,
+//! except that the TLS settings are in two nested sections.
 
 use saphyr_parser::{Event, Parser};
 
@@ -9,7 +9,7 @@ use netpipe_store::server_flags::{self, FlagValueKind};
 
 pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
 
-/// The keys of durations, which etcd's file has in nanoseconds.
+/// The keys whose values are durations. In etcd's file, a bare number means nanoseconds.
 const DURATION_KEYS: [&str; 7] = [
     "grpc-keepalive-min-time",
     "grpc-keepalive-interval",
@@ -21,27 +21,28 @@ const DURATION_KEYS: [&str; 7] = [
 ];
 
 pub fn parse_etcd_yaml_to_flags(text: &str) -> Result<RawFlags> {
-    // A byte-order mark is no part of the document.
+    // Skip a byte-order mark, which is not part of the YAML document.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = ConfigFileParser::default();
+
+    let mut parser = ConfigFileParser::default();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|cause| {
             Error::usage("the configuration file is not YAML").with_cause(cause)
         })?;
-        reader
+        parser
             .handle_yaml_event(&event)
             .map_err(|error| error.with_prefix(&format!("line {}", span.start.line())))?;
     }
-    Ok(reader.given)
+    Ok(parser.given)
 }
 
 #[derive(Default)]
 struct ConfigFileParser {
     given: RawFlags,
-    /// The groups that are open: the empty one is the file's own.
+    /// The names of the open YAML mappings; the top level has the empty name.
     groups: Vec<String>,
     key: Option<String>,
-    /// The parts of a list that is open.
+    /// The items so far of the YAML sequence being parsed; `None` outside a sequence.
     list: Option<Vec<String>>,
 }
 
@@ -49,14 +50,14 @@ impl ConfigFileParser {
     fn handle_yaml_event(&mut self, event: &Event<'_>) -> Result<()> {
         match event {
             Event::MappingStart(..) => {
-                let group = self.key.take().unwrap_or_default();
+                let section = self.key.take().unwrap_or_default();
                 if self.groups.len() > 1 || self.list.is_some() {
                     return Err(Error::usage(format!(
                         "`{}` has no sections",
-                        escape_and_truncate(&group)
+                        escape_and_truncate(&section)
                     )));
                 }
-                self.groups.push(group);
+                self.groups.push(section);
             }
             Event::MappingEnd => drop(self.groups.pop()),
             Event::SequenceStart(..) => self.list = Some(Vec::new()),
@@ -77,8 +78,8 @@ impl ConfigFileParser {
 
     fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
-        let group = self.groups.last().map_or("", String::as_str);
-        let name = match (group, key.as_str()) {
+        let section = self.groups.last().map_or("", String::as_str);
+        let name = match (section, key.as_str()) {
             ("client-transport-security", "allowed-hostname") => {
                 "client-cert-allowed-hostname".into()
             }
@@ -87,16 +88,17 @@ impl ConfigFileParser {
             }
             ("peer-transport-security", _) => format!("peer-{key}"),
             ("" | "client-transport-security", _) => key.clone(),
-            _ => return Err(unknown_key_error(group)),
+            _ => return Err(unknown_key_error(section)),
         };
         let flag =
             server_flags::find_flag_definition(&name).ok_or_else(|| unknown_key_error(&key))?;
+
         let value = match value {
             "~" | "null" => "",
             value if DURATION_KEYS.contains(&flag.name) && value.parse::<u64>().is_ok() => {
                 &format!("{value}ns")
             }
-            // YAML's other words, as etcd's reader takes them.
+            // etcd's parser also accepts these YAML 1.1 spellings of booleans.
             "yes" | "Yes" | "YES" | "on" | "On" | "ON" if flag.kind == FlagValueKind::Switch => {
                 "true"
             }
@@ -105,6 +107,7 @@ impl ConfigFileParser {
             }
             value => value,
         };
+
         self.given.insert(flag.name, value.to_owned());
         Ok(())
     }
@@ -123,13 +126,14 @@ mod tests {
 
     #[test]
     fn a_file_says_what_flags_say() {
-        let given = parse_etcd_yaml_to_flags(
+        let flags = parse_etcd_yaml_to_flags(
             "# a comment\nname: 'a'\nsnapshot-count: 5000\nlisten-client-urls: http://127.0.0.1:1\n\
              corrupt-check-time: 1000000000\ncipher-suites: [x, y]\nwal-dir:\n\
              client-transport-security:\n  cert-file: c.pem\n  client-cert-auth: yes\n\
              peer-transport-security:\n  cert-file: p.pem\n  allowed-cn: [one, two]\nlog-level: debug\n",
         )
         .unwrap();
+
         for (name, value) in [
             ("name", "a"),
             ("snapshot-count", "5000"),
@@ -142,8 +146,9 @@ mod tests {
             ("peer-cert-allowed-cn", "one,two"),
             ("log-level", "debug"),
         ] {
-            assert_eq!(given.get(name).map(String::as_str), Some(value), "{name}");
+            assert_eq!(flags.get(name).map(String::as_str), Some(value), "{name}");
         }
+
         for text in [
             "nme: a",
             "name: {a: {b: c}}",

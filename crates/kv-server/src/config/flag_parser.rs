@@ -1,4 +1,4 @@
-//! The given flags, converted to their values.
+//! Parses raw flag values into typed settings.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,15 +13,17 @@ use crate::tls::TlsVersionsAndCiphers;
 use netpipe_base::{Error, Result, duration, escape_and_truncate};
 use netpipe_store::server_flags;
 
-/// The values, with etcd's where none was given.
+/// Parses flag values, using the flag's default where no value was set.
 pub(super) struct RawFlagValueParser<'a> {
     pub(super) given: &'a RawFlags,
 }
 
 impl RawFlagValueParser<'_> {
     fn explicit_value(&self, name: &str) -> Option<&str> {
-        let value = self.given.get(name).map(String::as_str);
-        value.filter(|value| !value.is_empty())
+        self.given
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
     pub(super) fn value_or_default(&self, name: &str) -> &str {
@@ -29,22 +31,23 @@ impl RawFlagValueParser<'_> {
         self.explicit_value(name).unwrap_or_else(default)
     }
 
-    fn invalid_value_error(name: &str, value: &str, why: &str) -> Error {
-        let shown_as = server_flags::find_flag_definition(name)
+    fn invalid_value_error(name: &str, value: &str, reason: &str) -> Error {
+        let display_name = server_flags::find_flag_definition(name)
             .map_or_else(|| name.to_owned(), |flag| flag.display_name().to_owned());
         Error::usage(format!(
-            "--{shown_as}: `{}` {why}",
+            "--{display_name}: `{}` {reason}",
             escape_and_truncate(value)
         ))
     }
 
     pub(super) fn parse_number<T: FromStr>(&self, name: &str) -> Result<T> {
         let value = self.value_or_default(name);
-        let number = value.parse();
-        number.map_err(|_| Self::invalid_value_error(name, value, "is not a valid number"))
+        value
+            .parse()
+            .map_err(|_| Self::invalid_value_error(name, value, "is not a valid number"))
     }
 
-    /// etcd takes a negative quota for none at all.
+    /// Parses `--quota-backend-bytes`. As in etcd, a negative value means unlimited.
     pub(super) fn parse_quota(&self) -> Result<u64> {
         let bytes: i64 = self.parse_number("quota-backend-bytes")?;
         Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
@@ -59,7 +62,7 @@ impl RawFlagValueParser<'_> {
 
     pub(super) fn parse_bool(&self, name: &str) -> Result<bool> {
         match self.value_or_default(name) {
-            // As Go's strconv.ParseBool.
+            // The spellings that Go's `strconv.ParseBool` accepts.
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
             value => Err(Self::invalid_value_error(
@@ -78,19 +81,21 @@ impl RawFlagValueParser<'_> {
         url::parse_tcp_and_unix_urls(self.value_or_default(name), tls)
     }
 
-    /// The URLs that clients are told; a socket is one only if there is nothing for other hosts.
+    /// Returns the URLs to advertise to clients. By default these are the listen URLs, with Unix
+    /// sockets included only if there is no TCP URL.
     pub(super) fn advertised_client_urls(
         &self,
-        listens: &[MemberUrl],
+        listen_urls: &[MemberUrl],
         tls: &MemberTlsConfig,
     ) -> Result<Vec<MemberUrl>> {
         if let Some(urls) = self.explicit_value("advertise-client-urls") {
             return url::parse_tcp_and_unix_urls(urls, tls.is_enabled());
         }
-        let mut urls = listens.to_vec();
+
+        let mut urls = listen_urls.to_vec();
         urls.retain(|url| url.socket_path().is_none());
         Ok(if urls.is_empty() {
-            listens.to_vec()
+            listen_urls.to_vec()
         } else {
             urls
         })
@@ -101,14 +106,15 @@ impl RawFlagValueParser<'_> {
     }
 
     pub(super) fn parse_list(&self, name: &str) -> Vec<String> {
-        let words = self.value_or_default(name).split(',').map(str::trim);
-        words
-            .filter(|word| !word.is_empty())
+        self.value_or_default(name)
+            .split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
             .map(Into::into)
             .collect()
     }
 
-    /// For how many days a certificate is good that a member makes itself.
+    /// Returns the validity of a self-signed certificate, in days.
     pub(super) fn self_signed_validity_days(&self) -> Result<u32> {
         let name = "self-signed-cert-validity";
         match self.parse_number(name)? {
@@ -124,76 +130,85 @@ impl RawFlagValueParser<'_> {
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
         let level = self.explicit_value("log-level").unwrap_or("warn");
         let levels = ["debug", "info", "warn", "error"];
-        let known = levels.into_iter().find(|known| *known == level);
-        // Nothing that is traced is as bad as those.
-        let worse = ["dpanic", "panic", "fatal"].contains(&level);
-        let level = known.or(worse.then_some("off"));
-        let wrong = || {
+        let tracing_level = levels
+            .into_iter()
+            .find(|tracing_level| *tracing_level == level);
+        // `tracing` has no level above `error`, so etcd's higher levels turn logging off.
+        let above_error = ["dpanic", "panic", "fatal"].contains(&level);
+        let level = tracing_level.or(above_error.then_some("off"));
+
+        let invalid_level_error = || {
             Self::invalid_value_error(
                 "log-level",
                 self.value_or_default("log-level"),
                 "is not a log level",
             )
         };
-        level.ok_or_else(wrong).map(Some)
+        level.ok_or_else(invalid_level_error).map(Some)
     }
 
-    /// How often an idle watch is told how far it is: etcd takes 0 for its default, and nothing
-    /// for less than a tenth of a second (`v3rpc.NewWatchServer`).
+    /// Returns the interval of progress notifications on an idle watch. As in etcd, 0 means 10
+    /// minutes, and the minimum is 100 ms (`v3rpc.NewWatchServer`).
     pub(super) fn watch_progress_interval(&self) -> Result<Duration> {
-        let every = self.parse_duration("watch-progress-notify-interval")?;
-        Ok(match every {
+        let interval = self.parse_duration("watch-progress-notify-interval")?;
+        Ok(match interval {
             Duration::ZERO => Duration::from_secs(600),
-            every => every.max(Duration::from_millis(100)),
+            interval => interval.max(Duration::from_millis(100)),
         })
     }
 
     pub(super) fn parse_tls_policy(&self) -> Result<TlsVersionsAndCiphers> {
-        let least = self.value_or_default("tls-min-version");
-        let most = self.value_or_default("tls-max-version");
-        TlsVersionsAndCiphers::new(least, most, &self.parse_list("cipher-suites"))
+        let min_version = self.value_or_default("tls-min-version");
+        let max_version = self.value_or_default("tls-max-version");
+        TlsVersionsAndCiphers::new(min_version, max_version, &self.parse_list("cipher-suites"))
     }
 
-    /// etcd accepts requests from every web page. netpipe does so only with a flag: otherwise any
-    /// page in a browser on this host could use the store.
-    pub(super) fn cors_origins(&self, style: &FlagDefaultsProfile) -> Vec<String> {
-        match (self.explicit_value("cors"), style) {
+    /// Returns the allowed CORS origins. etcd allows all by default; netpipe allows none, because
+    /// otherwise any page in a browser on this host could use the store.
+    pub(super) fn cors_origins(&self, profile: &FlagDefaultsProfile) -> Vec<String> {
+        match (self.explicit_value("cors"), profile) {
             (None, FlagDefaultsProfile::Own { .. }) => Vec::new(),
             _ => self.parse_list("cors"),
         }
     }
 
-    pub(super) fn parse_tls_config(&self, side: &str, own_days: u32) -> Result<MemberTlsConfig> {
-        let file = |name: &str| self.parse_path(&format!("{side}{name}"));
-        let (hosts, crl) = match side {
+    pub(super) fn parse_tls_config(
+        &self,
+        flag_prefix: &str,
+        self_signed_days: u32,
+    ) -> Result<MemberTlsConfig> {
+        let file = |name: &str| self.parse_path(&format!("{flag_prefix}{name}"));
+        let (hosts_flag, crl_flag) = match flag_prefix {
             "" => ("client-cert-allowed-hostname", "client-crl-file"),
             _ => ("peer-cert-allowed-hostname", "peer-crl-file"),
         };
+
         Ok(MemberTlsConfig {
             cert: file("cert-file"),
             key: file("key-file"),
             client_cert: file("client-cert-file"),
             client_key: file("client-key-file"),
             ca: file("trusted-ca-file"),
-            crl: self.parse_path(crl),
-            client_auth: self.parse_bool(&format!("{side}client-cert-auth"))?,
-            allowed_names: match side {
+            crl: self.parse_path(crl_flag),
+            client_auth: self.parse_bool(&format!("{flag_prefix}client-cert-auth"))?,
+            allowed_names: match flag_prefix {
                 "" => Vec::new(),
                 _ => self.parse_list("peer-cert-allowed-cn"),
             },
-            allowed_hosts: self.parse_list(hosts),
+            allowed_hosts: self.parse_list(hosts_flag),
             auto: self
-                .parse_bool(&format!("{side}auto-tls"))?
-                .then_some(own_days),
+                .parse_bool(&format!("{flag_prefix}auto-tls"))?
+                .then_some(self_signed_days),
         })
     }
 
-    pub(super) fn member_name(&self, style: &FlagDefaultsProfile) -> Result<String> {
-        let name = match (self.explicit_value("name"), style) {
+    pub(super) fn member_name(&self, profile: &FlagDefaultsProfile) -> Result<String> {
+        let name = match (self.explicit_value("name"), profile) {
             (Some(name), _) => name,
             (None, FlagDefaultsProfile::Etcd) => "default",
             (None, FlagDefaultsProfile::Own { host, .. }) => host,
         };
+
         if name.len() > 253 || name.contains(['=', ',', '/']) || name.contains(char::is_control) {
             return Err(Self::invalid_value_error(
                 "name",
@@ -204,37 +219,42 @@ impl RawFlagValueParser<'_> {
         Ok(name.into())
     }
 
-    pub(super) fn data_dir(&self, name: &str, style: &FlagDefaultsProfile) -> PathBuf {
-        match (self.parse_path("data-dir"), style) {
+    pub(super) fn data_dir(&self, name: &str, profile: &FlagDefaultsProfile) -> PathBuf {
+        match (self.parse_path("data-dir"), profile) {
             (Some(path), _) => path,
             (None, FlagDefaultsProfile::Etcd) => format!("{name}.etcd").into(),
             (None, FlagDefaultsProfile::Own { state_dir, .. }) => state_dir.join("cluster"),
         }
     }
 
-    /// The advertised URLs, which are the listening ones by default.
+    /// Returns the URLs in the flag `name`, or the listen URLs if the flag is not set.
     pub(super) fn advertised_urls(
         &self,
         name: &str,
-        listens: &[MemberUrl],
+        listen_urls: &[MemberUrl],
         tls: &MemberTlsConfig,
     ) -> Result<Vec<MemberUrl>> {
         match self.explicit_value(name) {
             Some(urls) => url::parse_url_list(urls, tls.is_enabled()),
-            None => Ok(listens.to_vec()),
+            None => Ok(listen_urls.to_vec()),
         }
     }
 
     pub(super) fn parse_initial_cluster(
         &self,
         name: &str,
-        own: &[MemberUrl],
+        own_urls: &[MemberUrl],
     ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {
         let Some(text) = self.explicit_value("initial-cluster") else {
-            return Ok(BTreeMap::from([(name.into(), own.to_vec())]));
+            return Ok(BTreeMap::from([(name.into(), own_urls.to_vec())]));
         };
+
         let mut members: BTreeMap<String, Vec<MemberUrl>> = BTreeMap::new();
-        for part in text.split(',').map(str::trim).filter(|p| !p.is_empty()) {
+        for part in text
+            .split(',')
+            .map(str::trim)
+            .filter(|part| !part.is_empty())
+        {
             let (name, url) = part.split_once('=').ok_or_else(|| {
                 Self::invalid_value_error("initial-cluster", part, "is not of the form NAME=URL")
             })?;
@@ -257,22 +277,26 @@ impl RawFlagValueParser<'_> {
 
     pub(super) fn parse_auto_compaction(&self) -> Result<AutoCompactionPolicy> {
         let name = "auto-compaction-retention";
-        let length = self.value_or_default(name);
-        let wrong = || Self::invalid_value_error(name, length, "is not a retention");
-        if length == "0" {
+        let retention = self.value_or_default(name);
+        let invalid_retention_error =
+            || Self::invalid_value_error(name, retention, "is not a retention");
+
+        if retention == "0" {
             return Ok(AutoCompactionPolicy::Off);
         }
         match self.value_or_default("auto-compaction-mode") {
             "periodic" => {
-                // A bare number is hours.
-                let hours = length.parse::<u32>().ok();
-                let length = hours
+                // A number without a unit means hours.
+                let hours = retention.parse::<u32>().ok();
+                let retention = hours
                     .map(|hours| Duration::from_hours(hours.into()))
-                    .or_else(|| duration::parse(length));
-                Ok(AutoCompactionPolicy::Periodic(length.ok_or_else(wrong)?))
+                    .or_else(|| duration::parse(retention));
+                Ok(AutoCompactionPolicy::Periodic(
+                    retention.ok_or_else(invalid_retention_error)?,
+                ))
             }
             "revision" => Ok(AutoCompactionPolicy::Revisions(
-                length.parse().map_err(|_| wrong())?,
+                retention.parse().map_err(|_| invalid_retention_error())?,
             )),
             mode => Err(Self::invalid_value_error(
                 "auto-compaction-mode",
@@ -282,17 +306,16 @@ impl RawFlagValueParser<'_> {
         }
     }
 
-    /// Warnings about flags without effect.
+    /// Returns a warning for each etcd flag that was set but has no effect in netpipe.
     pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
-        let said = |flag: &&server_flags::ServerFlagDefinition| {
+        let is_overridden = |flag: &&server_flags::ServerFlagDefinition| {
             self.explicit_value(flag.name)
-                .is_some_and(|v| v != flag.default)
+                .is_some_and(|value| value != flag.default)
         };
-        let ignored = server_flags::FLAGS
+        server_flags::FLAGS
             .iter()
-            .filter(|flag| flag.meaning == server_flags::EtcdFlagSupport::Ignored);
-        ignored
-            .filter(said)
+            .filter(|flag| flag.meaning == server_flags::EtcdFlagSupport::Ignored)
+            .filter(is_overridden)
             .map(|flag| format!("--{} has no effect here", flag.name))
             .collect()
     }

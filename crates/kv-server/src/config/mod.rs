@@ -1,4 +1,4 @@
-//! How a member is to run: what the flags say, checked.
+//! A member's configuration, parsed from its flags and validated.
 
 mod discovery;
 pub mod file;
@@ -21,47 +21,47 @@ use netpipe_base::{Error, Result, ResultExt as _};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlagDefaultsProfile {
-    /// `etcd`: everything that is not said is as etcd has it.
+    /// Flags that are not set take etcd's defaults.
     Etcd,
-    Own {
-        host: String,
-        state_dir: PathBuf,
-    },
+    /// Flags that are not set take netpipe's defaults, based on the host's name and state
+    /// directory.
+    Own { host: String, state_dir: PathBuf },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InitialClusterState {
-    /// The members of `initial_cluster` begin it.
+    /// The members in `initial_cluster` bootstrap a new cluster.
     New,
-    /// They are there already and know of this one.
+    /// The cluster is already running, and this member has been added to it.
     Existing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoCompactionPolicy {
     Off,
-    /// Revisions older than this.
+    /// Compacts revisions older than this duration.
     Periodic(Duration),
-    /// Revisions further back than this number.
+    /// Compacts all but this many of the latest revisions.
     Revisions(i64),
 }
 
-/// The files and demands of TLS, of one of the two sides.
+/// The TLS files and requirements for either client or peer connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberTlsConfig {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// The certificate to show as a client, if another.
+    /// The certificate to present when connecting as a client; `None` uses `cert`.
     pub client_cert: Option<PathBuf>,
     pub client_key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
     pub crl: Option<PathBuf>,
     pub client_auth: bool,
-    /// The common names that a client's certificate may have; empty: any.
+    /// The common names allowed in a client's certificate; empty allows any.
     pub allowed_names: Vec<String>,
-    /// The host names of which a client's certificate must have one; empty: any.
+    /// The host names, of which a client's certificate must have at least one; empty allows any.
     pub allowed_hosts: Vec<String>,
-    /// Make a certificate at start, good for so many days.
+    /// The validity in days of a self-signed certificate created at startup; `None` without
+    /// `--auto-tls`.
     pub auto: Option<u32>,
 }
 
@@ -70,10 +70,10 @@ pub struct MemberConfig {
     pub name: String,
     pub data_dir: PathBuf,
     pub log_dir: Option<PathBuf>,
-    /// The state directory whose own store is taken over, and where the host's netpipe finds the
-    /// server; none of a server that has its data elsewhere.
+    /// The host's state directory, whose embedded store the server imports, and where netpipe on
+    /// this host finds the server. `None` if `--data-dir` is set, or when running as etcd.
     pub local: Option<PathBuf>,
-    /// The state directory of the host, also if the data is elsewhere; none as etcd.
+    /// The host's state directory, even if `--data-dir` is set; `None` when running as etcd.
     pub state_dir: Option<PathBuf>,
     pub listen_client: Vec<MemberUrl>,
     pub advertise_client: Vec<MemberUrl>,
@@ -81,189 +81,199 @@ pub struct MemberConfig {
     pub advertise_peer: Vec<MemberUrl>,
     pub listen_metrics: Vec<MemberUrl>,
     pub initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
-    /// Whether these were found in the DNS, which knows their URLs and not their names.
+    /// Whether `initial_cluster` came from DNS SRV records, which have the members' URLs but not
+    /// their names.
     pub by_srv: bool,
-    /// The text from which the ids are made.
+    /// The initial cluster token, from which the member and cluster ids are derived.
     pub token: String,
     pub bootstrap: InitialClusterState,
-    /// Listen beyond this host without TLS.
+    /// Whether the member may listen on non-loopback addresses without TLS.
     pub insecure: bool,
     pub force_new_cluster: bool,
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
     pub tls_terms: TlsVersionsAndCiphers,
-    /// The origins whose pages may read answers; `*` is all.
+    /// The web origins allowed by CORS; `*` allows all.
     pub origins: Vec<String>,
-    /// The names by which clients may call this host without TLS; `*` is all.
+    /// The `Host` header values accepted on connections without TLS; `*` allows all.
     pub hosts: Vec<String>,
     pub heartbeat: Duration,
-    /// After how long without one an election begins, at the least.
+    /// The minimum time without a heartbeat before a follower starts an election.
     pub election: Duration,
     pub pre_vote: bool,
-    /// After how many entries the log is cut.
+    /// The number of entries after which a snapshot is taken and the log is purged.
     pub snapshot_count: u64,
-    /// How many entries stay for members that are a little behind.
+    /// The number of entries kept after a purge, so that slightly lagging members need no snapshot.
     pub catch_up: u64,
-    /// How large the state may be; 0 is etcd's default of 2 GiB.
+    /// The maximum database size in bytes; 0 means etcd's default of 2 GiB.
     pub quota: u64,
     pub max_txn_ops: usize,
     pub max_request: usize,
     pub max_streams: u32,
-    /// How often a silent client is pinged; zero is never.
+    /// How often an idle client is pinged; zero disables pings.
     pub keepalive: Duration,
     pub keepalive_timeout: Duration,
-    /// How often a watch without events hears of progress.
+    /// How often a watch without events gets a progress notification.
     pub watch_progress: Duration,
     pub compaction: AutoCompactionPolicy,
-    /// How often the leader compares the members' states; zero is never.
+    /// How often the leader compares the hashes of the members' data; zero disables the check.
     pub corrupt_check: Duration,
     pub initial_corrupt_check: bool,
-    /// The signer of tokens; none if they are random.
+    /// Signs tokens as JWTs; `None` for simple tokens.
     pub signer: Option<Arc<JwtTokenProvider>>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
-    /// Refuse changes of members that would lose the majority.
+    /// Whether to reject membership changes that would lose the quorum.
     pub strict_reconfig: bool,
     pub max_learners: usize,
-    /// Whether a client's certificate must name a user for as long as the client is connected.
+    /// Whether a client's certificate must name an existing user for as long as the client is
+    /// connected.
     pub known_users_only: bool,
-    /// The most data in a TCP segment; 0 for no limit.
+    /// The maximum TCP segment size in bytes; 0 for no limit.
     pub max_segment: u32,
-    /// The log level, in the words of tracing; none if it is not set.
+    /// The log level, as a `tracing` filter name such as `warn` or `off`.
     pub log_level: Option<&'static str>,
     pub as_etcd: bool,
-    /// Warnings about flags without effect, a line each.
+    /// One warning line for each flag that was set but has no effect.
     pub notes: Vec<String>,
 }
 
-/// How large a request may be made: it is held in memory several times.
+/// The largest allowed `--max-request-bytes`. A request is held in memory several times over.
 const MAX_REQUEST_LIMIT_BYTES: usize = 16 << 20;
 
-/// Values of flags by etcd's names, as they were given.
+/// The unparsed flag values, keyed by etcd's flag names.
 pub type RawFlags = BTreeMap<&'static str, String>;
 
 impl MemberConfig {
-    /// Makes sense of the flags that were given, or of the file that they name, which etcd reads in
-    /// place of all others.
-    pub fn load_and_discover(given: &RawFlags, style: &FlagDefaultsProfile) -> Result<Self> {
-        let Some(path) = given.get("config-file").filter(|path| !path.is_empty()) else {
-            return Self::parse_flags_and_discover(given, style);
+    /// Builds the configuration from `flags`, and runs member discovery if requested. As in etcd,
+    /// `--config-file` replaces all other flags.
+    pub fn load_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
+        let Some(path) = flags.get("config-file").filter(|path| !path.is_empty()) else {
+            return Self::parse_flags_and_discover(flags, profile);
         };
-        let cannot = || format!("cannot read `{path}`");
+
+        let read_error = || format!("cannot read `{path}`");
         let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
-            .or_fail_with(cannot)?;
-        let text = String::from_utf8(bytes).or_fail_with(cannot)?;
-        let mut given =
-            file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&cannot()))?;
-        given.remove("config-file");
-        Self::parse_flags_and_discover(&given, style)
+            .or_fail_with(read_error)?;
+        let text = String::from_utf8(bytes).or_fail_with(read_error)?;
+
+        let mut flags = file::parse_etcd_yaml_to_flags(&text)
+            .map_err(|error| error.with_prefix(&read_error()))?;
+        flags.remove("config-file");
+        Self::parse_flags_and_discover(&flags, profile)
     }
 
-    fn parse_flags_and_discover(given: &RawFlags, style: &FlagDefaultsProfile) -> Result<Self> {
-        let of = RawFlagValueParser { given };
-        let days = of.self_signed_validity_days()?;
-        let client_tls = of.parse_tls_config("", days)?;
-        let peer_tls = of.parse_tls_config("peer-", days)?;
-        let listen_client = of.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
-        let listen_peer = of.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
-        let name = of.member_name(style)?;
+    fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
+        let parser = RawFlagValueParser { given: flags };
+        let self_signed_days = parser.self_signed_validity_days()?;
+        let client_tls = parser.parse_tls_config("", self_signed_days)?;
+        let peer_tls = parser.parse_tls_config("peer-", self_signed_days)?;
+        let listen_client =
+            parser.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
+        let listen_peer = parser.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
+        let name = parser.member_name(profile)?;
         let advertise_peer =
-            of.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
+            parser.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
+
         let config = Self {
-            data_dir: of.data_dir(&name, style),
-            log_dir: of.parse_path("wal-dir"),
-            advertise_client: of.advertised_client_urls(&listen_client, &client_tls)?,
-            by_srv: !of.value_or_default("discovery-srv").is_empty(),
-            initial_cluster: match of.register_and_discover_members(
+            data_dir: parser.data_dir(&name, profile),
+            log_dir: parser.parse_path("wal-dir"),
+            advertise_client: parser.advertised_client_urls(&listen_client, &client_tls)?,
+            by_srv: !parser.value_or_default("discovery-srv").is_empty(),
+            initial_cluster: match parser.register_and_discover_members(
                 &name,
                 &advertise_peer,
-                &of.data_dir(&name, style),
+                &parser.data_dir(&name, profile),
             )? {
-                Some(found) => found,
-                None => of.parse_initial_cluster(&name, &advertise_peer)?,
+                Some(members) => members,
+                None => parser.parse_initial_cluster(&name, &advertise_peer)?,
             },
-            listen_metrics: of.parse_urls("listen-metrics-urls", client_tls.is_enabled())?,
+            listen_metrics: parser.parse_urls("listen-metrics-urls", client_tls.is_enabled())?,
             listen_client,
             listen_peer,
             advertise_peer,
             name,
-            token: of.value_or_default("initial-cluster-token").into(),
-            bootstrap: of.parse_initial_cluster_state()?,
-            insecure: of.parse_bool("insecure")?,
-            force_new_cluster: of.parse_bool("force-new-cluster")?,
+            token: parser.value_or_default("initial-cluster-token").into(),
+            bootstrap: parser.parse_initial_cluster_state()?,
+            insecure: parser.parse_bool("insecure")?,
+            force_new_cluster: parser.parse_bool("force-new-cluster")?,
             client_tls,
             peer_tls,
-            tls_terms: of.parse_tls_policy()?,
-            origins: of.cors_origins(style),
-            hosts: of.parse_list("host-whitelist"),
-            heartbeat: Duration::from_millis(of.parse_number("heartbeat-interval")?),
-            election: Duration::from_millis(of.parse_number("election-timeout")?),
-            pre_vote: of.parse_bool("pre-vote")?,
-            snapshot_count: of.parse_number("snapshot-count")?,
-            catch_up: of.parse_number("snapshot-catchup-entries")?,
-            quota: of.parse_quota()?,
-            max_txn_ops: of.parse_number("max-txn-ops")?,
-            max_request: of.parse_number("max-request-bytes")?,
-            max_streams: of.parse_number("max-concurrent-streams")?,
-            keepalive: of.parse_duration("grpc-keepalive-interval")?,
-            keepalive_timeout: of.parse_duration("grpc-keepalive-timeout")?,
-            watch_progress: of.watch_progress_interval()?,
-            compaction: of.parse_auto_compaction()?,
-            corrupt_check: of.parse_duration("corrupt-check-time")?,
-            initial_corrupt_check: of.parse_bool("initial-corrupt-check")?,
-            signer: JwtTokenProvider::from_auth_token_flag(of.value_or_default("auth-token"))?,
-            auth_token_ttl: Duration::from_secs(of.parse_number("auth-token-ttl")?),
-            bcrypt_cost: of.parse_number("bcrypt-cost")?,
-            strict_reconfig: of.parse_bool("strict-reconfig-check")?,
-            max_learners: of.parse_number("max-learners")?,
-            known_users_only: of.parse_bool("known-users-only")?,
-            max_segment: of.parse_number("max-segment-size")?,
-            log_level: of.log_level()?,
-            as_etcd: *style == FlagDefaultsProfile::Etcd,
-            local: match style {
+            tls_terms: parser.parse_tls_policy()?,
+            origins: parser.cors_origins(profile),
+            hosts: parser.parse_list("host-whitelist"),
+            heartbeat: Duration::from_millis(parser.parse_number("heartbeat-interval")?),
+            election: Duration::from_millis(parser.parse_number("election-timeout")?),
+            pre_vote: parser.parse_bool("pre-vote")?,
+            snapshot_count: parser.parse_number("snapshot-count")?,
+            catch_up: parser.parse_number("snapshot-catchup-entries")?,
+            quota: parser.parse_quota()?,
+            max_txn_ops: parser.parse_number("max-txn-ops")?,
+            max_request: parser.parse_number("max-request-bytes")?,
+            max_streams: parser.parse_number("max-concurrent-streams")?,
+            keepalive: parser.parse_duration("grpc-keepalive-interval")?,
+            keepalive_timeout: parser.parse_duration("grpc-keepalive-timeout")?,
+            watch_progress: parser.watch_progress_interval()?,
+            compaction: parser.parse_auto_compaction()?,
+            corrupt_check: parser.parse_duration("corrupt-check-time")?,
+            initial_corrupt_check: parser.parse_bool("initial-corrupt-check")?,
+            signer: JwtTokenProvider::from_auth_token_flag(parser.value_or_default("auth-token"))?,
+            auth_token_ttl: Duration::from_secs(parser.parse_number("auth-token-ttl")?),
+            bcrypt_cost: parser.parse_number("bcrypt-cost")?,
+            strict_reconfig: parser.parse_bool("strict-reconfig-check")?,
+            max_learners: parser.parse_number("max-learners")?,
+            known_users_only: parser.parse_bool("known-users-only")?,
+            max_segment: parser.parse_number("max-segment-size")?,
+            log_level: parser.log_level()?,
+            as_etcd: *profile == FlagDefaultsProfile::Etcd,
+            local: match profile {
                 FlagDefaultsProfile::Own { state_dir, .. }
-                    if of.parse_path("data-dir").is_none() =>
+                    if parser.parse_path("data-dir").is_none() =>
                 {
                     Some(state_dir.clone())
                 }
                 _ => None,
             },
-            state_dir: match style {
+            state_dir: match profile {
                 FlagDefaultsProfile::Own { state_dir, .. } => Some(state_dir.clone()),
                 FlagDefaultsProfile::Etcd => None,
             },
-            notes: of.ignored_flag_warnings(),
+            notes: parser.ignored_flag_warnings(),
         };
+
         config.validate()
     }
 
-    /// Takes over the ports that the kernel chose, where it was to choose, from where the member
-    /// listens: into what it advertises, and what it says of itself to begin with.
+    /// Replaces port 0 in the advertised URLs, and in this member's `initial_cluster` entry, with
+    /// the ports that the kernel chose for the listeners.
     pub(super) fn fill_in_bound_ports(&mut self) {
-        let name = |urls: &mut [MemberUrl], listens: &[MemberUrl]| {
-            for (url, listens) in urls.iter_mut().zip(listens) {
+        let fill_in_ports = |urls: &mut [MemberUrl], listen_urls: &[MemberUrl]| {
+            for (url, listen_url) in urls.iter_mut().zip(listen_urls) {
                 if url.port == 0 {
-                    url.port = listens.port;
+                    url.port = listen_url.port;
                 }
             }
         };
-        name(&mut self.advertise_client, &self.listen_client);
-        name(&mut self.advertise_peer, &self.listen_peer);
-        if let Some(own) = self.initial_cluster.get_mut(&self.name) {
-            name(own, &self.listen_peer);
+
+        fill_in_ports(&mut self.advertise_client, &self.listen_client);
+        fill_in_ports(&mut self.advertise_peer, &self.listen_peer);
+        if let Some(own_urls) = self.initial_cluster.get_mut(&self.name) {
+            fill_in_ports(own_urls, &self.listen_peer);
         }
     }
 
     fn validate(self) -> Result<Self> {
-        let beat = self.heartbeat.as_millis();
+        let heartbeat = self.heartbeat.as_millis();
         let election = self.election.as_millis();
-        // etcd's own bounds (`Config.Validate`): it wants five heartbeats in a time-out.
-        if beat == 0 || election < 5 * beat || election > 50_000 {
+        // These bounds are etcd's (`Config.Validate`): the election timeout must span five
+        // heartbeats.
+        if heartbeat == 0 || election < 5 * heartbeat || election > 50_000 {
             return Err(Error::usage(format!(
                 "--election-timeout[{election}ms] should be at least as 5 times as \
-                 --heartbeat-interval[{beat}ms], which is not 0, and at most 50000ms"
+                 --heartbeat-interval[{heartbeat}ms], which is not 0, and at most 50000ms"
             )));
         }
+
         if self.snapshot_count == 0 {
             return Err(Error::usage("--snapshot-count has to be at least 1"));
         }
@@ -278,12 +288,13 @@ impl MemberConfig {
         if self.listen_client.is_empty() || self.listen_peer.is_empty() {
             return Err(Error::usage("there is no URL to listen on"));
         }
+
         Ok(self)
     }
 }
 
 impl MemberTlsConfig {
-    /// Whether there is a certificate, or one is to be made.
+    /// Returns whether a certificate is configured, or a self-signed certificate will be created.
     pub fn is_enabled(&self) -> bool {
         self.cert.is_some() || self.auto.is_some()
     }

@@ -1,4 +1,4 @@
-//! Where a member listens, and where it says that it does.
+//! The URLs that a member listens on and advertises.
 
 use std::fmt;
 use std::path::Path;
@@ -10,20 +10,20 @@ use netpipe_base::{Error, escape_and_truncate};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberUrl {
     pub tls: bool,
-    /// A name or an address, without the brackets of IPv6; or the path of a socket.
+    /// A host name, an IP address (IPv6 without brackets), or the path of a Unix socket.
     pub host: String,
-    /// The port; 0 is one of the kernel's choice.
+    /// The TCP port; 0 lets the kernel choose.
     pub port: u16,
 }
 
-/// How the URL of a socket begins.
+/// The scheme of a Unix socket's URL.
 const UNIX_SCHEME: &str = "unix://";
 
-/// The longest path that a socket can have (unix(7)).
+/// The maximum length of a Unix socket's path (unix(7)).
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
 impl MemberUrl {
-    /// The path, if it is a socket of this host.
+    /// Returns the socket's path, or `None` for a TCP URL.
     pub fn socket_path(&self) -> Option<&Path> {
         self.host.starts_with('/').then_some(Path::new(&self.host))
     }
@@ -38,7 +38,7 @@ impl MemberUrl {
         }
     }
 
-    /// Whether only this host reaches it.
+    /// Returns whether the host is `localhost` or a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost"
             || self
@@ -63,82 +63,88 @@ impl FromStr for MemberUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let wrong = || {
+        let invalid_url_error = || {
             Error::usage(format!(
                 "`{}` is not a member's URL",
                 escape_and_truncate(text)
             ))
             .with_hint("write it as http://HOST:PORT or https://HOST:PORT")
         };
+
         let (tls, rest) = match text.split_once("://") {
             Some(("http", rest)) => (false, rest),
             Some(("https", rest)) => (true, rest),
-            _ => return Err(wrong()),
+            _ => return Err(invalid_url_error()),
         };
         let (host, port) = rest
             .trim_end_matches('/')
             .rsplit_once(':')
-            .ok_or_else(wrong)?;
+            .ok_or_else(invalid_url_error)?;
         let host = match host.strip_prefix('[') {
-            Some(host) => host.strip_suffix(']').ok_or_else(wrong)?,
-            None if host.contains(':') => return Err(wrong()),
+            Some(host) => host.strip_suffix(']').ok_or_else(invalid_url_error)?,
+            None if host.contains(':') => return Err(invalid_url_error()),
             None => host,
         };
-        let good = !host.is_empty()
+
+        let valid_host = !host.is_empty()
             && host.len() <= 253
             && host
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || ".-_:%".contains(c));
-        if !good {
-            return Err(wrong());
+        if !valid_host {
+            return Err(invalid_url_error());
         }
+
         Ok(Self {
             tls,
             host: host.into(),
-            port: port.parse().map_err(|_| wrong())?,
+            port: port.parse().map_err(|_| invalid_url_error())?,
         })
     }
 }
 
-/// The same list where clients connect: there may be sockets in it.
+/// Parses a comma-separated list of client URLs, which may include Unix sockets.
 pub fn parse_tcp_and_unix_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
-    let (sockets, others): (Vec<_>, Vec<_>) = text
+    let (sockets, tcp_urls): (Vec<_>, Vec<_>) = text
         .split(',')
         .map(str::trim)
-        .partition(|word| word.starts_with(UNIX_SCHEME));
-    let socket = |word: &str| {
-        let path = word.get(UNIX_SCHEME.len()..).unwrap_or_default();
+        .partition(|url| url.starts_with(UNIX_SCHEME));
+
+    let parse_socket = |url: &str| {
+        let path = url.get(UNIX_SCHEME.len()..).unwrap_or_default();
         if !path.starts_with('/')
             || path.len() > MAX_SOCKET_PATH_BYTES
             || path.contains(char::is_control)
         {
-            let wrong = format!("`{}` is not the URL of a socket", escape_and_truncate(word));
+            let message = format!("`{}` is not the URL of a socket", escape_and_truncate(url));
             return Err(
-                Error::usage(wrong).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
+                Error::usage(message).with_hint("write unix:///PATH, as in unix:///run/etcd.sock")
             );
         }
+
         Ok(MemberUrl {
             tls: false,
             host: path.into(),
             port: 0,
         })
     };
-    let sockets = sockets.into_iter().map(socket);
-    let sockets: Vec<MemberUrl> = sockets.collect::<Result<_, _>>()?;
-    Ok([parse_url_list(&others.join(","), tls)?, sockets].concat())
+    let sockets: Vec<MemberUrl> = sockets
+        .into_iter()
+        .map(parse_socket)
+        .collect::<Result<_, _>>()?;
+    Ok([parse_url_list(&tcp_urls.join(","), tls)?, sockets].concat())
 }
 
-/// Reads a list separated by commas; a bare `HOST:PORT` is one with TLS if there is a certificate.
+/// Parses a comma-separated list of URLs. A bare `HOST:PORT` becomes `https://` if `tls` is set,
+/// and otherwise `http://`.
 pub(super) fn parse_url_list(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
-    let words = text
-        .split(',')
+    text.split(',')
         .map(str::trim)
-        .filter(|word| !word.is_empty());
-    words
-        .map(|word| match word.contains("://") {
-            true => word.parse(),
-            false if tls => format!("https://{word}").parse(),
-            false => format!("http://{word}").parse(),
+        .filter(|url| !url.is_empty())
+        .map(|url| match url.contains("://") {
+            true => url.parse(),
+            false if tls => format!("https://{url}").parse(),
+            false => format!("http://{url}").parse(),
         })
         .collect()
 }

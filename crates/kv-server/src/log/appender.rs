@@ -1,4 +1,4 @@
-//! The data to write, and its places: the segments, one after the other.
+//! Assigns new records to positions in the log's segments, and writes them in batches.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,41 +10,41 @@ use super::record::{self, LogRecordKind, pack_segment_and_offset};
 use super::segment::{FIRST_RECORD_OFFSET, LogSegment, PreallocatedSegment};
 use super::{ClusterAndMemberId, LogMetadata};
 
-/// The end of a segment is kept for records that are no entries: a full disk takes no entries any
-/// more, but still a vote, and the purge that makes room.
+/// The bytes at the end of a segment that entries may not use. On a full disk they still hold a
+/// vote, or the purge that frees space.
 const METADATA_RESERVE_BYTES: u64 = 1024;
-/// The most that the record takes that begins a segment.
+/// The maximum size of the metadata record that starts each segment.
 const MAX_METADATA_RECORD_BYTES: u64 = 256;
 
-/// Bytes that belong behind each other in one segment.
+/// Bytes to write contiguously to one segment.
 #[derive(Debug)]
 struct SegmentWrite {
     segment: Arc<LogSegment>,
     offset: u64,
     bytes: Vec<u8>,
-    /// The name of the file if it is not a segment yet.
+    /// The spare file's name if this write starts a new segment; `None` for an existing segment.
     spare: Option<String>,
 }
 
-/// Queues records for the end of the log, the only place that is written.
+/// Queues records for appending to the log.
 #[derive(Debug)]
 pub(super) struct Appender {
     segments: BTreeMap<u32, Arc<LogSegment>>,
     current: Arc<LogSegment>,
-    /// Where the next record goes in the current one.
+    /// The offset of the next record in the current segment.
     tail: u64,
     pub(super) spares: Vec<PreallocatedSegment>,
     queue: Vec<SegmentWrite>,
-    /// The sum of the last record that is.
+    /// The checksum of the last record written.
     chain: u64,
-    /// The position up to which all is on the disk.
+    /// The log position up to which all records are synced.
     pub(super) durable: u64,
-    /// The position up to which all is written.
+    /// The log position up to which all records are written, though perhaps not synced.
     pub(super) written: u64,
     size: u64,
 }
 
-/// The data written and synced in one go.
+/// The queued records that one flush writes.
 #[derive(Debug)]
 pub(super) struct LogWriteBatch {
     pieces: Vec<SegmentWrite>,
@@ -54,13 +54,14 @@ pub(super) struct LogWriteBatch {
 }
 
 impl Appender {
-    /// Continues the last segment at an offset, behind a record with the given checksum.
+    /// Creates an appender that continues `current` at the offset `tail`, after a record whose
+    /// checksum is `last_checksum`.
     pub(super) fn new(
         segments: BTreeMap<u32, Arc<LogSegment>>,
         current: Arc<LogSegment>,
         tail: u64,
-        chain: u64,
-        size: u64,
+        last_checksum: u64,
+        segment_size: u64,
     ) -> Self {
         let end = pack_segment_and_offset(current.number, tail);
         Self {
@@ -69,52 +70,56 @@ impl Appender {
             tail,
             spares: Vec::new(),
             queue: Vec::new(),
-            chain,
+            chain: last_checksum,
             durable: end,
             written: end,
-            size,
+            size: segment_size,
         }
     }
 
-    /// Returns the size of the spare that is missing to take records of these lengths; `None` if
-    /// there is room for all of them.
+    /// Returns the size of the spare segment that must be allocated before records of these lengths
+    /// fit, or `None` if they already fit.
     pub(super) fn needed_preallocation_size(
         &self,
         kind: LogRecordKind,
         lens: impl IntoIterator<Item = usize>,
     ) -> Option<u64> {
-        let mut room = self.current.size.saturating_sub(self.tail);
-        let mut spares: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
+        let mut free_bytes = self.current.size.saturating_sub(self.tail);
+        let mut spare_sizes: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
+
         for len in lens {
             let len = len as u64 + segment_tail_reserve_bytes(kind);
-            if room < len {
+            if free_bytes < len {
                 let fits =
                     |size: &u64| FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= *size;
-                let Some(at) = spares.iter().position(fits) else {
+                let Some(index) = spare_sizes.iter().position(fits) else {
                     return Some(
                         self.size
                             .max(FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len),
                     );
                 };
-                room = spares.remove(at) - FIRST_RECORD_OFFSET - MAX_METADATA_RECORD_BYTES;
+                free_bytes =
+                    spare_sizes.remove(index) - FIRST_RECORD_OFFSET - MAX_METADATA_RECORD_BYTES;
             }
-            room -= len - segment_tail_reserve_bytes(kind);
+            free_bytes -= len - segment_tail_reserve_bytes(kind);
         }
+
         None
     }
 
-    /// Puts a record at the end, for which there must be room; returns where. A segment that is
-    /// begun for it begins with what is known.
+    /// Queues a record, for which there must be space, and returns its location. If the record
+    /// needs a new segment, that segment starts with `metadata`.
     pub(super) fn queue_record(
         &mut self,
         kind: LogRecordKind,
         bytes: &[u8],
-        known: &LogMetadata,
+        metadata: &LogMetadata,
     ) -> io::Result<RecordLocation> {
         let len = bytes.len() as u64 + segment_tail_reserve_bytes(kind);
         if self.current.size.saturating_sub(self.tail) < len {
-            self.start_next_segment(len, known)?;
+            self.start_next_segment(len, metadata)?;
         }
+
         let offset = self.tail;
         self.ensure_write_buffer().extend_from_slice(bytes);
         self.tail += bytes.len() as u64;
@@ -125,13 +130,14 @@ impl Appender {
         })
     }
 
-    /// The bytes to which those are added that come next.
+    /// Returns the buffer of the current segment's queued write, and queues an empty write if
+    /// needed.
     fn ensure_write_buffer(&mut self) -> &mut Vec<u8> {
         let number = self.current.number;
         if self
             .queue
             .last()
-            .is_none_or(|piece| piece.segment.number != number)
+            .is_none_or(|write| write.segment.number != number)
         {
             self.queue.push(SegmentWrite {
                 segment: self.current.clone(),
@@ -140,29 +146,38 @@ impl Appender {
                 spare: None,
             });
         }
+
         let last = self.queue.len() - 1;
         &mut self.queue[last].bytes
     }
 
-    /// Goes on in a spare that has room for a record of a length.
-    fn start_next_segment(&mut self, len: u64, known: &LogMetadata) -> io::Result<()> {
+    /// Switches to a spare segment that has space for a record of `len` bytes.
+    fn start_next_segment(&mut self, len: u64, metadata: &LogMetadata) -> io::Result<()> {
         let fits = |spare: &PreallocatedSegment| {
             FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES + len <= spare.size
         };
-        let at = self.spares.iter().position(fits);
-        let at = at.ok_or(io::ErrorKind::StorageFull)?;
-        // Sync the rest of the old segment before anything follows it.
+        let index = self
+            .spares
+            .iter()
+            .position(fits)
+            .ok_or(io::ErrorKind::StorageFull)?;
+
+        // Queue a write for the old segment, even if empty, so that it is synced before the new
+        // segment starts.
         self.ensure_write_buffer();
-        let spare = self.spares.remove(at);
+        let spare = self.spares.remove(index);
         let name = spare.name.clone();
         let segment = Arc::new(LogSegment::from_preallocated(
             spare,
             self.current.number + 1,
         ));
-        let bytes = record::encode_without_checksum(LogRecordKind::Known, &known.with_new_salt())?;
+
+        let bytes =
+            record::encode_without_checksum(LogRecordKind::Known, &metadata.with_new_salt())?;
         self.tail = FIRST_RECORD_OFFSET + bytes.len() as u64;
         self.segments.insert(segment.number, segment.clone());
         self.current = segment.clone();
+
         self.queue.push(SegmentWrite {
             segment,
             offset: FIRST_RECORD_OFFSET,
@@ -172,14 +187,15 @@ impl Appender {
         Ok(())
     }
 
-    /// Whether another spare should be made, before it is missing.
+    /// Returns whether to allocate a spare segment now: there is none, and the current segment is
+    /// over half full.
     pub(super) fn needs_preallocation(&self) -> bool {
         self.spares.is_empty() && self.tail > self.current.size / 2
     }
 
-    /// Whether a segment begins in what is to be written: that takes three syncs.
+    /// Returns whether the queued writes start a new segment, which takes three syncs.
     pub(super) fn has_queued_new_segment(&self) -> bool {
-        self.queue.iter().any(|piece| piece.spare.is_some())
+        self.queue.iter().any(|write| write.spare.is_some())
     }
 
     pub(super) fn take_batch(&mut self) -> LogWriteBatch {
@@ -191,7 +207,7 @@ impl Appender {
         }
     }
 
-    /// Takes note that a batch is written, and whether it was synced.
+    /// Records that `batch` has been written, and that it is durable if `synced`.
     pub(super) fn mark_written(&mut self, batch: &LogWriteBatch, synced: bool) {
         self.chain = batch.chain;
         self.written = batch.end;
@@ -200,7 +216,8 @@ impl Appender {
         }
     }
 
-    /// Takes the segments before the oldest one that is needed.
+    /// Removes and returns the segments before `oldest`, or before the current segment if `oldest`
+    /// is `None`.
     pub(super) fn take_segments_before(&mut self, oldest: Option<u32>) -> Vec<Arc<LogSegment>> {
         let oldest = oldest.unwrap_or(self.current.number);
         let kept = self.segments.split_off(&oldest);
@@ -213,19 +230,19 @@ impl Appender {
         self.segments.get(&number).cloned()
     }
 
-    /// Where the next record goes.
+    /// Returns the log position of the next record.
     pub(super) fn end_position(&self) -> u64 {
         pack_segment_and_offset(self.current.number, self.tail)
     }
 
-    /// How many segments there are, and how many bytes they and the spares take.
+    /// Returns the number of segments, and the total bytes of the segments and spares.
     pub(super) fn segment_count_and_bytes(&self) -> (usize, u64) {
         let segments = self.segments.values().map(|segment| segment.size);
         let spares = self.spares.iter().map(|spare| spare.size);
         (self.segments.len(), segments.chain(spares).sum())
     }
 
-    /// How many bytes fit into the segments that there are.
+    /// Returns the bytes still free in the current segment and the spares.
     pub(super) fn free_bytes(&self) -> u64 {
         let spares = self.spares.iter().map(|spare| spare.size);
         self.current.size.saturating_sub(self.tail) + spares.sum::<u64>()
@@ -245,7 +262,7 @@ fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
 }
 
 impl LogWriteBatch {
-    /// Writes it; synced if `sync`, or if a segment begins in it.
+    /// Writes the batch. Syncs it if `sync` is set or the batch starts a new segment.
     pub(super) fn write(
         &mut self,
         files: &dyn LogFileSystem,
@@ -253,21 +270,24 @@ impl LogWriteBatch {
         sync: bool,
     ) -> io::Result<()> {
         let sync = sync || self.has_new_segment();
-        for piece in &mut self.pieces {
-            self.chain = piece.fill_checksums(self.chain, self.durable)?;
-            let segment = &piece.segment;
-            if piece.spare.is_some() {
+
+        for write in &mut self.pieces {
+            self.chain = write.fill_checksums(self.chain, self.durable)?;
+            let segment = &write.segment;
+            if write.spare.is_some() {
                 segment.write_header(owner)?;
             }
-            segment.disk.write(piece.offset, &piece.bytes)?;
+            segment.disk.write(write.offset, &write.bytes)?;
+
             if sync {
                 segment.disk.sync()?;
                 self.durable = pack_segment_and_offset(
                     segment.number,
-                    piece.offset + piece.bytes.len() as u64,
+                    write.offset + write.bytes.len() as u64,
                 );
             }
-            if let Some(spare) = &piece.spare {
+
+            if let Some(spare) = &write.spare {
                 files.rename(spare, &LogSegment::file_name(segment.number))?;
                 files.sync()?;
             }
@@ -275,40 +295,49 @@ impl LogWriteBatch {
         Ok(())
     }
 
-    /// Whether it can be written and not synced: no segment begins in it.
+    /// Returns whether the batch starts a new segment, and so must be synced.
     pub(super) fn has_new_segment(&self) -> bool {
-        self.pieces.iter().any(|piece| piece.spare.is_some())
+        self.pieces.iter().any(|write| write.spare.is_some())
     }
 
-    /// Has nobody find what may have been written of it, as far as the disk lets it.
+    /// After a failed write, zeroes the batch's first record header, so that recovery does not
+    /// replay the batch. Best effort.
     pub(super) fn zero_first_record_header(&self) {
-        let begun = |piece: &&SegmentWrite| piece.spare.is_none() && !piece.bytes.is_empty();
-        if let Some(piece) = self.pieces.first().filter(begun) {
-            let wiped = piece
+        let extends_existing_segment =
+            |write: &&SegmentWrite| write.spare.is_none() && !write.bytes.is_empty();
+        if let Some(write) = self.pieces.first().filter(extends_existing_segment) {
+            let result = write
                 .segment
                 .disk
-                .write(piece.offset, &[0; record::HEADER_BYTES]);
-            if wiped.is_ok() {
-                let _ = piece.segment.disk.sync();
+                .write(write.offset, &[0; record::HEADER_BYTES]);
+            if result.is_ok() {
+                let _ = write.segment.disk.sync();
             }
         }
     }
 }
 
 impl SegmentWrite {
-    /// Fills in the checksums of its records, chained to `chain`; returns the last one.
-    fn fill_checksums(&mut self, mut chain: u64, durable: u64) -> io::Result<u64> {
+    /// Fills in the checksums of this write's records, chaining the first to `previous_checksum`.
+    /// Returns the last checksum.
+    fn fill_checksums(&mut self, mut previous_checksum: u64, durable: u64) -> io::Result<u64> {
         let segment = &self.segment;
         let mut offset = self.offset;
         let mut rest = self.bytes.as_mut_slice();
+
         while !rest.is_empty() {
             let seed = segment.checksum_seed(offset);
-            let (sum, len) =
-                record::fill_header_and_checksum(rest, chain, durable, segment.number, seed)
-                    .ok_or_else(|| io::Error::other("a record of the Raft log is cut short"))?;
-            (chain, offset) = (sum, offset + len as u64);
+            let (checksum, len) = record::fill_header_and_checksum(
+                rest,
+                previous_checksum,
+                durable,
+                segment.number,
+                seed,
+            )
+            .ok_or_else(|| io::Error::other("a record of the Raft log is cut short"))?;
+            (previous_checksum, offset) = (checksum, offset + len as u64);
             rest = rest.get_mut(len..).unwrap_or_default();
         }
-        Ok(chain)
+        Ok(previous_checksum)
     }
 }

@@ -1,4 +1,5 @@
-//! The entries: where each is on the disk, and the newest of them in memory.
+//! The in-memory index of log entries: each entry's location on disk, and a cache of the newest
+//! entries.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -8,7 +9,7 @@ use openraft::entry::RaftEntry;
 use super::record::pack_segment_and_offset;
 use super::{Entry, LogId};
 
-/// Where an entry's record is.
+/// The location of an entry's record on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordLocation {
     pub(super) segment: u32,
@@ -22,13 +23,13 @@ impl RecordLocation {
     }
 }
 
-/// All entries that there are, without a hole.
+/// The index of all entries in the log. Their indexes are consecutive.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     first: u64,
     places: VecDeque<RecordLocation>,
     last: Option<LogId>,
-    /// The newest ones. Those that are not written yet are always here.
+    /// The newest entries. Entries that are not written yet are always cached.
     cache: VecDeque<Entry>,
     /// The total size of the cached entries' records.
     cached: u64,
@@ -55,7 +56,7 @@ impl EntryIndex {
         self.places.front().copied()
     }
 
-    /// Whether an entry of this index can be the next one.
+    /// Returns whether an entry with `index` may be appended next.
     pub(super) fn is_next_index(&self, index: u64, purged: Option<LogId>) -> bool {
         match purged {
             _ if !self.places.is_empty() => index == self.next_index(),
@@ -64,17 +65,19 @@ impl EntryIndex {
         }
     }
 
-    /// Adds the next entry; without the entry itself if it is on the disk already.
-    pub(super) fn push(&mut self, id: LogId, place: RecordLocation, entry: Option<Entry>) {
+    /// Appends an entry's location. `entry` is `None` during recovery, when the entry is already on
+    /// disk and is not cached.
+    pub(super) fn push(&mut self, id: LogId, location: RecordLocation, entry: Option<Entry>) {
         if self.places.is_empty() {
             self.first = id.index;
         }
-        self.places.push_back(place);
+        self.places.push_back(location);
         self.last = Some(id);
+
         match entry {
             Some(entry) => {
                 self.cache.push_back(entry);
-                self.cached += u64::from(place.len);
+                self.cached += u64::from(location.len);
             }
             None => self.clear_cache(),
         }
@@ -85,23 +88,24 @@ impl EntryIndex {
         self.cached = 0;
     }
 
-    /// Takes entries off the end until this is the index after the last; `last` is the id of that.
+    /// Removes the entries from index `end` on. `last` is the id of the last remaining entry.
     pub(super) fn truncate(&mut self, end: u64, last: Option<LogId>) {
         while self.next_index() > end && self.pop().is_some() {}
         self.last = last.filter(|_| !self.places.is_empty());
     }
 
-    /// Takes the entries off the end that are not before a position. The last id is unknown then.
-    pub(super) fn truncate_from_position(&mut self, written: u64) -> bool {
-        let before = self.places.len();
+    /// Removes the entries whose records are at or after `position`, and returns whether there were
+    /// any. The caller must then set the last log id.
+    pub(super) fn truncate_from_position(&mut self, position: u64) -> bool {
+        let len_before = self.places.len();
         while self
             .places
             .back()
-            .is_some_and(|place| place.position() >= written)
+            .is_some_and(|location| location.position() >= position)
         {
             self.pop();
         }
-        self.places.len() < before
+        self.places.len() < len_before
     }
 
     pub(super) fn set_last_log_id(&mut self, last: Option<LogId>) {
@@ -109,11 +113,11 @@ impl EntryIndex {
     }
 
     fn pop(&mut self) -> Option<RecordLocation> {
-        let place = self.places.pop_back()?;
+        let location = self.places.pop_back()?;
         if self.cache.pop_back().is_some() {
-            self.cached -= u64::from(place.len);
+            self.cached -= u64::from(location.len);
         }
-        Some(place)
+        Some(location)
     }
 
     pub(super) fn purge(&mut self, until: LogId) {
@@ -135,52 +139,61 @@ impl EntryIndex {
     }
 
     fn evict_oldest_cached(&mut self) -> Option<()> {
-        let place = self.places.get(self.places.len() - self.cache.len())?;
-        self.cached -= u64::from(place.len);
+        let location = self.places.get(self.places.len() - self.cache.len())?;
+        self.cached -= u64::from(location.len);
         self.cache.pop_front().map(drop)
     }
 
-    /// Takes the oldest entries out of the cache until it is within its budget, but none whose
-    /// record is not before `written`.
+    /// Evicts the oldest entries until the cache fits `budget` bytes. Entries at or after the
+    /// position `written` stay, because they are not on disk yet.
     pub(super) fn shrink_cache(&mut self, budget: u64, written: u64) {
         while self.cached > budget {
             let oldest = self.places.get(self.places.len() - self.cache.len());
-            if oldest.is_none_or(|place| place.position() >= written) {
+            if oldest.is_none_or(|location| location.position() >= written) {
                 return;
             }
             self.evict_oldest_cached();
         }
     }
 
-    /// Returns the entries of a range as far as there are any: the places of those that have to be
-    /// read, and the others. With a limit, of the bytes of their records, the first of them,
-    /// and one at least.
+    /// Looks up the existing entries in `range`. Returns the locations of the older entries, which
+    /// must be read from disk, and the cached entries. The result is cut to `limit` bytes of
+    /// records, but has at least one entry.
     pub(super) fn lookup_range(
         &self,
         range: &Range<u64>,
         limit: u64,
     ) -> (Vec<RecordLocation>, Vec<Entry>) {
-        let from = range.start.max(self.first);
+        let start = range.start.max(self.first);
         let mut end = range.end.min(self.next_index());
-        if from >= end {
+        if start >= end {
             return (Vec::new(), Vec::new());
         }
-        let at = |index: u64| usize::try_from(index - self.first).unwrap_or(usize::MAX);
+
+        let slot = |index: u64| usize::try_from(index - self.first).unwrap_or(usize::MAX);
         if limit < u64::MAX {
             let mut bytes = 0;
-            let within = self.places.range(at(from)..at(end)).take_while(|place| {
-                bytes += u64::from(place.len);
-                bytes <= limit
-            });
-            end = from + (within.count() as u64).max(1);
+            let within_limit = self
+                .places
+                .range(slot(start)..slot(end))
+                .take_while(|location| {
+                    bytes += u64::from(location.len);
+                    bytes <= limit
+                });
+            end = start + (within_limit.count() as u64).max(1);
         }
+
         let cached_from = self.next_index() - self.cache.len() as u64;
-        let split = cached_from.clamp(from, end);
-        let places = self.places.range(at(from)..at(split)).copied().collect();
+        let split = cached_from.clamp(start, end);
+        let locations = self
+            .places
+            .range(slot(start)..slot(split))
+            .copied()
+            .collect();
         let skipped = usize::try_from(split.saturating_sub(cached_from)).unwrap_or(usize::MAX);
-        let wanted = usize::try_from(end - split).unwrap_or(usize::MAX);
-        let cached = self.cache.iter().skip(skipped).take(wanted);
-        (places, cached.cloned().collect())
+        let cached_count = usize::try_from(end - split).unwrap_or(usize::MAX);
+        let cached = self.cache.iter().skip(skipped).take(cached_count);
+        (locations, cached.cloned().collect())
     }
 
     pub(super) fn last_cached_log_id(&self) -> Option<LogId> {

@@ -1,5 +1,5 @@
-//! The directory below the log, as little of it as the log needs: so that tests can put one in
-//! its place that fails, forgets or tears writes.
+//! The directory operations that the log needs, as a trait, so that tests can substitute a file
+//! system that fails, loses or tears writes.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -17,41 +17,42 @@ pub trait LogFileSystem: Debug + Send + Sync + 'static {
     /// Returns the names of all files, in any order.
     fn list_file_names(&self) -> io::Result<Vec<String>>;
 
-    /// Opens a file that is there, to read and write.
+    /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn StorageFile>>;
 
-    /// Makes an empty file, in the place of one that may be there.
+    /// Creates an empty file, replacing any existing file of that name.
     fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>>;
 
-    /// Gives a file another name, that of another file if there is one.
+    /// Renames a file, replacing any existing file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Returns when the names as they are would survive a power cut.
+    /// Syncs the directory, so that its current file names survive a power cut.
     fn sync(&self) -> io::Result<()>;
 
-    /// Returns how to name a file to people: its path.
+    /// Returns a file's path, for messages.
     fn path(&self, name: &str) -> String;
 }
 
-/// A directory that nobody else has open as such.
+/// A log directory on disk, locked against other processes.
 #[derive(Debug)]
 pub struct LogDirectory {
     path: PathBuf,
-    /// Locked for as long as it is open.
+    /// The open directory, which holds the lock until it is closed.
     handle: File,
 }
 
 impl LogDirectory {
-    /// Opens a directory, which it makes if need be (mode 0700), and locks it.
+    /// Opens and locks a directory, and creates it with mode 0700 if it is missing.
     pub fn create_and_lock(path: &Path) -> netpipe_base::Result<Self> {
-        let failed = |error: io::Error| {
+        let open_error = |error: io::Error| {
             Error::failed(format!("cannot open the Raft log `{}`", path.display()))
                 .with_cause(error)
         };
-        create_private_dir(path).map_err(failed)?;
-        let handle = File::open(path).map_err(failed)?;
+
+        create_private_dir(path).map_err(open_error)?;
+        let handle = File::open(path).map_err(open_error)?;
         match handle.try_lock() {
             Ok(()) => Ok(Self {
                 path: path.to_owned(),
@@ -65,7 +66,7 @@ impl LogDirectory {
                 "a member is running with this data directory: stop it, or specify another \
                 directory",
             )),
-            Err(TryLockError::Error(error)) => Err(failed(error)),
+            Err(TryLockError::Error(error)) => Err(open_error(error)),
         }
     }
 

@@ -1,11 +1,10 @@
-//! When queued records are written and synced.
+//! Decides when, and on which thread, queued records are written and synced.
 //!
-//! One sync is for all that wait. While one is under way others come to wait, and the next is for
-//! all of these. Where it is done matters more than how: handing a sync to another thread costs as
-//! much as the sync (160–250 µs against 110–300), but a sync on the only thread keeps the next
-//! requests from coming in. So an append only has a flush scheduled, as a task that lets everything
-//! run first that could run. If little has come together by then, and the disk is quick, the task
-//! syncs where it is; else a thread does, which goes on for as long as something waits.
+//! One sync covers all waiting appends, and appends that arrive during a sync share the next sync.
+//! Handing a sync to another thread costs as much as the sync itself (160–250 µs against 110–300),
+//! but syncing on the Raft thread delays incoming requests. So an append only schedules a flush
+//! task, which first yields to all runnable tasks. If few entries are then queued and the disk is
+//! fast, the task syncs inline. Otherwise a blocking thread flushes until the queue is empty.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -22,57 +21,61 @@ use super::state::RaftLogState;
 use super::{RaftLog, RaftLogInner, TypeConfig, clone_io_error};
 use crate::stats;
 
-/// As many entries are synced by the thread that also serves.
+/// The maximum number of queued entries that the Raft thread syncs itself.
 const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
-/// A disk whose syncs take longer keeps too many others waiting.
+/// The average sync time above which syncs move to a blocking thread, so that they do not delay
+/// other requests.
 const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
-/// How long the hint of what is committed may stay in memory; a process that is killed loses it.
+/// How long the commit hint may stay unwritten. A process killed in that time loses the hint.
 const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
-/// Records that are no entries are shorter.
+/// An upper bound on the size of any record other than an entry.
 const MAX_NON_ENTRY_RECORD_BYTES: usize = 256;
 
 impl RaftLog {
-    /// Makes a change that is a record or two, and returns when it is on the disk.
+    /// Applies `change`, which may queue up to two records, and waits until they are durable.
     pub(super) async fn update_and_sync(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (told, flushed) = TypeConfig::oneshot();
+        let (sender, receiver) = TypeConfig::oneshot();
         self.update_and_schedule_flush(|state| {
             change(state)?;
-            state.waiters.0.push(IOFlushed::signal(told));
+            state.waiters.0.push(IOFlushed::signal(sender));
             Ok(true)
         })
         .await?;
-        flushed
+
+        receiver
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the Raft log was closed")))
     }
 
-    /// Makes a change that is a record or two; it is on the disk with whatever comes after.
+    /// Applies `change`, which may queue up to two records, and schedules a flush if it returns
+    /// true. Does not wait for the flush.
     pub(super) async fn update_and_schedule_flush(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<bool>,
     ) -> io::Result<()> {
         loop {
-            let lacks = {
+            let needed_size = {
                 let mut state = self.0.lock_state();
                 state.check_not_failed()?;
-                let lacks = state.appender.needed_preallocation_size(
+                let needed_size = state.appender.needed_preallocation_size(
                     LogRecordKind::Known,
                     [MAX_NON_ENTRY_RECORD_BYTES, MAX_NON_ENTRY_RECORD_BYTES],
                 );
-                if lacks.is_none() {
+                if needed_size.is_none() {
                     if change(&mut state)? {
                         drop(state);
                         self.0.schedule_flush();
                     }
                     return Ok(());
                 }
-                lacks
+                needed_size
             };
+
             self.0
-                .preallocate_with_retries(lacks.unwrap_or_default())
+                .preallocate_with_retries(needed_size.unwrap_or_default())
                 .await?;
         }
     }
@@ -88,6 +91,7 @@ impl RaftLogInner {
             }
             state.scheduled = true;
         }
+
         match Handle::try_current() {
             Ok(handle) if !self.settings.alone => {
                 drop(handle.spawn(yield_then_flush(self.flush_on_drop_guard())));
@@ -100,39 +104,43 @@ impl RaftLogInner {
         RunOnDrop(self.clone(), Self::flush_all_blocking)
     }
 
-    /// Whether there is so little to write that handing it over would take longer.
+    /// Returns whether flushing inline is cheaper than handing the flush to another thread.
     fn can_flush_inline(&self) -> bool {
         let state = self.lock_state();
-        let quick =
+        let sync_is_fast =
             state.pace <= MAX_INLINE_SYNC_LATENCY && !state.appender.has_queued_new_segment();
-        state.queued <= MAX_INLINE_SYNC_ENTRIES && quick
+        state.queued <= MAX_INLINE_SYNC_ENTRIES && sync_is_fast
     }
 
-    /// Flushes until nothing is left. Only its scheduler calls it.
+    /// Flushes until the queue is empty. Only the caller that scheduled or started the flush may
+    /// call this.
     fn flush_all_blocking(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
             state.scheduled = false;
             state.flushing = true;
         }
+
         while self.flush_once(true) {}
         self.schedule_segment_maintenance();
     }
 
-    /// Writes the queued records; returns whether there are more by then.
+    /// Writes the queued records, and returns whether more have been queued meanwhile.
     fn flush_once(&self, sync: bool) -> bool {
         let mut flush = self.lock_state().take_pending_flush();
         let sync = sync || flush.needs_sync();
-        let begun = Instant::now();
+        let start = Instant::now();
         let result = flush.batch.write(&*self.files, flush.known.owner, sync);
-        let took = (sync || flush.batch.has_new_segment()).then(|| begun.elapsed());
-        took.into_iter()
-            .for_each(|took| stats::LOG_SYNC_LATENCY.observe(took));
+        let sync_duration = (sync || flush.batch.has_new_segment()).then(|| start.elapsed());
+        if let Some(duration) = sync_duration {
+            stats::LOG_SYNC_LATENCY.observe(duration);
+        }
+
         let mut waiters = std::mem::take(&mut flush.waiters);
         let result = match result {
             Ok(()) => {
                 self.lock_state()
-                    .mark_written(&flush, took, self.settings.cache);
+                    .mark_written(&flush, sync_duration, self.settings.cache);
                 Ok(())
             }
             Err(error) => {
@@ -146,29 +154,32 @@ impl RaftLogInner {
                 Err(error)
             }
         };
+
         waiters.notify_all(&result);
         let mut state = self.lock_state();
         state.flushing = state.failed.is_none() && state.dirty;
         state.flushing
     }
 
-    /// Finds out which entry is the last one if that was forgotten.
+    /// Reads the last entry's id from disk, if a rollback left the index without it.
     fn reload_last_log_id(&self) {
         let end = {
             let state = self.lock_state();
-            let unknown = state.entries.last_log_id().is_none() && state.entries.len() > 0;
-            unknown.then(|| state.entries.next_index())
+            let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;
+            is_missing.then(|| state.entries.next_index())
         };
-        let last = end.and_then(|end| self.read_entries(&(end - 1..end), u64::MAX).ok()?.pop());
-        if let Some(last) = last {
+
+        let last_entry =
+            end.and_then(|end| self.read_entries(&(end - 1..end), u64::MAX).ok()?.pop());
+        if let Some(last_entry) = last_entry {
             self.lock_state()
                 .entries
-                .set_last_log_id(Some(last.log_id()));
+                .set_last_log_id(Some(last_entry.log_id()));
         }
     }
 
-    /// Names the log in an error of its disk. An error of kind [`io::ErrorKind::WouldBlock`] passes
-    /// by itself: this process, or all, have too many open files.
+    /// Adds the log's path to a disk error. Running out of file descriptors, which is temporary,
+    /// becomes [`io::ErrorKind::WouldBlock`].
     pub(super) fn cannot_write_error(&self, error: &io::Error) -> io::Error {
         let path = self.files.path("");
         let path = path.trim_end_matches('/');
@@ -178,6 +189,7 @@ impl RaftLogInner {
             }
             _ => format!("cannot write the Raft log `{path}`: {error}"),
         };
+
         let kind = match error.raw_os_error().map(Errno::from_raw) {
             Some(Errno::EMFILE | Errno::ENFILE) => io::ErrorKind::WouldBlock,
             _ => error.kind(),
@@ -185,18 +197,20 @@ impl RaftLogInner {
         io::Error::new(kind, text)
     }
 
-    /// Has the hint of what is committed written soon, if nothing else is.
+    /// Starts a timer that writes the commit hint, unless another flush writes it first.
     pub(super) fn schedule_commit_hint(self: &Arc<Self>) {
         if self.settings.alone || std::mem::replace(&mut self.lock_state().timer, true) {
             return;
         }
+
         match Handle::try_current() {
             Ok(handle) => drop(handle.spawn(write_commit_hint_after_delay(Arc::downgrade(self)))),
             Err(_) => self.lock_state().timer = false,
         }
     }
 
-    /// Writes the hint if nobody else is about to; returns whether it is done with.
+    /// Writes the commit hint if it is pending. Returns false if a flush is running or scheduled,
+    /// so that the caller retries later.
     fn try_write_commit_hint(self: &Arc<Self>) -> bool {
         {
             let mut state = self.lock_state();
@@ -210,7 +224,8 @@ impl RaftLogInner {
             state.flushing = true;
             state.timer = false;
         }
-        // It is not synced: a power cut may take it.
+
+        // The hint is not synced: losing it in a power cut is acceptable.
         if self.flush_once(false) {
             self.flush_all_blocking();
         }
@@ -218,8 +233,8 @@ impl RaftLogInner {
     }
 }
 
-/// Something that has to be done, and is done when this is dropped: at the latest when the runtime
-/// ends that was to do it.
+/// Runs a function on the log when dropped, so that the work is done even if the runtime shuts down
+/// before the task runs.
 pub(super) struct RunOnDrop(
     pub(super) Arc<RaftLogInner>,
     pub(super) fn(&Arc<RaftLogInner>),
@@ -231,41 +246,41 @@ impl Drop for RunOnDrop {
     }
 }
 
-/// Flushes when all that could run has run.
-async fn yield_then_flush(due: RunOnDrop) {
-    // The first time what has come in is read, the second time it is acted upon.
+/// Yields to all runnable tasks, so that their appends join this flush, and then flushes.
+async fn yield_then_flush(flush_guard: RunOnDrop) {
+    // The first yield lets incoming requests be read, and the second lets them be handled.
     for _ in 0..2 {
         tokio::task::yield_now().await;
     }
-    if due.0.can_flush_inline() {
-        drop(due);
+
+    if flush_guard.0.can_flush_inline() {
+        drop(flush_guard);
     } else {
-        tokio::task::spawn_blocking(move || drop(due));
+        tokio::task::spawn_blocking(move || drop(flush_guard));
     }
 }
 
-async fn write_commit_hint_after_delay(shared: Weak<RaftLogInner>) {
+async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
     loop {
         tokio::time::sleep(COMMIT_HINT_DELAY).await;
-        if shared
-            .upgrade()
-            .is_none_or(|shared| shared.try_write_commit_hint())
-        {
+        if log.upgrade().is_none_or(|log| log.try_write_commit_hint()) {
             return;
         }
     }
 }
 
 impl Drop for RaftLogInner {
-    /// Writes what nobody waits for.
+    /// Writes any queued records and the commit hint, and fails the remaining waiters.
     fn drop(&mut self) {
-        let wanted = {
+        let has_unwritten = {
             let state = self.lock_state();
             state.failed.is_none() && (state.dirty || state.hint)
         };
-        if wanted {
+
+        if has_unwritten {
             self.flush_once(true);
         }
+
         let waiters = std::mem::take(&mut self.lock_state().waiters);
         if !waiters.0.is_empty() {
             waiters.notify_all(&Err(clone_io_error(&io::Error::other(

@@ -1,18 +1,18 @@
-//! The Raft log on the disk: what a member has promised to the others, before it answers.
+//! The on-disk Raft log: the entries and votes that a member must make durable before it
+//! acknowledges them.
 //!
-//! The log is a chain of records (`record`) in segments (`segment`) of a directory (`files`):
-//! entries, votes, and what was cut off or purged, in the order in which openraft asked for them,
-//! so a vote and entries never change places. `appender` says what goes where, `flush` when it is
-//! written and synced, `recover` reads it again, `entry_index` knows where each entry is and keeps the
-//! newest in memory, `read` gets the others, `preallocation` makes segments and lets go of them, and
-//! `storage` is all that for openraft.
+//! The log is a chain of records (`record`) in the segment files (`segment`) of a directory
+//! (`files`). Entries, votes, truncations and purges are recorded in the order in which openraft
+//! requested them, so a vote is never reordered with entries. `appender` assigns records to
+//! segments, `flush` writes and syncs them, and `recover` replays them at startup. `entry_index`
+//! locates each entry and caches the newest, and `read` loads the rest. `preallocation` creates and
+//! deletes segments, and `storage` implements openraft's traits.
 //!
-//! **A torn tail or a flipped bit?** Reading ends at the first record that is not whole. Each
-//! record says up to where the log was durable when it was written. If any record behind the end
-//! proves that more than is left was durable, the disk has lost something that was acknowledged:
-//! the log is refused, and the place named. If none does, what is there was never synced, nobody
-//! has been told of it, and it is cut off. A hint of what is committed is written 20 ms after the
-//! last entries, and is such a proof for them.
+//! **A torn tail or a flipped bit?** Recovery stops at the first invalid record. Each record stores
+//! how far the log was durable when the record was written. If a later record proves that data
+//! beyond the stopping point was durable, the disk has lost acknowledged data: opening fails and
+//! reports the location. Otherwise the tail was never synced or acknowledged, and is discarded. A
+//! commit hint is written 20 ms after the last entries, and provides that proof for them.
 
 pub mod files;
 
@@ -45,7 +45,7 @@ type Entry = EntryOf<TypeConfig>;
 type LogId = LogIdOf<TypeConfig>;
 type Vote = VoteOf<TypeConfig>;
 
-/// The log. Clones are of one log; it is closed when the last of them is dropped.
+/// A handle to the Raft log. Clones share the log, which is closed when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct RaftLog(Arc<RaftLogInner>);
 
@@ -62,16 +62,18 @@ pub struct ClusterAndMemberId {
     pub member: MemberId,
 }
 
-/// How the log goes about its work. Sizes are in bytes.
+/// The log's tuning parameters. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct RaftLogSizeConfig {
-    /// The size of a segment. The disk takes up to two more than the entries need.
+    /// The size of a segment. The log uses up to two segments more than its entries need.
     pub segment: u64,
-    /// The size of the first segment, for which a new member has to wait.
+    /// The size of the first segment; smaller, because a new member waits for its allocation.
     pub first: u64,
-    /// How many bytes of entries are kept in memory, the newest, for members that lag.
+    /// How many bytes of the newest entries are cached in memory, for replication to lagging
+    /// members.
     pub cache: u64,
-    /// Does all work where it comes up, and none on other threads or later: without a runtime.
+    /// Whether all work is done inline, without other threads or timers, so that no runtime is
+    /// needed.
     pub alone: bool,
 }
 
@@ -90,34 +92,34 @@ impl Default for RaftLogSizeConfig {
 pub struct RaftLogDiskUsageAndErrors {
     pub entries: usize,
     pub segments: usize,
-    /// Their size on the disk in bytes, including spare ones.
+    /// The size of all segments on disk in bytes, including spare segments.
     pub bytes: u64,
-    /// The syncs since it was opened.
+    /// Statistics of the syncs since the log was opened.
     pub syncs: FsyncStats,
-    /// Why there is no room to grow. The log takes what fits into the last segment yet, so no
-    /// more should be asked of it than what makes room.
+    /// The error that prevents allocating another segment, usually a full disk. The last segment
+    /// still accepts records, so only writes that free space should be made.
     pub full: Option<String>,
-    /// Why nothing is taken any more until it is opened again. It can be read all the same.
+    /// The write error after which the log rejects writes until it is reopened. Reads still work.
     pub failed: Option<String>,
 }
 
-/// How many syncs there were and how long they took, as etcd counts them
-/// (`etcd_disk_wal_fsync_duration_seconds`, server/storage/wal/metrics.go).
+/// The number and duration of log syncs, in etcd's buckets (`etcd_disk_wal_fsync_duration_seconds`,
+/// server/storage/wal/metrics.go).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FsyncStats {
     pub count: u64,
     pub entries: u64,
-    /// How long all of them took, the writes before them included.
+    /// The total duration of all syncs, including the writes before them.
     pub time: Duration,
-    /// How many took at most 1 ms, 2 ms, 4 ms and so on.
+    /// The number of syncs that took at most 1 ms, 2 ms, 4 ms and so on.
     pub buckets: [u64; 14],
 }
 
-/// All that a log says, but its entries.
+/// The log's persistent state other than its entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct LogMetadata {
-    /// A random number. It makes the sums of what follows others than those of whatever was once
-    /// written behind the same records, and lost.
+    /// A random number that changes the chained checksums of all following records, so that
+    /// leftover records from a lost write cannot pass as valid.
     salt: u64,
     owner: Option<ClusterAndMemberId>,
     vote: Option<Vote>,
@@ -126,7 +128,7 @@ struct LogMetadata {
 }
 
 impl LogMetadata {
-    /// The same with another salt.
+    /// Returns a copy with a new random salt.
     fn with_new_salt(&self) -> Self {
         Self {
             salt: segment::random_salt(),
@@ -136,7 +138,7 @@ impl LogMetadata {
 }
 
 impl RaftLog {
-    /// Opens the log in a directory, which is made if it is not there.
+    /// Opens the log in `dir`, and creates the directory if it is missing.
     pub fn open(dir: &Path) -> netpipe_base::Result<Self> {
         Self::open_with_settings(
             Arc::new(LogDirectory::create_and_lock(dir)?),
@@ -144,59 +146,66 @@ impl RaftLog {
         )
     }
 
-    /// Opens the log in a directory of one's own.
+    /// Opens the log on the file system `files`, with custom sizes.
     pub fn open_with_settings(
         files: Arc<dyn LogFileSystem>,
         settings: RaftLogSizeConfig,
     ) -> netpipe_base::Result<Self> {
         let state = recover::replay_or_create_log(&*files, &settings)?;
-        let shared = RaftLogInner {
+        let inner = RaftLogInner {
             state: Mutex::new(state),
             files,
             settings,
         };
-        Ok(Self(Arc::new(shared)))
+        Ok(Self(Arc::new(inner)))
     }
 
     pub fn owner(&self) -> Option<ClusterAndMemberId> {
         self.0.lock_state().known.owner
     }
 
-    /// Makes it a member's, durably; does nothing if it is that member's already.
+    /// Durably records the member and cluster that own the log. Does nothing if `owner` is already
+    /// recorded, and fails if a different owner is.
     pub async fn persist_owner(&self, owner: ClusterAndMemberId) -> netpipe_base::Result<()> {
         match self.owner() {
-            Some(found) if found == owner => return Ok(()),
-            Some(found) => return Err(self.wrong_owner_error(found, owner)),
+            Some(recorded) if recorded == owner => return Ok(()),
+            Some(recorded) => return Err(self.wrong_owner_error(recorded, owner)),
             None => {}
         }
-        let claimed = self.update_and_sync(|state| {
+
+        let synced = self.update_and_sync(|state| {
             state.known.owner = Some(owner);
-            let known = state.known.with_new_salt();
-            state.queue_record(LogRecordKind::Known, &known)
+            let metadata = state.known.with_new_salt();
+            state.queue_record(LogRecordKind::Known, &metadata)
         });
-        claimed
+        synced
             .await
             .or_fail_with(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
-    fn wrong_owner_error(&self, found: ClusterAndMemberId, wanted: ClusterAndMemberId) -> Error {
+    fn wrong_owner_error(
+        &self,
+        recorded: ClusterAndMemberId,
+        expected: ClusterAndMemberId,
+    ) -> Error {
         Error::conflict(format!(
             "the Raft log `{}` belongs to member {:x} of cluster {:x}, and this is member {:x} of \
              cluster {:x}",
             self.path(),
-            found.member,
-            found.cluster,
-            wanted.member,
-            wanted.cluster
+            recorded.member,
+            recorded.cluster,
+            expected.member,
+            expected.cluster
         ))
         .with_hint("specify the data directory of this member, or an empty one")
     }
 
-    /// Whether nothing was ever written to it: the member is new, or its directory was wiped.
+    /// Returns whether the log has never had an entry or a vote: the member is new, or its
+    /// directory was wiped.
     pub fn is_new(&self) -> bool {
         let state = self.0.lock_state();
-        let known = &state.known;
-        state.entries.len() == 0 && known.purged.is_none() && known.vote.is_none()
+        let metadata = &state.known;
+        state.entries.len() == 0 && metadata.purged.is_none() && metadata.vote.is_none()
     }
 
     pub fn status(&self) -> RaftLogDiskUsageAndErrors {
@@ -212,18 +221,18 @@ impl RaftLog {
         }
     }
 
-    /// How many bytes there are for records yet, if the disk is full.
+    /// Returns the bytes left for records if the disk is full, and otherwise `None`.
     pub fn bytes_left_if_disk_full(&self) -> Option<u64> {
         let state = self.0.lock_state();
         state.full.is_some().then(|| state.appender.free_bytes())
     }
 
-    /// Looks whether a full disk has room again.
+    /// Retries allocating a segment, to find out whether a full disk has space again.
     pub fn retry_preallocation(&self) {
         self.0.schedule_segment_maintenance();
     }
 
-    /// Says that this member ends: nothing waits for room any more.
+    /// Marks the member as shutting down, so that writes stop waiting for disk space.
     pub fn stop_waiting_for_space(&self) {
         self.0.lock_state().stopped = true;
     }
@@ -239,7 +248,7 @@ impl RaftLogInner {
     }
 }
 
-/// An error like another one, for the next who has to be told.
+/// Copies an error's kind and message, because `io::Error` is not `Clone`.
 fn clone_io_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }

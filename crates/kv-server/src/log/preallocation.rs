@@ -1,4 +1,4 @@
-//! Segments that are made before they are needed, and let go of afterwards.
+//! Allocates spare segments before they are needed, and recycles or deletes purged segments.
 
 use std::io;
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use super::RaftLogInner;
 use super::flush::RunOnDrop;
 use super::segment::{LogSegment, PreallocatedSegment};
 
-/// How long it takes until a spare is tried again that could not be opened, and one that the disk
-/// had no room for: that one was half written.
+/// The delay before retrying an allocation that failed because too many files are open.
 const FD_LIMIT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay before retrying on a full disk; longer, because each attempt writes part of a file.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn preallocated_file_name(number: u64) -> String {
@@ -24,29 +24,30 @@ pub(super) fn parse_preallocated_file_name(name: &str) -> Option<u64> {
 }
 
 impl RaftLogInner {
-    /// Makes a spare of a size now, on another thread, for something waits for it. While there are
-    /// too many open files, or the disk is full, it waits too: that passes, and a member whose log
-    /// fails has to end, and can answer no reads either.
+    /// Allocates a spare segment of `size` bytes on a blocking thread, for a write that is waiting.
+    /// Retries while too many files are open or the disk is full: both are temporary, whereas a
+    /// failed log stops the member, including its reads.
     pub(super) async fn preallocate_with_retries(self: &Arc<Self>, size: u64) -> io::Result<()> {
         if self.settings.alone {
             return self.preallocate_segment(size);
         }
+
         loop {
-            let shared = self.clone();
-            let made = tokio::task::spawn_blocking(move || shared.preallocate_segment(size))
+            let log = self.clone();
+            let result = tokio::task::spawn_blocking(move || log.preallocate_segment(size))
                 .await
                 .map_err(io::Error::other)?;
-            let pause = match &made {
+            let retry_delay = match &result {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => FD_LIMIT_RETRY_INTERVAL,
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     DISK_FULL_RETRY_INTERVAL
                 }
-                _ => return made,
+                _ => return result,
             };
             if self.lock_state().stopped {
-                return made;
+                return result;
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(retry_delay).await;
         }
     }
 
@@ -56,9 +57,10 @@ impl RaftLogInner {
             state.spare += 1;
             preallocated_file_name(state.spare)
         };
-        let made = PreallocatedSegment::create(&*self.files, name, size);
+        let result = PreallocatedSegment::create(&*self.files, name, size);
+
         let mut state = self.lock_state();
-        match made {
+        match result {
             Ok(spare) => {
                 state.add_preallocated_segment(spare);
                 Ok(())
@@ -74,26 +76,31 @@ impl RaftLogInner {
         }
     }
 
-    /// Has done what is to be done behind the log's back, if anything is.
+    /// Starts recycling retired segments and allocating a spare in the background, if either is
+    /// due.
     pub(super) fn schedule_segment_maintenance(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
             let durable = state.appender.durable;
-            let retired = state.retired.front().is_some_and(|(at, _)| *at <= durable);
+            let has_retired = state
+                .retired
+                .front()
+                .is_some_and(|(position, _)| *position <= durable);
             if state.upkeep
-                || !(retired || state.appender.needs_preallocation())
+                || !(has_retired || state.appender.needs_preallocation())
                 || state.failed.is_some()
             {
                 return;
             }
             state.upkeep = true;
         }
-        let due = RunOnDrop(self.clone(), Self::recycle_and_preallocate);
+
+        let maintenance_guard = RunOnDrop(self.clone(), Self::recycle_and_preallocate);
         match Handle::try_current() {
             Ok(handle) if !self.settings.alone => {
-                handle.spawn_blocking(move || drop(due));
+                handle.spawn_blocking(move || drop(maintenance_guard));
             }
-            _ => drop(due),
+            _ => drop(maintenance_guard),
         }
     }
 
@@ -105,21 +112,24 @@ impl RaftLogInner {
                 tracing::warn!(
                     "cannot remove `{name}`, which the Raft log no longer needs: {error}"
                 );
-                // Those after it have to stay too, until the log is opened again.
+                // Later segments must stay too until the log is reopened, or the log would have a
+                // gap.
                 let mut state = self.lock_state();
                 state.kept = true;
                 state.retired.clear();
             }
         }
-        let wanted = {
+
+        let needed_size = {
             let state = self.lock_state();
             state
                 .appender
                 .needs_preallocation()
                 .then(|| state.appender.segment_size())
         };
-        // An error is in the status; the next flush tries again.
-        if let Some(size) = wanted {
+
+        // An allocation error shows in the log's status, and the next flush retries.
+        if let Some(size) = needed_size {
             let _ = self.preallocate_segment(size);
         }
         self.lock_state().upkeep = false;
@@ -128,26 +138,31 @@ impl RaftLogInner {
     fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
         let durable = state.appender.durable;
-        let next = state.retired.pop_front_if(|(at, _)| *at <= durable);
-        next.map(|(_, segment)| segment)
+        state
+            .retired
+            .pop_front_if(|(position, _)| *position <= durable)
+            .map(|(_, segment)| segment)
     }
 
-    /// Makes a segment a spare if there is none and nobody reads it; else removes it. One after the
-    /// other is, durably, so that what is left is always the end of the log.
+    /// Turns a retired segment into a spare if there is no spare and no reader; otherwise deletes
+    /// it. Each step is synced before the next, so that the remaining segments are always a suffix
+    /// of the log.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
         let spare = {
             let mut state = self.lock_state();
-            let few =
+            let is_reusable =
                 state.appender.spares.is_empty() && segment.size == state.appender.segment_size();
-            state.spare += u64::from(few);
-            few.then(|| preallocated_file_name(state.spare))
+            state.spare += u64::from(is_reusable);
+            is_reusable.then(|| preallocated_file_name(state.spare))
         };
-        let unread = spare.and_then(|name| Some((name, Arc::into_inner(segment)?)));
-        let Some((spare, LogSegment { size, disk, .. })) = unread else {
+
+        let recyclable = spare.and_then(|name| Some((name, Arc::into_inner(segment)?)));
+        let Some((spare, LogSegment { size, disk, .. })) = recyclable else {
             self.files.remove(&name)?;
             return self.files.sync();
         };
+
         self.files.rename(&name, &spare)?;
         self.files.sync()?;
         let name = spare;

@@ -1,4 +1,4 @@
-//! Entries that are not in memory any more.
+//! Reads log entries that are no longer cached from disk.
 
 use std::io;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use super::record::{self, LogRecordKind};
 use super::segment::{LogSegment, corrupt_log_error};
 use super::{Entry, RaftLogInner};
 
-/// As much is read at once.
+/// The maximum size of one read that covers several records.
 const MAX_READ_BYTES: u32 = 256 << 10;
 
 struct SegmentReadSpan {
@@ -21,61 +21,70 @@ struct SegmentReadSpan {
 }
 
 impl RaftLogInner {
-    /// Returns the entries of a range as far as there are any; with a limit of bytes only the
-    /// first, but one at least.
+    /// Returns the existing entries in `range`, cut to `limit` bytes but at least one entry.
     pub(super) fn read_entries(&self, range: &Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
-        let (spans, mut cached, first) = {
+        let (spans, mut cached, first_index) = {
             let state = self.lock_state();
-            let (places, cached) = state.entries.lookup_range(range, limit);
-            if places.is_empty() {
+            let (locations, cached) = state.entries.lookup_range(range, limit);
+            if locations.is_empty() {
                 return Ok(cached);
             }
-            let first = state
+            let first_index = state
                 .entries
                 .first_index()
                 .unwrap_or_default()
                 .max(range.start);
             (
-                group_into_read_spans(&places, |number| state.appender.find_segment(number))?,
+                group_into_read_spans(&locations, |number| state.appender.find_segment(number))?,
                 cached,
-                first,
+                first_index,
             )
         };
+
         let mut entries = Vec::with_capacity(spans.iter().map(|span| span.places.len()).sum());
         for span in &spans {
             span.read_entries(&*self.files, &mut entries)?;
         }
-        let whole = (first..)
+
+        let is_consecutive = (first_index..)
             .zip(&entries)
             .all(|(index, entry)| entry.index() == index);
-        if !whole {
+        if !is_consecutive {
             return Err(io::Error::other(
                 "the entries of the Raft log are not consecutive",
             ));
         }
+
         entries.append(&mut cached);
         Ok(entries)
     }
 }
 
-/// Groups places that are near each other.
+/// Groups nearby locations in a segment into spans, each of which takes one read.
 fn group_into_read_spans(
-    places: &[RecordLocation],
-    segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
+    locations: &[RecordLocation],
+    find_segment: impl Fn(u32) -> Option<Arc<LogSegment>>,
 ) -> io::Result<Vec<SegmentReadSpan>> {
-    let near = |first: &RecordLocation, place: &RecordLocation| {
-        place.segment == first.segment && place.offset - first.offset + place.len <= MAX_READ_BYTES
+    let fits_in_span = |first: &RecordLocation, location: &RecordLocation| {
+        location.segment == first.segment
+            && location.offset - first.offset + location.len <= MAX_READ_BYTES
     };
+
     let mut spans: Vec<SegmentReadSpan> = Vec::new();
-    for place in places {
+    for location in locations {
         match spans.last_mut() {
-            Some(span) if span.places.first().is_some_and(|first| near(first, place)) => {
-                span.places.push(*place);
+            Some(span)
+                if span
+                    .places
+                    .first()
+                    .is_some_and(|first| fits_in_span(first, location)) =>
+            {
+                span.places.push(*location);
             }
             _ => spans.push(SegmentReadSpan {
-                segment: segment(place.segment)
+                segment: find_segment(location.segment)
                     .ok_or_else(|| io::Error::other("a segment of the Raft log is missing"))?,
-                places: vec![*place],
+                places: vec![*location],
             }),
         }
     }
@@ -87,28 +96,35 @@ impl SegmentReadSpan {
         let (Some(first), Some(last)) = (self.places.first(), self.places.last()) else {
             return Ok(());
         };
+
         let len = last.offset - first.offset + last.len;
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         self.segment.disk.read(first.offset.into(), &mut bytes)?;
-        for place in &self.places {
-            let at = usize::try_from(place.offset - first.offset).map_err(io::Error::other)?;
-            let seed = self.segment.checksum_seed(place.offset.into());
+
+        for location in &self.places {
+            let offset =
+                usize::try_from(location.offset - first.offset).map_err(io::Error::other)?;
+            let seed = self.segment.checksum_seed(location.offset.into());
             let entry = bytes
-                .get(at..)
-                .and_then(|bytes| record::parse_and_verify_checksum(bytes, place.segment, seed))
+                .get(offset..)
+                .and_then(|bytes| record::parse_and_verify_checksum(bytes, location.segment, seed))
                 .filter(|record| record.kind == LogRecordKind::Entry)
                 .and_then(|record| postcard::from_bytes(record.body).ok());
-            entries.push(entry.ok_or_else(|| self.corrupt_entry_error(files, *place))?);
+            entries.push(entry.ok_or_else(|| self.corrupt_entry_error(files, *location))?);
         }
         Ok(())
     }
 
-    fn corrupt_entry_error(&self, files: &dyn LogFileSystem, place: RecordLocation) -> io::Error {
+    fn corrupt_entry_error(
+        &self,
+        files: &dyn LogFileSystem,
+        location: RecordLocation,
+    ) -> io::Error {
         let name = LogSegment::file_name(self.segment.number);
-        let why = "an entry is damaged";
+        let reason = "an entry is damaged";
         io::Error::new(
             io::ErrorKind::InvalidData,
-            corrupt_log_error(files, &name, place.offset.into(), why),
+            corrupt_log_error(files, &name, location.offset.into(), reason),
         )
     }
 }

@@ -1,15 +1,16 @@
-//! The records in a segment.
+//! The format of a record in a log segment.
 //!
 //! ```text
-//! sum (8), sum of the record before (8), what was durable (8), segment (4),
-//! kind and length of the body (4), body, zeroes up to a multiple of 8
+//! checksum (8), previous record's checksum (8), durable position (8), segment number (4),
+//! kind and body length (4), body, zero padding to a multiple of 8
 //! ```
 //!
-//! Numbers are big-endian. The sum is taken over all that follows it, seeded with the segment's
-//! salt and the record's place, so each record can be checked by itself, and nothing that was
-//! written elsewhere, or in an earlier life of the file, is taken for one. The sum of the record
-//! before makes them a chain. The durable position is the [`pack_segment_and_offset`] up to which all had been
-//! synced when the record was written: it proves that what is before that place was whole once.
+//! Numbers are big-endian. The checksum covers the rest of the record, and is seeded with the
+//! segment's salt and the record's offset. So each record can be verified alone, and data from
+//! another offset or an earlier use of the file is never accepted. The previous checksum chains the
+//! records. The durable position (see [`pack_segment_and_offset`]) is how far the log had been
+//! synced when the record was written, and proves that everything before that position was once
+//! intact.
 
 use std::io;
 
@@ -17,22 +18,23 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(super) const HEADER_BYTES: usize = 32;
-/// The most a body may have: 28 bits say its length, and nothing near it is ever asked for.
+/// The maximum size of a record's body. The length field has 28 bits, and real entries are far
+/// smaller.
 const MAX_BODY_BYTES: usize = 128 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LogRecordKind {
-    /// All that is known but the entries; begins a segment, and what is written after an open.
+    /// The log's metadata. Written at the start of each segment, and first after the log is opened.
     Known = 1,
     Entry = 2,
     Vote = 3,
     /// The committed index, as a hint.
     Committed = 4,
-    /// The entries after this one are no more.
+    /// Deletes the entries after the log id in the body.
     Truncated = 5,
-    /// The entries up to this one are no more.
+    /// Deletes the entries up to and including the log id in the body.
     Purged = 6,
-    /// Something that a newer netpipe wrote.
+    /// A record kind that only a newer netpipe writes.
     Unknown = 15,
 }
 
@@ -54,21 +56,21 @@ impl LogRecordKind {
 #[derive(Debug)]
 pub(super) struct LogRecord<'b> {
     pub(super) sum: u64,
-    /// The sum of the record before.
+    /// The checksum of the previous record.
     pub(super) before: u64,
-    /// The durable position when it was written.
+    /// How far the log was synced when this record was written.
     pub(super) durable: u64,
     pub(super) kind: LogRecordKind,
     pub(super) body: &'b [u8],
     pub(super) len: usize,
 }
 
-/// A place in the log as one number, greater than those of all places before it.
+/// Packs a segment number and an offset into a log position. Later records have greater positions.
 pub(super) fn pack_segment_and_offset(segment: u32, offset: u64) -> u64 {
     u64::from(segment) << 32 | offset
 }
 
-/// Makes a record whose checksum is still to be filled in.
+/// Encodes a record. `fill_header_and_checksum` completes its header later.
 pub(super) fn encode_without_checksum(
     kind: LogRecordKind,
     value: &impl Serialize,
@@ -76,43 +78,51 @@ pub(super) fn encode_without_checksum(
     let mut bytes = Vec::with_capacity(512);
     bytes.resize(HEADER_BYTES, 0);
     let mut bytes = postcard::to_extend(value, bytes).map_err(io::Error::other)?;
-    let body = bytes.len() - HEADER_BYTES;
-    if body > MAX_BODY_BYTES {
-        let text = format!("an entry of {body} bytes is too large for the Raft log");
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+
+    let body_len = bytes.len() - HEADER_BYTES;
+    if body_len > MAX_BODY_BYTES {
+        let message = format!("an entry of {body_len} bytes is too large for the Raft log");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
-    let word = (kind as u32) << 28 | body as u32;
-    if let Some(place) = bytes.get_mut(HEADER_BYTES - 4..HEADER_BYTES) {
-        place.copy_from_slice(&word.to_be_bytes());
+
+    let kind_and_len = (kind as u32) << 28 | body_len as u32;
+    if let Some(field) = bytes.get_mut(HEADER_BYTES - 4..HEADER_BYTES) {
+        field.copy_from_slice(&kind_and_len.to_be_bytes());
     }
     bytes.resize(bytes.len().next_multiple_of(8), 0);
     Ok(bytes)
 }
 
-/// Fills in the rest of the head of the record that bytes begin with; returns its sum and length.
+/// Completes the header of the record at the start of `bytes`. Returns the record's checksum and
+/// length.
 pub(super) fn fill_header_and_checksum(
     bytes: &mut [u8],
-    before: u64,
+    previous_checksum: u64,
     durable: u64,
     segment: u32,
     seed: u64,
 ) -> Option<(u64, usize)> {
     let (_, len) = parse_kind_and_len(bytes)?;
     let record = bytes.get_mut(..len)?;
-    for (at, number) in [(8, before), (16, durable)] {
+
+    for (offset, number) in [(8, previous_checksum), (16, durable)] {
         record
-            .get_mut(at..at + 8)?
+            .get_mut(offset..offset + 8)?
             .copy_from_slice(&number.to_be_bytes());
     }
     record
         .get_mut(24..28)?
         .copy_from_slice(&segment.to_be_bytes());
-    let sum = xxh3_64_with_seed(record.get(8..)?, seed);
-    record.get_mut(..8)?.copy_from_slice(&sum.to_be_bytes());
-    Some((sum, len))
+
+    let checksum = xxh3_64_with_seed(record.get(8..)?, seed);
+    record
+        .get_mut(..8)?
+        .copy_from_slice(&checksum.to_be_bytes());
+    Some((checksum, len))
 }
 
-/// Reads the record that bytes begin with, if there is one, of that segment, and it is whole.
+/// Parses the record at the start of `bytes`. Returns `None` unless it belongs to `segment` and its
+/// checksum is valid.
 pub(super) fn parse_and_verify_checksum(
     bytes: &[u8],
     segment: u32,
@@ -121,17 +131,19 @@ pub(super) fn parse_and_verify_checksum(
     if *bytes.get(24..)?.first_chunk()? != segment.to_be_bytes() {
         return None;
     }
+
     let (kind, len) = parse_kind_and_len(bytes)?;
     let record = bytes.get(..len)?;
-    let number = |at: usize| Some(u64::from_be_bytes(*record.get(at..)?.first_chunk()?));
-    let sum = number(0)?;
-    if xxh3_64_with_seed(record.get(8..)?, seed) != sum {
+    let read_u64 = |offset: usize| Some(u64::from_be_bytes(*record.get(offset..)?.first_chunk()?));
+    let checksum = read_u64(0)?;
+    if xxh3_64_with_seed(record.get(8..)?, seed) != checksum {
         return None;
     }
+
     Some(LogRecord {
-        sum,
-        before: number(8)?,
-        durable: number(16)?,
+        sum: checksum,
+        before: read_u64(8)?,
+        durable: read_u64(16)?,
         kind,
         body: record.get(HEADER_BYTES..)?,
         len,
@@ -139,11 +151,11 @@ pub(super) fn parse_and_verify_checksum(
 }
 
 fn parse_kind_and_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
-    let word = u32::from_be_bytes(*bytes.get(HEADER_BYTES - 4..)?.first_chunk()?);
-    let body = usize::try_from(word & 0x0fff_ffff).ok()?;
+    let kind_and_len = u32::from_be_bytes(*bytes.get(HEADER_BYTES - 4..)?.first_chunk()?);
+    let body_len = usize::try_from(kind_and_len & 0x0fff_ffff).ok()?;
     Some((
-        LogRecordKind::from_number(word >> 28)?,
-        (HEADER_BYTES + body).next_multiple_of(8),
+        LogRecordKind::from_number(kind_and_len >> 28)?,
+        (HEADER_BYTES + body_len).next_multiple_of(8),
     ))
 }
 
@@ -154,15 +166,20 @@ mod tests {
     #[test]
     fn a_record_is_whole_or_not_one() {
         let mut bytes = encode_without_checksum(LogRecordKind::Vote, &"some words").unwrap();
-        let (sum, len) = fill_header_and_checksum(&mut bytes, 7, 8, 9, 10).unwrap();
+        let (checksum, len) = fill_header_and_checksum(&mut bytes, 7, 8, 9, 10).unwrap();
         assert_eq!(len, bytes.len());
-        let found = parse_and_verify_checksum(&bytes, 9, 10).unwrap();
-        assert_eq!((found.sum, found.before, found.durable), (sum, 7, 8));
-        assert_eq!((found.kind, found.len), (LogRecordKind::Vote, len));
+
+        let record = parse_and_verify_checksum(&bytes, 9, 10).unwrap();
         assert_eq!(
-            postcard::from_bytes::<String>(found.body).unwrap(),
+            (record.sum, record.before, record.durable),
+            (checksum, 7, 8)
+        );
+        assert_eq!((record.kind, record.len), (LogRecordKind::Vote, len));
+        assert_eq!(
+            postcard::from_bytes::<String>(record.body).unwrap(),
             "some words"
         );
+
         assert!(
             parse_and_verify_checksum(&bytes, 8, 10).is_none(),
             "of another segment"
@@ -171,6 +188,7 @@ mod tests {
             parse_and_verify_checksum(&bytes, 9, 11).is_none(),
             "of another place"
         );
+
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

@@ -1,4 +1,4 @@
-//! Reading a log that is there.
+//! Recovers the log's state at startup by replaying its segments.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,48 +23,51 @@ pub(super) fn replay_or_create_log(
 ) -> netpipe_base::Result<RaftLogState> {
     let names = files
         .list_file_names()
-        .map_err(|e| cannot_read_error(files, "", e))?;
+        .map_err(|error| cannot_read_error(files, "", error))?;
     let mut numbers: Vec<u32> = names
         .iter()
-        .filter_map(|n| LogSegment::number_from_file_name(n))
+        .filter_map(|name| LogSegment::number_from_file_name(name))
         .collect();
     numbers.sort_unstable();
-    let mut spare = names
+
+    let mut spare_number = names
         .iter()
-        .filter_map(|n| parse_preallocated_file_name(n))
+        .filter_map(|name| parse_preallocated_file_name(name))
         .max()
         .unwrap_or(0);
     if numbers.is_empty() {
-        spare += 1;
-        create_first_segment(files, preallocated_file_name(spare), settings.first)
+        spare_number += 1;
+        create_first_segment(files, preallocated_file_name(spare_number), settings.first)
             .map_err(|error| cannot_write_error(files, error))?;
         numbers.push(1);
     }
-    let mut log = ReplayState::new(files);
+
+    let mut replay = ReplayState::new(files);
     for number in numbers {
-        log.replay_segment(number)?;
+        replay.replay_segment(number)?;
     }
-    let mut state = log.verify_sync_and_finish(settings.segment, spare)?;
+    let mut state = replay.verify_sync_and_finish(settings.segment, spare_number)?;
     state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment);
-    // So that nothing which is behind the end, and which may have been whole once, ever follows
-    // what is written now.
-    let known = record::encode_without_checksum(LogRecordKind::Known, &state.known.with_new_salt());
-    known
-        .and_then(|bytes| {
-            if let Some(size) = state
-                .appender
-                .needed_preallocation_size(LogRecordKind::Known, [bytes.len()])
-            {
-                state.spare += 1;
-                let spare =
-                    PreallocatedSegment::create(files, preallocated_file_name(state.spare), size)?;
-                state.appender.spares.push(spare);
-            }
-            state
-                .appender
-                .queue_record(LogRecordKind::Known, &bytes, &state.known)
-        })
-        .map_err(|error| cannot_write_error(files, error))?;
+
+    // Queue a metadata record with a new salt, so that stale records beyond the log's end, which
+    // may have valid checksums, can never chain onto new records.
+    let write_error = |error| cannot_write_error(files, error);
+    let bytes = record::encode_without_checksum(LogRecordKind::Known, &state.known.with_new_salt())
+        .map_err(write_error)?;
+    if let Some(size) = state
+        .appender
+        .needed_preallocation_size(LogRecordKind::Known, [bytes.len()])
+    {
+        state.spare += 1;
+        let spare = PreallocatedSegment::create(files, preallocated_file_name(state.spare), size)
+            .map_err(write_error)?;
+        state.appender.spares.push(spare);
+    }
+    state
+        .appender
+        .queue_record(LogRecordKind::Known, &bytes, &state.known)
+        .map_err(write_error)?;
+
     state.retire_unused_segments();
     Ok(state)
 }
@@ -73,40 +76,43 @@ fn create_first_segment(files: &dyn LogFileSystem, spare: String, size: u64) -> 
     let name = spare.clone();
     let segment =
         LogSegment::from_preallocated(PreallocatedSegment::create(files, spare, size)?, 1);
-    let mut known = record::encode_without_checksum(
+    let mut metadata_record = record::encode_without_checksum(
         LogRecordKind::Known,
         &LogMetadata::default().with_new_salt(),
     )?;
+
     record::fill_header_and_checksum(
-        &mut known,
+        &mut metadata_record,
         0,
         0,
         1,
         segment.checksum_seed(FIRST_RECORD_OFFSET),
     );
+
     segment.write_header(None)?;
-    segment.disk.write(FIRST_RECORD_OFFSET, &known)?;
+    segment.disk.write(FIRST_RECORD_OFFSET, &metadata_record)?;
     segment.disk.sync()?;
     files.rename(&name, &LogSegment::file_name(1))?;
     files.sync()
 }
 
 fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
-    let full = error.kind() == io::ErrorKind::StorageFull;
+    let disk_full = error.kind() == io::ErrorKind::StorageFull;
     let path = files.path("");
     let error = Error::failed(format!(
         "cannot write the Raft log `{}`",
         path.trim_end_matches('/')
     ))
     .with_cause(error);
-    if full {
+    if disk_full {
         error.with_hint("the disk is full: free some space and try again")
     } else {
         error
     }
 }
 
-/// Opens the spares that are as they should be, and removes the others.
+/// Returns one existing spare file of the right size, if there is one, and deletes all other
+/// spares.
 fn reuse_or_delete_preallocated(
     files: &dyn LogFileSystem,
     names: &[String],
@@ -117,8 +123,8 @@ fn reuse_or_delete_preallocated(
         .iter()
         .filter(|name| parse_preallocated_file_name(name).is_some())
     {
-        let usable = files.open(name).ok().filter(|_| spares.is_empty());
-        match usable.filter(|disk| disk.len().is_ok_and(|len| len == size)) {
+        let candidate = files.open(name).ok().filter(|_| spares.is_empty());
+        match candidate.filter(|disk| disk.len().is_ok_and(|len| len == size)) {
             Some(disk) => spares.push(PreallocatedSegment {
                 name: name.clone(),
                 size,
@@ -136,7 +142,7 @@ struct ReplayState<'f> {
     segments: BTreeMap<u32, Arc<LogSegment>>,
     known: LogMetadata,
     entries: EntryIndex,
-    /// The sum of the last record; `None` if it is in a segment that is no more.
+    /// The checksum of the last replayed record; `None` before the first segment.
     chain: Option<u64>,
     bytes: Vec<u8>,
     tail: usize,
@@ -155,55 +161,63 @@ impl<'f> ReplayState<'f> {
         }
     }
 
-    fn corrupt_log_error(&self, segment: u32, offset: usize, why: &str) -> Error {
+    fn corrupt_log_error(&self, segment: u32, offset: usize, reason: &str) -> Error {
         corrupt_log_error(
             self.files,
             &LogSegment::file_name(segment),
             offset as u64,
-            why,
+            reason,
         )
     }
 
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
-        let before = self.segments.keys().next_back().copied();
-        if let Some(before) = before.filter(|before| before + 1 != number) {
-            return Err(self.corrupt_log_error(before + 1, 0, "the file is missing"));
+        let previous = self.segments.keys().next_back().copied();
+        if let Some(previous) = previous.filter(|previous| previous + 1 != number) {
+            return Err(self.corrupt_log_error(previous + 1, 0, "the file is missing"));
         }
+
         let segment = Arc::new(LogSegment::open(self.files, number)?);
         let name = LogSegment::file_name(number);
-        let cannot = |error| cannot_read_error(self.files, &name, error);
-        let size = usize::try_from(segment.size).map_err(|e| cannot(io::Error::other(e)))?;
+        let read_error = |error| cannot_read_error(self.files, &name, error);
+        let size =
+            usize::try_from(segment.size).map_err(|error| read_error(io::Error::other(error)))?;
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.resize(size, 0);
-        segment.disk.read(0, &mut bytes).map_err(cannot)?;
-        let first = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
-        let Some(first) = first.filter(|record| record.kind == LogRecordKind::Known) else {
+        segment.disk.read(0, &mut bytes).map_err(read_error)?;
+
+        let first_record = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
+        let Some(first_record) = first_record.filter(|record| record.kind == LogRecordKind::Known)
+        else {
             return Err(self.corrupt_log_error(
                 number,
                 FIRST_RECORD_OFFSET as usize,
                 "the first record is incomplete",
             ));
         };
-        // A segment is begun when the one before it is whole and synced.
-        if let (Some(before), Some(chain)) = (before, self.chain)
-            && first.before != chain
+
+        // The previous segment was complete and synced before this segment started, so a break in
+        // the checksum chain is corruption, not a torn write.
+        if let (Some(previous), Some(last_checksum)) = (previous, self.chain)
+            && first_record.before != last_checksum
         {
-            return Err(self.corrupt_log_error(before, self.tail, BAD_CHECKSUM_MESSAGE));
+            return Err(self.corrupt_log_error(previous, self.tail, BAD_CHECKSUM_MESSAGE));
         }
-        self.chain = Some(first.before);
+
+        self.chain = Some(first_record.before);
         self.replay_records(&segment, &bytes)?;
         self.bytes = bytes;
         self.segments.insert(number, segment);
         Ok(())
     }
 
-    /// Reads the records of a segment up to the first that is not there.
+    /// Replays a segment's records, and stops at the first that is invalid or breaks the checksum
+    /// chain.
     fn replay_records(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST_RECORD_OFFSET as usize;
         while let Some(record) = parse_record_at(bytes, segment, self.tail)
             && self.chain == Some(record.before)
         {
-            let place = RecordLocation {
+            let location = RecordLocation {
                 segment: segment.number,
                 offset: u32::try_from(self.tail).unwrap_or(u32::MAX),
                 len: u32::try_from(record.len).unwrap_or(u32::MAX),
@@ -215,7 +229,7 @@ impl<'f> ReplayState<'f> {
                     self.tail,
                 ));
             }
-            self.apply_record(&record, place).ok_or_else(|| {
+            self.apply_record(&record, location).ok_or_else(|| {
                 self.corrupt_log_error(segment.number, self.tail, "a record is invalid there")
             })?;
             self.chain = Some(record.sum);
@@ -224,24 +238,24 @@ impl<'f> ReplayState<'f> {
         Ok(())
     }
 
-    /// Makes the change that a record tells of; `None` if it cannot be.
-    fn apply_record(&mut self, record: &LogRecord<'_>, place: RecordLocation) -> Option<()> {
+    /// Applies a record to the replayed state. Returns `None` if the record is malformed or out of
+    /// order.
+    fn apply_record(&mut self, record: &LogRecord<'_>, location: RecordLocation) -> Option<()> {
         let body = record.body;
         match record.kind {
             LogRecordKind::Known => {
                 self.known = postcard::from_bytes(body).ok()?;
-                self.known
-                    .purged
-                    .into_iter()
-                    .for_each(|id| self.entries.purge(id));
+                if let Some(purged) = self.known.purged {
+                    self.entries.purge(purged);
+                }
             }
             LogRecordKind::Entry => {
-                // An entry begins with its id.
+                // An encoded entry starts with its log id, which is all that recovery needs.
                 let (id, _) = postcard::take_from_bytes::<LogId>(body).ok()?;
                 if !self.entries.is_next_index(id.index, None) {
                     return None;
                 }
-                self.entries.push(id, place, None);
+                self.entries.push(id, location, None);
             }
             LogRecordKind::Vote => self.known.vote = Some(postcard::from_bytes(body).ok()?),
             LogRecordKind::Committed => self.known.committed = postcard::from_bytes(body).ok()?,
@@ -260,42 +274,59 @@ impl<'f> ReplayState<'f> {
         Some(())
     }
 
-    /// Cuts a torn tail off, or says that it is none; returns the log.
+    /// Checks that any invalid data after the last record is a torn write and not corruption, syncs
+    /// the last segment, and returns the recovered state.
     fn verify_sync_and_finish(
         mut self,
-        size: u64,
-        spare: u64,
+        segment_size: u64,
+        spare_number: u64,
     ) -> netpipe_base::Result<RaftLogState> {
-        let Some((&number, last)) = self.segments.last_key_value() else {
+        let Some((&number, last_segment)) = self.segments.last_key_value() else {
             return Err(self.corrupt_log_error(1, 0, "the file is missing"));
         };
-        if was_synced_beyond_offset(&self.bytes, last, self.tail) {
+
+        if was_synced_beyond_offset(&self.bytes, last_segment, self.tail) {
             return Err(self.corrupt_log_error(number, self.tail, BAD_CHECKSUM_MESSAGE));
         }
         self.check_first_segment_present()?;
-        // A killed process leaves data that is written and not synced, but readers take it for
-        // durable.
+
+        // A killed process may have left written but unsynced records. Sync them, because from now
+        // on they count as durable.
         let name = LogSegment::file_name(number);
-        last.disk
+        last_segment
+            .disk
             .sync()
             .and_then(|()| self.files.sync())
             .map_err(|error| cannot_read_error(self.files, &name, error))?;
+
         let last_id = self.entries.last_log_id().or(self.known.purged);
         if self.known.committed > last_id {
             self.known.committed = last_id;
         }
-        let last = last.clone();
+
+        let last_segment = last_segment.clone();
         let tail = self.tail as u64;
-        let chain = self.chain.unwrap_or_default();
-        let appender = Appender::new(self.segments, last, tail, chain, size);
-        Ok(RaftLogState::new(self.known, self.entries, appender, spare))
+        let last_checksum = self.chain.unwrap_or_default();
+        let appender = Appender::new(
+            self.segments,
+            last_segment,
+            tail,
+            last_checksum,
+            segment_size,
+        );
+        Ok(RaftLogState::new(
+            self.known,
+            self.entries,
+            appender,
+            spare_number,
+        ))
     }
 
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected = self.known.purged.map_or(0, |id| id.index + 1);
         let oldest = self.segments.keys().next().copied().unwrap_or(1);
-        let found = self.entries.first_index().unwrap_or(expected);
-        if found > expected && oldest > 1 {
+        let first_index = self.entries.first_index().unwrap_or(expected);
+        if first_index > expected && oldest > 1 {
             return Err(self.corrupt_log_error(oldest - 1, 0, "the file is missing"));
         }
         Ok(())
@@ -316,16 +347,21 @@ fn parse_record_at<'b>(
     )
 }
 
-/// Whether a record behind an offset proves that more than what is before it was durable.
+/// Returns whether a valid record after `offset` proves that the log was once durable beyond
+/// `offset`.
 fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
     let end = pack_segment_and_offset(segment.number, offset as u64);
     let blocks = bytes
         .chunks(ZERO_BLOCK.len())
         .zip((0..).step_by(ZERO_BLOCK.len()));
     blocks
-        .filter(|(block, at)| at + block.len() > offset && *block != &ZERO_BLOCK[..block.len()])
-        .flat_map(|(block, at)| (at.max(offset.next_multiple_of(8))..at + block.len()).step_by(8))
-        .filter_map(|at| parse_record_at(bytes, segment, at))
+        .filter(|(block, start)| {
+            start + block.len() > offset && *block != &ZERO_BLOCK[..block.len()]
+        })
+        .flat_map(|(block, start)| {
+            (start.max(offset.next_multiple_of(8))..start + block.len()).step_by(8)
+        })
+        .filter_map(|start| parse_record_at(bytes, segment, start))
         .any(|record| record.durable > end)
 }
 

@@ -1,14 +1,14 @@
-//! Segments: the files that the log is in.
+//! The format of a segment, which is one file of the log.
 //!
 //! ```text
 //!   0  magic (8), format version (4), number (4), size (8), salt (8), cluster (8), member (8),
-//!      sum of all before (8)
+//!      checksum of the preceding bytes (8)
 //! 512  records, see [`super::record`]
 //! ```
 //!
-//! A segment has its whole size, and was filled with zeroes, before anything is written to it: so
-//! a sync of what is written has to write no metadata. It is made as a spare, gets its head, is
-//! synced, and only then its name. So a segment has a whole head, or the disk has damaged it.
+//! A segment is allocated at full size and zeroed before use, so that syncing a record writes no
+//! file system metadata. It is created as a spare file, and is renamed only after its header has
+//! been synced. An invalid header therefore means disk corruption.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -20,7 +20,7 @@ use super::files::LogFileSystem;
 use netpipe_base::Error;
 use netpipe_store::local::disk::StorageFile;
 
-/// The version of the layout that this netpipe writes and reads.
+/// The version of the segment format that this netpipe writes and reads.
 const FORMAT_VERSION: u32 = 1;
 pub(super) const FIRST_RECORD_OFFSET: u64 = 512;
 const MAGIC: &[u8; 8] = b"netplog\n";
@@ -28,10 +28,10 @@ const HEADER_BYTES: usize = 56;
 
 #[derive(Debug)]
 pub(super) struct LogSegment {
-    /// Its number; each has one more than that before it.
+    /// The segment's sequence number; consecutive segments have consecutive numbers.
     pub(super) number: u32,
     pub(super) size: u64,
-    /// A random number, another one each time that a file becomes a segment.
+    /// A random checksum seed, chosen anew each time the file becomes a segment.
     salt: u64,
     pub(super) disk: Box<dyn StorageFile>,
 }
@@ -45,15 +45,15 @@ pub(super) struct PreallocatedSegment {
 
 impl PreallocatedSegment {
     pub(super) fn create(files: &dyn LogFileSystem, name: String, size: u64) -> io::Result<Self> {
-        let made = files.create(&name).and_then(|disk| {
+        let result = files.create(&name).and_then(|disk| {
             disk.set_len(size)?;
             disk.sync()?;
             Ok(disk)
         });
-        match made {
+        match result {
             Ok(disk) => Ok(Self { name, size, disk }),
             Err(error) => {
-                // The rest of it takes room on a disk that may be full.
+                // Delete the partial file, which takes space on a disk that may be full.
                 let _ = files.remove(&name);
                 Err(error)
             }
@@ -80,67 +80,75 @@ impl LogSegment {
         (Self::file_name(number) == name).then_some(number)
     }
 
-    /// The seed of a record's checksum.
+    /// Returns the checksum seed for the record at `offset`.
     pub(super) fn checksum_seed(&self, offset: u64) -> u64 {
         self.salt.wrapping_add(offset)
     }
 
     pub(super) fn write_header(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
         let owner = owner.unwrap_or_default();
-        let mut head = [
+        let mut header = [
             &MAGIC[..],
             &FORMAT_VERSION.to_be_bytes(),
             &self.number.to_be_bytes(),
         ]
         .concat();
         for number in [self.size, self.salt, owner.cluster, owner.member] {
-            head.extend_from_slice(&number.to_be_bytes());
+            header.extend_from_slice(&number.to_be_bytes());
         }
-        head.extend_from_slice(&xxh3_64(&head).to_be_bytes());
-        self.disk.write(0, &head)
+        header.extend_from_slice(&xxh3_64(&header).to_be_bytes());
+        self.disk.write(0, &header)
     }
 
     pub(super) fn open(files: &dyn LogFileSystem, number: u32) -> netpipe_base::Result<Self> {
         let name = Self::file_name(number);
-        let cannot = |error| cannot_read_error(files, &name, error);
-        let bad = |offset, why| Err(corrupt_log_error(files, &name, offset, why));
-        let disk = files.open(&name).map_err(cannot)?;
-        let len = disk.len().map_err(cannot)?;
-        let mut head = [0; HEADER_BYTES];
+        let read_error = |error| cannot_read_error(files, &name, error);
+        let corrupt = |offset, reason| Err(corrupt_log_error(files, &name, offset, reason));
+
+        let disk = files.open(&name).map_err(read_error)?;
+        let len = disk.len().map_err(read_error)?;
+        let mut header = [0; HEADER_BYTES];
         if len < FIRST_RECORD_OFFSET {
-            return bad(len, "the file is cut off");
+            return corrupt(len, "the file is cut off");
         }
-        disk.read(0, &mut head).map_err(cannot)?;
-        let word = |at: usize| head.get(at..).and_then(|rest| rest.first_chunk());
-        let short = |at| word(at).map_or(0, |bytes| u32::from_be_bytes(*bytes));
-        let long = |at: usize| {
-            let bytes = head.get(at..).and_then(|rest| rest.first_chunk());
+        disk.read(0, &mut header).map_err(read_error)?;
+
+        let four_bytes_at = |at: usize| header.get(at..).and_then(|rest| rest.first_chunk());
+        let read_u32 = |at| four_bytes_at(at).map_or(0, |bytes| u32::from_be_bytes(*bytes));
+        let read_u64 = |at: usize| {
+            let bytes = header.get(at..).and_then(|rest| rest.first_chunk());
             bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
         };
-        if !head.starts_with(MAGIC) {
-            return bad(0, "the file does not start as a segment does");
+
+        if !header.starts_with(MAGIC) {
+            return corrupt(0, "the file does not start as a segment does");
         }
-        if short(8) > FORMAT_VERSION && xxh3_64(&head[..HEADER_BYTES - 8]) == long(HEADER_BYTES - 8)
+        if read_u32(8) > FORMAT_VERSION
+            && xxh3_64(&header[..HEADER_BYTES - 8]) == read_u64(HEADER_BYTES - 8)
         {
-            return Err(newer_format_error(files, &name, short(8)));
+            return Err(newer_format_error(files, &name, read_u32(8)));
         }
-        if xxh3_64(&head[..HEADER_BYTES - 8]) != long(HEADER_BYTES - 8) || short(12) != number {
-            return bad(0, "the checksum of the head is wrong");
+        if xxh3_64(&header[..HEADER_BYTES - 8]) != read_u64(HEADER_BYTES - 8)
+            || read_u32(12) != number
+        {
+            return corrupt(0, "the checksum of the head is wrong");
         }
-        let size = long(16);
+
+        let size = read_u64(16);
         if len < size {
-            return bad(len, "the file is cut off");
+            return corrupt(len, "the file is cut off");
         }
+
         Ok(Self {
             number,
             size,
-            salt: long(24),
+            salt: read_u64(24),
             disk,
         })
     }
 }
 
-/// A number that nobody can tell beforehand.
+/// Returns an unpredictable number.
 pub(super) fn random_salt() -> u64 {
     RandomState::new().hash_one(())
 }
@@ -157,7 +165,7 @@ fn newer_format_error(files: &dyn LogFileSystem, name: &str, format: u32) -> Err
     .with_hint(NEWER_FORMAT_HINT)
 }
 
-/// Says that there is a record which only a newer netpipe can have written.
+/// Returns the error for a record kind that only a newer netpipe can have written.
 pub(super) fn unknown_record_kind_error(
     files: &dyn LogFileSystem,
     number: u32,
@@ -173,15 +181,15 @@ pub(super) fn unknown_record_kind_error(
 const NEWER_FORMAT_HINT: &str = "a newer netpipe wrote it: run that one, or add the member again with an empty \
                      data directory";
 
-/// Says that the disk does not have what was written to it.
+/// Returns the error for a segment whose data on disk is damaged.
 pub(super) fn corrupt_log_error(
     files: &dyn LogFileSystem,
     name: &str,
     offset: u64,
-    why: &str,
+    reason: &str,
 ) -> Error {
     Error::failed(format!(
-        "the Raft log is damaged: `{}`, byte {offset}: {why}",
+        "the Raft log is damaged: `{}`, byte {offset}: {reason}",
         files.path(name)
     ))
     .with_hint(

@@ -1,5 +1,4 @@
-//! The state of a log in memory, and its changes. A change queues records; `flush` has
-//! them written.
+//! The log's in-memory state. Each change queues records, which `flush` writes later.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,37 +18,39 @@ use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 #[derive(Debug)]
 pub(super) struct RaftLogState {
     pub(super) known: LogMetadata,
-    /// The known state of the log on the disk.
+    /// The metadata as of the last successful write; restored if a write fails.
     written: LogMetadata,
     pub(super) entries: EntryIndex,
     pub(super) appender: Appender,
-    /// Callbacks for the time when the records queued so far are on the disk.
+    /// The callbacks to run once the records queued so far are durable.
     pub(super) waiters: FlushWaiters,
-    /// How many entries are queued and not on the disk.
+    /// The number of entries that are queued but not yet written.
     pub(super) queued: u64,
-    /// Somebody writes, and goes on until nothing is left.
+    /// Whether a flush is running. It continues until the queue is empty.
     pub(super) flushing: bool,
-    /// Somebody will soon.
+    /// Whether a flush task has been scheduled but has not started.
     pub(super) scheduled: bool,
-    /// There is something to write, though nobody may wait for it.
+    /// Whether there are queued records, with or without waiters.
     pub(super) dirty: bool,
     /// Whether the committed index has changed since it was written.
     pub(super) hint: bool,
-    /// Somebody will write that.
+    /// Whether the timer that writes the commit hint is running.
     pub(super) timer: bool,
-    /// Segments that nothing needs, once the log is durable up to a position.
+    /// Purged segments, each with the position up to which the log must be durable before the
+    /// segment may be deleted.
     pub(super) retired: VecDeque<(u64, Arc<LogSegment>)>,
-    /// One of them could not be removed, so none after it may be.
+    /// Whether deleting a retired segment failed. Later segments must then stay too, or the log
+    /// would have a gap.
     pub(super) kept: bool,
-    /// Somebody makes a spare, or lets go of segments.
+    /// Whether a background task is allocating a spare or deleting retired segments.
     pub(super) upkeep: bool,
     pub(super) spare: u64,
     pub(super) full: Option<String>,
-    /// Nobody waits for room any more.
+    /// Whether the member is shutting down, so that writes no longer wait for disk space.
     pub(super) stopped: bool,
     pub(super) failed: Option<io::Error>,
     pub(super) syncs: FsyncStats,
-    /// How long a sync takes, as of the last ones.
+    /// The moving average of recent sync times.
     pub(super) pace: Duration,
 }
 
@@ -70,7 +71,7 @@ impl FlushWaiters {
     }
 }
 
-/// The next write to the disk, and the state after it.
+/// A batch to write, the callbacks that wait for it, and the log's metadata after it.
 #[derive(Debug)]
 pub(super) struct FlushBatchWithWaiters {
     pub(super) batch: LogWriteBatch,
@@ -87,14 +88,14 @@ impl FlushBatchWithWaiters {
 
 impl RaftLogState {
     pub(super) fn new(
-        known: LogMetadata,
+        metadata: LogMetadata,
         entries: EntryIndex,
         appender: Appender,
-        spare: u64,
+        spare_number: u64,
     ) -> Self {
         Self {
-            written: known.clone(),
-            known,
+            written: metadata.clone(),
+            known: metadata,
             entries,
             appender,
             waiters: FlushWaiters::default(),
@@ -107,7 +108,7 @@ impl RaftLogState {
             retired: VecDeque::new(),
             kept: false,
             upkeep: false,
-            spare,
+            spare: spare_number,
             full: None,
             stopped: false,
             failed: None,
@@ -119,10 +120,10 @@ impl RaftLogState {
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
         self.failed
             .as_ref()
-            .map_or(Ok(()), |e| Err(clone_io_error(e)))
+            .map_or(Ok(()), |error| Err(clone_io_error(error)))
     }
 
-    /// Takes a segment that is to be used next: then a full disk is one no more.
+    /// Adds a spare segment, and clears the disk-full error.
     pub(super) fn add_preallocated_segment(&mut self, spare: PreallocatedSegment) {
         self.appender.spares.push(spare);
         if self.full.take().is_some() {
@@ -130,7 +131,7 @@ impl RaftLogState {
         }
     }
 
-    /// Queues a record, for which there must be room.
+    /// Queues a record. The caller must have checked that there is space.
     pub(super) fn queue_record(
         &mut self,
         kind: LogRecordKind,
@@ -143,7 +144,7 @@ impl RaftLogState {
             .map(drop)
     }
 
-    /// Queues entries, for which there must be room; each comes with its record.
+    /// Queues entries with their encoded records. The caller must have checked that there is space.
     pub(super) fn queue_entries(&mut self, entries: Vec<(Entry, Vec<u8>)>) -> io::Result<()> {
         for (entry, bytes) in entries {
             let id = entry.log_id();
@@ -155,32 +156,36 @@ impl RaftLogState {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
-            let place = self
+
+            let location = self
                 .appender
                 .queue_record(LogRecordKind::Entry, &bytes, &self.known)?;
-            self.entries.push(id, place, Some(entry));
+            self.entries.push(id, location, Some(entry));
             self.queued += 1;
             self.dirty = true;
         }
         Ok(())
     }
 
-    /// Takes off the entries after one, or all; returns whether there were any.
+    /// Deletes the entries after `last`, or all entries if `last` is `None`. Returns whether any
+    /// were deleted.
     pub(super) fn truncate(&mut self, last: Option<LogId>) -> io::Result<bool> {
         let end = last.map_or(0, |id| id.index + 1);
         if self.entries.len() == 0 || self.entries.next_index() <= end {
             return Ok(false);
         }
+
         self.queue_record(LogRecordKind::Truncated, &last)?;
         self.entries.truncate(end, last);
         Ok(true)
     }
 
-    /// Takes off the entries up to one; returns whether that changes anything.
+    /// Deletes the entries up to and including `until`. Returns false if they were already purged.
     pub(super) fn purge(&mut self, until: LogId) -> io::Result<bool> {
         if self.known.purged.is_some_and(|purged| purged >= until) {
             return Ok(false);
         }
+
         self.queue_record(LogRecordKind::Purged, &until)?;
         self.known.purged = Some(until);
         self.entries.purge(until);
@@ -188,19 +193,25 @@ impl RaftLogState {
         Ok(true)
     }
 
-    /// Retires the segments that nothing needs once the log is durable up to here.
+    /// Retires the segments that hold no live entries. They are deleted once the records queued so
+    /// far are durable.
     pub(super) fn retire_unused_segments(&mut self) {
         if self.kept {
             return;
         }
-        let oldest = self.entries.oldest_location().map(|place| place.segment);
+
+        let oldest = self
+            .entries
+            .oldest_location()
+            .map(|location| location.segment);
         let end = self.appender.end_position();
         let retired = self.appender.take_segments_before(oldest);
         self.retired
             .extend(retired.into_iter().map(|segment| (end, segment)));
     }
 
-    /// Takes what is to be written, the hint of what is committed included.
+    /// Takes the queued records and their waiters for a flush, and adds the commit hint if it is
+    /// pending.
     pub(super) fn take_pending_flush(&mut self) -> FlushBatchWithWaiters {
         if std::mem::take(&mut self.hint) {
             let committed = self.known.committed;
@@ -210,12 +221,14 @@ impl RaftLogState {
                     .needed_preallocation_size(LogRecordKind::Committed, [bytes.len()])
                     .is_none()
             {
-                // Without room it waits for the next segment, which begins with it.
+                // Without space the hint is skipped: the next segment's metadata record includes
+                // the committed index.
                 let _ = self
                     .appender
                     .queue_record(LogRecordKind::Committed, &bytes, &self.known);
             }
         }
+
         self.dirty = false;
         FlushBatchWithWaiters {
             batch: self.appender.take_batch(),
@@ -225,44 +238,53 @@ impl RaftLogState {
         }
     }
 
-    /// Takes note of what was written.
+    /// Records a successful flush, and updates the sync statistics. `sync_duration` is `None` if
+    /// the flush was not synced.
     pub(super) fn mark_written(
         &mut self,
         flush: &FlushBatchWithWaiters,
-        took: Option<Duration>,
-        cache: u64,
+        sync_duration: Option<Duration>,
+        cache_bytes: u64,
     ) {
-        self.appender.mark_written(&flush.batch, took.is_some());
+        self.appender
+            .mark_written(&flush.batch, sync_duration.is_some());
         self.written = flush.known.clone();
-        self.entries.shrink_cache(cache, self.appender.written);
-        let Some(took) = took else { return };
-        self.pace = (self.pace * 7 + took) / 8;
+        self.entries
+            .shrink_cache(cache_bytes, self.appender.written);
+
+        let Some(sync_duration) = sync_duration else {
+            return;
+        };
+        self.pace = (self.pace * 7 + sync_duration) / 8;
         self.syncs.count += 1;
         self.syncs.entries += flush.entries;
-        self.syncs.time += took;
-        let bucket = (0..14).find(|power| took <= Duration::from_millis(1 << power));
-        if let Some(bucket) = bucket.and_then(|at| self.syncs.buckets.get_mut(at)) {
+        self.syncs.time += sync_duration;
+
+        let bucket = (0..14).find(|power| sync_duration <= Duration::from_millis(1 << power));
+        if let Some(bucket) = bucket.and_then(|index| self.syncs.buckets.get_mut(index)) {
             *bucket += 1;
         }
     }
 
-    /// Takes note that nothing can be written any more: what was not durable is not there, and who
-    /// waits for it is returned.
+    /// Marks the log as failed, and discards all changes that are not durable. Returns the waiters
+    /// of the discarded records.
     pub(super) fn mark_failed_and_roll_back(&mut self, error: &io::Error) -> FlushWaiters {
         self.failed = Some(clone_io_error(error));
-        let rest = self.take_pending_flush();
-        drop(rest.batch);
+        let pending = self.take_pending_flush();
+        drop(pending.batch);
+
         let purged = self.known.purged;
         self.known = LogMetadata {
             purged,
             ..self.written.clone()
         };
+
         let durable = self.appender.durable;
         if self.entries.truncate_from_position(durable) {
             self.entries
                 .set_last_log_id(self.entries.last_cached_log_id());
         }
         self.retired.clear();
-        rest.waiters
+        pending.waiters
     }
 }

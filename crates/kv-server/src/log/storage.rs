@@ -1,4 +1,4 @@
-//! The log as openraft wants it.
+//! Implements openraft's log storage traits for `RaftLog`.
 
 use std::fmt::Debug;
 use std::io;
@@ -10,7 +10,7 @@ use openraft::{LogState, OptionalSend};
 use super::record::{self, LogRecordKind};
 use super::{Entry, LogId, RaftLog, TypeConfig, Vote};
 
-/// As many bytes of entries go to another member in one message, or one entry if it is longer.
+/// The maximum bytes of entries in one replication message. A single larger entry is sent alone.
 const MAX_APPEND_MESSAGE_BYTES: u64 = 1 << 20;
 
 impl RaftLogReader<TypeConfig> for RaftLog {
@@ -87,30 +87,34 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(|entry| {
-            let bytes = record::encode_without_checksum(LogRecordKind::Entry, &entry)?;
-            Ok((entry, bytes))
-        });
-        let entries = entries.collect::<io::Result<Vec<_>>>()?;
+        let entries = entries
+            .into_iter()
+            .map(|entry| {
+                let bytes = record::encode_without_checksum(LogRecordKind::Entry, &entry)?;
+                Ok((entry, bytes))
+            })
+            .collect::<io::Result<Vec<_>>>()?;
+
         loop {
-            let lacks = {
+            let needed_size = {
                 let mut state = self.0.lock_state();
                 state.check_not_failed()?;
                 let lens = entries.iter().map(|(_, bytes)| bytes.len());
-                let lacks = state
+                let needed_size = state
                     .appender
                     .needed_preallocation_size(LogRecordKind::Entry, lens);
-                if lacks.is_none() {
+                if needed_size.is_none() {
                     state.queue_entries(entries)?;
                     state.waiters.0.push(callback);
                     break;
                 }
-                lacks
+                needed_size
             };
             self.0
-                .preallocate_with_retries(lacks.unwrap_or_default())
+                .preallocate_with_retries(needed_size.unwrap_or_default())
                 .await?;
         }
+
         self.0.schedule_flush();
         Ok(())
     }

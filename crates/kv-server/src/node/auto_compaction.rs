@@ -1,5 +1,5 @@
-//! History that is forgotten by itself, when `--auto-compaction-retention` says so. The times are
-//! etcd's (`server/etcdserver/api/v3compactor`).
+//! Compacts old revisions automatically, as `--auto-compaction-retention` specifies. The intervals
+//! are etcd's (`server/etcdserver/api/v3compactor`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,59 +11,68 @@ use crate::config::AutoCompactionPolicy;
 use crate::{EtcdError, RaftCommand, StateMachineOperation};
 use netpipe_store::Revision;
 
-/// How often old revisions are looked for, if a number of them is kept.
+/// The interval between compactions in `revision` mode.
 const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The longest time between two compactions, if a length of time is kept.
+/// The maximum interval between compactions in `periodic` mode.
 const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The shortest time between two looks, however little is kept.
+/// The minimum interval between samples of the current revision, however short the retention is.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RaftNode {
-    /// Has the leader compact what is older than is to be kept. The others look on, so that the
-    /// next leader knows how old revisions are.
+    /// Compacts revisions older than the retention while this member leads. Followers sample
+    /// revisions too, so that a new leader knows their age.
     pub(super) async fn run_auto_compaction(self) {
-        let Some(pause) = revision_sample_interval(self.inner.config.compaction) else {
+        let Some(sample_interval) = revision_sample_interval(self.inner.config.compaction) else {
             return;
         };
+
         let mut history = RevisionHistory::new(self.inner.config.compaction);
-        let mut clock = tokio::time::interval(pause);
-        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(sample_interval);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
-            clock.tick().await;
+            ticker.tick().await;
             let machine = &self.inner.machine;
-            let known =
+            let revisions =
                 machine.with_reader(|reader| Ok((reader.revision(), reader.compacted_revision())));
-            let Ok((revision, compacted)) = known else {
+            let Ok((revision, compacted)) = revisions else {
                 continue;
             };
-            let old = history.record_and_get_due_revision(Instant::now(), revision);
-            let Some(old) = old.filter(|old| *old > compacted && self.is_leader()) else {
+
+            let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
+            let Some(due_revision) =
+                due_revision.filter(|due_revision| *due_revision > compacted && self.is_leader())
+            else {
                 continue;
             };
-            let done = self
+
+            let result = self
                 .propose(RaftCommand::with_internal_identity(
-                    StateMachineOperation::Compact(old),
+                    StateMachineOperation::Compact(due_revision),
                 ))
                 .await;
-            match done.and_then(|outcome| outcome.result) {
+            match result.and_then(|outcome| outcome.result) {
                 Ok(_) | Err(EtcdError::Compacted) => {
-                    tracing::info!("compacted up to revision {old}");
+                    tracing::info!("compacted up to revision {due_revision}");
                     history.compacted = Some(Instant::now());
                 }
-                Err(error) => tracing::warn!("cannot compact up to revision {old}: {error}"),
+                Err(error) => {
+                    tracing::warn!("cannot compact up to revision {due_revision}: {error}");
+                }
             }
         }
     }
 }
 
-/// The time between two looks; none if everything is kept.
-fn revision_sample_interval(keep: AutoCompactionPolicy) -> Option<Duration> {
-    match keep {
+/// Returns the interval between samples of the current revision, or `None` if auto-compaction is
+/// off.
+fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
+    match policy {
         AutoCompactionPolicy::Off | AutoCompactionPolicy::Periodic(Duration::ZERO) => None,
-        AutoCompactionPolicy::Periodic(length) => {
-            Some((length.min(MAX_COMPACTION_INTERVAL) / 10).max(MIN_SAMPLE_INTERVAL))
+        AutoCompactionPolicy::Periodic(retention) => {
+            Some((retention.min(MAX_COMPACTION_INTERVAL) / 10).max(MIN_SAMPLE_INTERVAL))
         }
         AutoCompactionPolicy::Revisions(_) => Some(REVISION_MODE_INTERVAL),
     }
@@ -71,42 +80,48 @@ fn revision_sample_interval(keep: AutoCompactionPolicy) -> Option<Duration> {
 
 struct RevisionHistory {
     keep: AutoCompactionPolicy,
-    /// The revisions at each look, from the last one that is old enough on.
+    /// The sampled revisions with their times, starting with the newest sample that is older than
+    /// the retention.
     seen: VecDeque<(Instant, Revision)>,
     compacted: Option<Instant>,
 }
 
 impl RevisionHistory {
-    fn new(keep: AutoCompactionPolicy) -> Self {
+    fn new(policy: AutoCompactionPolicy) -> Self {
         Self {
-            keep,
+            keep: policy,
             seen: VecDeque::new(),
             compacted: None,
         }
     }
 
-    /// Takes a look; returns up to which revision is to be compacted, if it is time to.
+    /// Records a sample of the current revision. Returns the revision to compact to, if a
+    /// compaction is due.
     fn record_and_get_due_revision(
         &mut self,
         now: Instant,
         revision: Revision,
     ) -> Option<Revision> {
-        let length = match self.keep {
+        let retention = match self.keep {
             AutoCompactionPolicy::Off => return None,
             AutoCompactionPolicy::Revisions(count) => {
-                return Some(revision - count).filter(|old| *old > 0);
+                return Some(revision - count).filter(|due_revision| *due_revision > 0);
             }
-            AutoCompactionPolicy::Periodic(length) => length,
+            AutoCompactionPolicy::Periodic(retention) => retention,
         };
+
         self.seen.push_back((now, revision));
-        let is_old = |(at, _): &(Instant, Revision)| now.duration_since(*at) >= length;
+        let is_old = |(time, _): &(Instant, Revision)| now.duration_since(*time) >= retention;
         while self.seen.get(1).is_some_and(is_old) {
             self.seen.pop_front();
         }
-        let rested = |at| now.duration_since(at) >= length.min(MAX_COMPACTION_INTERVAL);
-        let first = self.seen.front().filter(|first| is_old(first));
-        let due = first.filter(|_| self.compacted.is_none_or(rested));
-        due.map(|(_, revision)| *revision)
+
+        let interval_elapsed =
+            |time| now.duration_since(time) >= retention.min(MAX_COMPACTION_INTERVAL);
+        let oldest = self.seen.front().filter(|sample| is_old(sample))?;
+        self.compacted
+            .is_none_or(interval_elapsed)
+            .then_some(oldest.1)
     }
 }
 
@@ -116,63 +131,66 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// When a member that looks every so often compacts what, in minutes: there is a new revision
-    /// each minute.
-    fn simulate_compactions(keep: AutoCompactionPolicy, minutes: u32) -> Vec<(u32, Revision)> {
-        let begin = Instant::now();
-        let pause = revision_sample_interval(keep).unwrap();
-        let mut history = RevisionHistory::new(keep);
-        let mut found = Vec::new();
-        for look in 0.. {
-            let passed = pause * look;
-            let minute = (passed.as_secs() / 60) as u32;
+    /// Simulates a store that gains one revision per minute. Returns the minute and the revision of
+    /// each compaction.
+    fn simulate_compactions(policy: AutoCompactionPolicy, minutes: u32) -> Vec<(u32, Revision)> {
+        let start = Instant::now();
+        let sample_interval = revision_sample_interval(policy).unwrap();
+        let mut history = RevisionHistory::new(policy);
+        let mut compactions = Vec::new();
+
+        for sample in 0.. {
+            let elapsed = sample_interval * sample;
+            let minute = (elapsed.as_secs() / 60) as u32;
             if minute > minutes {
                 break;
             }
-            let now = begin + passed;
-            if let Some(old) = history.record_and_get_due_revision(now, minute.into()) {
+            let now = start + elapsed;
+            if let Some(due_revision) = history.record_and_get_due_revision(now, minute.into()) {
                 history.compacted = Some(now);
-                found.push((minute, old));
+                compactions.push((minute, due_revision));
             }
         }
-        found
+
+        compactions
     }
 
     #[test]
     fn what_is_older_than_a_time_is_compacted_at_the_pace_of_etcd() {
-        let keep = |minutes| AutoCompactionPolicy::Periodic(MINUTE * minutes);
+        let policy = |minutes| AutoCompactionPolicy::Periodic(MINUTE * minutes);
         assert_eq!(
-            simulate_compactions(keep(10), 35),
+            simulate_compactions(policy(10), 35),
             [(10, 0), (20, 10), (30, 20)]
         );
         assert_eq!(
-            simulate_compactions(keep(180), 310),
+            simulate_compactions(policy(180), 310),
             [(180, 0), (240, 60), (300, 120)],
             "once an hour at the least"
         );
-        assert_eq!(revision_sample_interval(keep(10)), Some(MINUTE));
-        assert_eq!(revision_sample_interval(keep(180)), Some(6 * MINUTE));
-        assert_eq!(revision_sample_interval(keep(0)), None);
+
+        assert_eq!(revision_sample_interval(policy(10)), Some(MINUTE));
+        assert_eq!(revision_sample_interval(policy(180)), Some(6 * MINUTE));
+        assert_eq!(revision_sample_interval(policy(0)), None);
         assert_eq!(revision_sample_interval(AutoCompactionPolicy::Off), None);
     }
 
     #[test]
     fn a_compaction_that_failed_is_tried_again_at_the_next_look() {
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut history = RevisionHistory::new(AutoCompactionPolicy::Periodic(10 * MINUTE));
-        let mut at = |minute: u32| {
-            history.record_and_get_due_revision(begin + MINUTE * minute, minute.into())
+        let mut sample_at = |minute: u32| {
+            history.record_and_get_due_revision(start + MINUTE * minute, minute.into())
         };
         assert_eq!(
-            [at(0), at(9), at(10), at(11)],
+            [sample_at(0), sample_at(9), sample_at(10), sample_at(11)],
             [None, None, Some(0), Some(0)]
         );
-        assert_eq!(at(19), Some(9));
+        assert_eq!(sample_at(19), Some(9));
     }
 
     #[test]
     fn the_last_revisions_are_kept() {
-        let keep = AutoCompactionPolicy::Revisions(7);
-        assert_eq!(simulate_compactions(keep, 16), [(10, 3), (15, 8)]);
+        let policy = AutoCompactionPolicy::Revisions(7);
+        assert_eq!(simulate_compactions(policy, 16), [(10, 3), (15, 8)]);
     }
 }

@@ -1,5 +1,5 @@
-//! The background work of a member: it follows the leader, does a leader's work while it is one,
-//! publishes its name and URLs, and notices its removal.
+//! A member's background tasks: tracking the leader, expiring leases and promoting members while
+//! leading, publishing the member's name and URLs, and detecting its removal.
 
 use std::time::Duration;
 
@@ -11,16 +11,17 @@ use crate::peer::{MemberChange, PeerRequest, PeerResponse, fetch_member_list};
 use crate::{MemberId, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::LeaseId;
 
-/// How often a leader looks whether a member can begin to vote, and each whether it is known.
+/// How often the background tasks check the leader, the membership and the log's size.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// For how long a member hears nothing from others before it asks them whether it was removed.
+/// How long a member may be without a leader before it asks its peers whether it has been removed.
 const REMOVAL_CHECK_DELAY: Duration = Duration::from_secs(10);
 
-/// For how many election time-outs a leader counts as one that nobody hears, or that hears nobody.
+/// The number of election timeouts without contact after which a leader is no longer reported as
+/// leader.
 const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
-/// How long a removed member is looked for to be told.
+/// How many times to try notifying a removed member, or checking for this member's own removal.
 const REMOVAL_NOTICE_ATTEMPTS: u32 = 50;
 
 impl RaftNode {
@@ -30,6 +31,7 @@ impl RaftNode {
         tokio::spawn(self.clone().run_log_compaction());
         tokio::spawn(self.clone().run_auto_compaction());
         tokio::spawn(self.clone().run_corruption_checks());
+
         let node = self.clone();
         tokio::spawn(async move {
             let revoke = |id| {
@@ -40,7 +42,8 @@ impl RaftNode {
         });
     }
 
-    /// Revokes a lease that has run out here. Another leader is not asked: it may have renewed it.
+    /// Revokes a lease that has expired on this leader. The request is never forwarded, because a
+    /// newer leader may have renewed the lease.
     async fn revoke_expired_lease(&self, id: LeaseId) {
         if self.leader() == Some(self.inner.id) {
             let command =
@@ -52,39 +55,48 @@ impl RaftNode {
 
     async fn track_leader_changes(self) {
         let mut metrics = self.inner.raft.server_metrics();
-        let mut term_led = 0;
+        let mut leader_term = 0;
         loop {
             let (state, leader, term) = {
-                let now = metrics.borrow_watched();
-                (now.state, now.current_leader, now.vote.leader_id.term)
+                let current = metrics.borrow_watched();
+                (
+                    current.state,
+                    current.current_leader,
+                    current.vote.leader_id.term,
+                )
             };
+
             for (id, member) in self.members() {
                 self.inner.links.set_peer_urls(id, &member.peer_urls);
             }
-            let leads = state == ServerState::Leader;
-            let leader = leader.filter(|_| !leads || self.has_recent_quorum_ack());
-            // Old news of a leader is no proof that it still leads.
+
+            let is_leader = state == ServerState::Leader;
+            let leader = leader.filter(|_| !is_leader || self.has_recent_quorum_ack());
+            // openraft keeps reporting the last known leader, so also require recent contact.
             let leader = leader.filter(|id| {
                 *id == self.inner.id
                     || self.has_heard_leader_within(
                         MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election,
                     )
             });
-            if leads && term_led != term {
-                // The leases run from when all earlier entries are applied.
+
+            if is_leader && leader_term != term {
+                // Lease timers start only after all earlier entries are applied.
                 let node = self.clone();
                 tokio::spawn(async move { node.start_leases_once_confirmed(term).await });
-                term_led = term;
-            } else if !leads && term_led != 0 {
-                term_led = 0;
+                leader_term = term;
+            } else if !is_leader && leader_term != 0 {
+                leader_term = 0;
                 self.inner.machine.stop_lease_timers();
             }
-            self.inner.leader.send_if_modified(|now| {
-                let other = *now != leader;
-                stats::LEADER_CHANGES.add(u64::from(other && leader.is_some()));
-                *now = leader;
-                other
+
+            self.inner.leader.send_if_modified(|published| {
+                let changed = *published != leader;
+                stats::LEADER_CHANGES.add(u64::from(changed && leader.is_some()));
+                *published = leader;
+                changed
             });
+
             let _ = tokio::time::timeout(POLL_INTERVAL, metrics.changed()).await;
             if let Err(fatal) = &self.inner.raft.metrics().borrow_watched().running_state {
                 self.signal_stop(NodeStopReason::Failed(fatal.to_string()));
@@ -93,19 +105,19 @@ impl RaftNode {
         }
     }
 
-    /// Whether a majority answered this leader lately.
+    /// Returns whether a majority has recently acknowledged this leader.
     fn has_recent_quorum_ack(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let alone = metrics.membership_config.voter_ids().count() < 2;
+        let is_sole_voter = metrics.membership_config.voter_ids().count() < 2;
         let acked = metrics.last_quorum_acked.as_ref();
-        alone
-            || acked.is_none_or(|at| {
-                at.elapsed() < MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election
+        is_sole_voter
+            || acked.is_none_or(|time| {
+                time.elapsed() < MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election
             })
     }
 
-    /// Has the leases run from when a majority has confirmed this leader.
+    /// Starts the lease timers once a majority has confirmed this member as the leader of `term`.
     async fn start_leases_once_confirmed(&self, term: u64) {
         let raft = &self.inner.raft;
         while self.is_leader() && self.term() == term {
@@ -116,27 +128,32 @@ impl RaftNode {
                     .start_lease_timers(self.inner.config.election);
                 return;
             }
-            // No majority answered yet.
+            // No majority has responded yet.
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Has the others know this member's name and client URLs (etcd: `publishV3`); returns whether
-    /// they do.
+    /// Publishes this member's name and client URLs to the cluster (etcd: `publishV3`). Returns
+    /// whether the membership already has them.
     pub(super) async fn publish_name_and_urls(&self) -> bool {
         let config = &self.inner.config;
-        let urls = config.advertise_client.iter();
-        let client_urls: Vec<String> = urls.map(ToString::to_string).collect();
-        let own = self
+        let client_urls: Vec<String> = config
+            .advertise_client
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+
+        let own_entry = self
             .members()
             .into_iter()
             .find(|(id, _)| *id == self.inner.id);
-        let Some((id, member)) = own else {
+        let Some((id, member)) = own_entry else {
             return false;
         };
         if member.name == config.name && member.client_urls == client_urls {
             return true;
         }
+
         if self.leader().is_some() {
             let change = MemberChange::Started {
                 id,
@@ -148,32 +165,35 @@ impl RaftNode {
         false
     }
 
-    /// Keeps this member known, and, as the leader, lets those vote that can.
+    /// Keeps this member's name and URLs published, promotes caught-up members while leading, and
+    /// stops this member if it has been removed.
     async fn run_membership_loop(self) {
-        let mut led = tokio::time::Instant::now();
+        let mut last_seen_leader = tokio::time::Instant::now();
         loop {
             self.publish_name_and_urls().await;
             if self.is_leader() {
                 self.promote_caught_up_members().await;
             }
             if self.leader().is_some() {
-                led = tokio::time::Instant::now();
+                last_seen_leader = tokio::time::Instant::now();
             }
-            let is_estranged = !self
+
+            let rejected_by_peers = !self
                 .inner
                 .links
                 .recently_rejecting_peers(REMOVAL_CHECK_DELAY)
                 .is_empty()
                 && !self.is_leader();
-            // A leader that is removed becomes a learner first, and may hear nothing of the rest.
-            if is_estranged || led.elapsed() > REMOVAL_CHECK_DELAY {
+            // A removed leader first becomes a learner, and may never receive the entry that
+            // completes its removal.
+            if rejected_by_peers || last_seen_leader.elapsed() > REMOVAL_CHECK_DELAY {
                 self.stop_if_removed().await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Looks, beside everything else, whether this member was removed.
+    /// Spawns a task that repeatedly checks whether this member has been removed.
     pub(super) fn spawn_removal_check(&self) {
         let node = self.clone();
         tokio::spawn(async move {
@@ -187,10 +207,11 @@ impl RaftNode {
         });
     }
 
-    /// Ends this member if most of the others that answer know it no more.
+    /// Stops this member if most of the responding peers no longer list it as a member.
     async fn stop_if_removed(&self) {
-        let mut gone = 0;
-        let mut there = 0;
+        let mut peers_without_us = 0;
+        let mut peers_with_us = 0;
+
         for (id, member) in self.members() {
             if id == self.inner.id {
                 continue;
@@ -199,35 +220,36 @@ impl RaftNode {
                 if let Ok(PeerResponse::Members(cluster, members)) =
                     fetch_member_list(&self.inner.connector, &url).await
                     && cluster == self.inner.cluster
-                    // One that only begins knows nobody yet.
+                    // A peer that is still bootstrapping has an empty member list.
                     && !members.is_empty()
                 {
-                    let known = members.iter().any(|(id, _)| *id == self.inner.id);
-                    if known {
-                        there += 1;
+                    let is_listed = members.iter().any(|(id, _)| *id == self.inner.id);
+                    if is_listed {
+                        peers_with_us += 1;
                     } else {
-                        gone += 1;
+                        peers_without_us += 1;
                     }
                     break;
                 }
             }
         }
-        if gone > there {
+
+        if peers_without_us > peers_with_us {
             self.signal_stop(NodeStopReason::Removed);
         }
     }
 
-    /// Tells a member that it was removed, as openraft tells it nothing any more.
+    /// Notifies a member of its removal, because openraft stops sending to it.
     pub(super) fn notify_removed_member(&self, id: MemberId) {
         let node = self.clone();
         tokio::spawn(async move {
             for _ in 0..REMOVAL_NOTICE_ATTEMPTS {
-                let told = node.inner.links.send_request(
+                let request = node.inner.links.send_request(
                     id,
                     &PeerRequest::Removed,
                     Duration::from_secs(2),
                 );
-                if told.await.is_ok() {
+                if request.await.is_ok() {
                     return;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

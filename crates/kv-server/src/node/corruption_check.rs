@@ -1,4 +1,4 @@
-//! Whether the members still have the same state, which only a fault can change (etcd:
+//! Detects corruption by comparing hashes of the members' data (etcd:
 //! `server/etcdserver/corrupt.go`).
 
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use crate::{MemberId, RaftCommand, StateMachineOperation};
 use netpipe_base::{Error, Result};
 use netpipe_store::Revision;
 
-/// How long a member is waited for before this one serves.
+/// How long the check at startup waits for each peer's hash.
 const INITIAL_HASH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftNode {
-    /// Has the leader look for members that differ from it, every `--corrupt-check-time`, and raise
-    /// an alarm about each: nothing is written until somebody has ended that.
+    /// While leading, compares the members' data every `--corrupt-check-time`, and raises an alarm
+    /// for each member that differs. The alarm blocks writes until it is disarmed.
     pub(super) async fn run_corruption_checks(self) {
-        let pause = self.inner.config.corrupt_check;
-        while !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+        let interval = self.inner.config.corrupt_check;
+        while !interval.is_zero() {
+            tokio::time::sleep(interval).await;
             if !self.is_leader() {
                 continue;
             }
@@ -33,11 +33,12 @@ impl RaftNode {
 
     async fn raise_alarm_on_hash_mismatch(&self) -> EtcdResult {
         let machine = self.wait_for_linearizable_state().await?;
-        let links = &self.inner.links;
-        let own = self.inner.id;
+        let peers = &self.inner.links;
+        let own_id = self.inner.id;
         let revision = machine.revision();
+
         for member in
-            find_hash_mismatches(machine, links, own, revision, self.request_timeout()).await?
+            find_hash_mismatches(machine, peers, own_id, revision, self.request_timeout()).await?
         {
             let alarm = MemberAlarm {
                 kind: AlarmKind::Corrupt,
@@ -46,6 +47,7 @@ impl RaftNode {
             if machine.alarms().contains(&alarm) {
                 continue;
             }
+
             tracing::error!("the data of member {member:x} differ from this leader's");
             let change = StateMachineOperation::Alarm(AlarmRequest::Raise(alarm));
             self.propose(RaftCommand::with_internal_identity(change))
@@ -56,20 +58,22 @@ impl RaftNode {
     }
 }
 
-/// Fails if the state that a member starts with is not what others have.
+/// Fails if this member's data at startup differs from a peer's.
 pub(super) async fn check_kv_hash_matches_peers(
     machine: &StateMachine,
-    links: &Arc<PeerConnectionPool>,
-    own: MemberId,
+    peers: &Arc<PeerConnectionPool>,
+    own_id: MemberId,
 ) -> Result<()> {
     let revision = machine.revision();
-    let different = find_hash_mismatches(machine, links, own, revision, INITIAL_HASH_TIMEOUT).await;
-    let different = different.map_err(|error| Error::failed(error.to_string()))?;
-    let Some(other) = different.first() else {
+    let mismatches =
+        find_hash_mismatches(machine, peers, own_id, revision, INITIAL_HASH_TIMEOUT).await;
+    let mismatches = mismatches.map_err(|error| Error::failed(error.to_string()))?;
+    let Some(other) = mismatches.first() else {
         return Ok(());
     };
+
     Err(Error::conflict(format!(
-        "{own:x} found data inconsistency with peers: member {other:x} has other data at revision \
+        "{own_id:x} found data inconsistency with peers: member {other:x} has other data at revision \
          {revision}"
     ))
     .with_hint(
@@ -78,28 +82,29 @@ pub(super) async fn check_kv_hash_matches_peers(
     ))
 }
 
-/// The other members whose changes up to a revision are not this one's. A member that does not
-/// answer, is behind, or has compacted other revisions cannot be compared.
+/// Returns the peers whose hash up to `revision` differs from this member's. Skips peers that do
+/// not respond, lag behind, or have compacted to a different revision.
 async fn find_hash_mismatches(
     machine: &StateMachine,
-    links: &Arc<PeerConnectionPool>,
-    own: MemberId,
+    peers: &Arc<PeerConnectionPool>,
+    own_id: MemberId,
     revision: Revision,
-    within: Duration,
+    timeout: Duration,
 ) -> EtcdResult<Vec<MemberId>> {
-    let here = machine.hash_kv(revision).await?;
-    let mut different = Vec::new();
+    let local_hash = machine.hash_kv(revision).await?;
+
+    let mut mismatches = Vec::new();
     for (&id, member) in machine.applied_position().membership.nodes() {
-        links.set_peer_urls(id, &member.peer_urls);
-        if id != own
-            && let Ok(PeerResponse::Hash(hash, compacted)) = links
-                .send_request(id, &PeerRequest::Hash(revision), within)
+        peers.set_peer_urls(id, &member.peer_urls);
+        if id != own_id
+            && let Ok(PeerResponse::Hash(hash, compacted)) = peers
+                .send_request(id, &PeerRequest::Hash(revision), timeout)
                 .await
-            && compacted == here.compacted
-            && hash != here.hash
+            && compacted == local_hash.compacted
+            && hash != local_hash.hash
         {
-            different.push(id);
+            mismatches.push(id);
         }
     }
-    Ok(different)
+    Ok(mismatches)
 }

@@ -1,8 +1,8 @@
-//! The store of one host alone becomes the first member of a cluster, and back.
+//! Migrates a host's embedded store into the first member of a cluster, and back.
 //!
-//! The file of the embedded store changes places with one that is none, in one system call, so
-//! that no process finds it missing and makes an empty one: who writes to it at that moment has
-//! written to the file that is taken over, and who comes later is refused.
+//! The store's file is atomically exchanged with a placeholder, so that no process finds the file
+//! missing and creates an empty store. A concurrent writer still writes to the file being imported,
+//! and later writers are rejected.
 
 use std::fs;
 use std::path::Path;
@@ -19,10 +19,10 @@ use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_store::local::takeover::{PLACEHOLDER_FILE_TEXT, is_taken_over_by_member};
 use netpipe_store::{Kv as _, LocalKv};
 
-/// Where the file of an embedded store is kept that was taken over.
+/// The subdirectory that keeps the embedded store's file after a member has imported it.
 const MIGRATED_STORE_DIR: &str = "kv.taken";
 
-/// Takes over the store of the host, if it has one, as the state of a cluster's first member.
+/// Imports the host's embedded store, if there is one, as the state of the cluster's first member.
 pub(super) fn migrate_store_to_first_member(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
@@ -30,25 +30,29 @@ pub(super) fn migrate_store_to_first_member(
     let Some(state_dir) = &config.local else {
         return Ok(());
     };
-    let failed = || cannot_take_over_message(state_dir);
-    let taken = state_dir.join(MIGRATED_STORE_DIR);
-    let new = taken.join("note");
-    let store = taken.join(STORE_FILE_NAME);
+
+    let error_message = || cannot_take_over_message(state_dir);
+    let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
+    let swap_path = migrated_dir.join("note");
+    let store_path = migrated_dir.join(STORE_FILE_NAME);
+
     if !is_taken_over_by_member(state_dir) {
-        let alone = config.bootstrap == InitialClusterState::New && identity.begins.len() == 1;
-        replace_store_with_marker(state_dir, &new, alone)?;
+        let is_sole_founder =
+            config.bootstrap == InitialClusterState::New && identity.begins.len() == 1;
+        replace_store_with_marker(state_dir, &swap_path, is_sole_founder)?;
     }
-    if new.exists() {
-        fs::rename(&new, &store)
-            .and_then(|()| sync_dir(&taken))
-            .or_fail_with(failed)?;
+    if swap_path.exists() {
+        fs::rename(&swap_path, &store_path)
+            .and_then(|()| sync_dir(&migrated_dir))
+            .or_fail_with(error_message)?;
     }
-    if !store.exists() {
+    if !store_path.exists() {
         return Ok(());
     }
-    // Made by a start that was cut off before the member was one.
+
+    // Delete any state file left by an import that was interrupted.
     file::remove_if_exists(&config.data_dir.join(state_machine::STATE_FILE))?;
-    let store = LocalKv::open(&taken)?;
+    let store = LocalKv::open(&migrated_dir)?;
     state_machine::import_embedded_store(
         &store,
         &config.data_dir,
@@ -60,97 +64,111 @@ fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
-/// Puts a note where the host has its store, which is then where the note was, at `new`. Only a
-/// member that begins its cluster `alone` may have a store to bring.
-fn replace_store_with_marker(state_dir: &Path, new: &Path, alone: bool) -> Result<()> {
-    let failed = || cannot_take_over_message(state_dir);
-    let here = state_dir.join(STORE_FILE_NAME);
-    // The agent makes a store as soon as it runs; its leased keys are no records.
-    if !alone && here.exists() {
-        let all = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
-        if all.iter().all(|pair| pair.lease != 0) {
-            fs::remove_file(&here).or_fail_with(failed)?;
+/// Replaces the host's store with a placeholder, and moves any existing store to `swap_path`. Fails
+/// if there is a store with records, unless this member is the cluster's only founder.
+fn replace_store_with_marker(
+    state_dir: &Path,
+    swap_path: &Path,
+    is_sole_founder: bool,
+) -> Result<()> {
+    let error_message = || cannot_take_over_message(state_dir);
+    let store_path = state_dir.join(STORE_FILE_NAME);
+    // The agent creates a store as soon as it runs. A store with only leased keys holds no records,
+    // so it can be deleted.
+    if !is_sole_founder && store_path.exists() {
+        let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
+        if pairs.iter().all(|pair| pair.lease != 0) {
+            fs::remove_file(&store_path).or_fail_with(error_message)?;
         }
     }
-    let there = here.exists();
-    if there && !alone {
+
+    let store_exists = store_path.exists();
+    if store_exists && !is_sole_founder {
         return Err(Error::conflict(format!(
             "this host has a store of its own in {}, and a cluster can start with the store of \
              only one host",
             state_dir.display()
         ))
         .with_hint("start a cluster of one on the host whose records you want to keep, and add the other hosts to it")
-        .with_hint(format!("or, if nothing in it is needed: mv {0} {0}.old", here.display())));
+        .with_hint(format!("or, if nothing in it is needed: mv {0} {0}.old", store_path.display())));
     }
-    let taken = state_dir.join(MIGRATED_STORE_DIR);
-    fs::create_dir_all(&taken).or_fail_with(failed)?;
-    fs::write(new, PLACEHOLDER_FILE_TEXT).or_fail_with(failed)?;
-    let how = if there {
+
+    let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
+    fs::create_dir_all(&migrated_dir).or_fail_with(error_message)?;
+    fs::write(swap_path, PLACEHOLDER_FILE_TEXT).or_fail_with(error_message)?;
+
+    let rename_flags = if store_exists {
         RenameFlags::RENAME_EXCHANGE
     } else {
         RenameFlags::RENAME_NOREPLACE
     };
-    renameat2(AT_FDCWD, new, AT_FDCWD, &here, how).or_fail_with(failed)?;
-    sync_dir(&taken)
+    renameat2(AT_FDCWD, swap_path, AT_FDCWD, &store_path, rename_flags)
+        .or_fail_with(error_message)?;
+    sync_dir(&migrated_dir)
         .and_then(|()| sync_dir(state_dir))
-        .or_fail_with(failed)
+        .or_fail_with(error_message)
 }
 
-/// Makes the store of the host of what its member has, which must have stopped.
+/// Recreates the host's embedded store from its member's data. The member must be stopped.
 pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Result<()> {
-    let failed = || format!("cannot create the store in {}", state_dir.display());
+    let error_message = || format!("cannot create the store in {}", state_dir.display());
     if !state_machine::has_state_file(data_dir) {
         return Err(Error::not_found(format!(
             "there is no member data in {}",
             data_dir.display()
         )));
     }
+
     let lock = DataDirLock::acquire(data_dir)?;
-    replay_member_raft_log_and_checkpoint(data_dir, failed).await?;
-    let here = state_dir.join(STORE_FILE_NAME);
-    let back = state_dir.join("kv.back");
-    let taken = is_taken_over_by_member(state_dir);
-    if here.exists() && !taken {
+    replay_member_raft_log_and_checkpoint(data_dir, error_message).await?;
+
+    let store_path = state_dir.join(STORE_FILE_NAME);
+    let export_dir = state_dir.join("kv.back");
+    let was_migrated = is_taken_over_by_member(state_dir);
+    if store_path.exists() && !was_migrated {
         return Err(
-            Error::conflict(format!("there is a store at {}", here.display())).with_hint(format!(
-                "if it is not needed: mv {0} {0}.old",
-                here.display()
-            )),
+            Error::conflict(format!("there is a store at {}", store_path.display())).with_hint(
+                format!("if it is not needed: mv {0} {0}.old", store_path.display()),
+            ),
         );
     }
-    file::none_if_not_found(fs::remove_dir_all(&back)).or_fail_with(failed)?;
-    fs::create_dir_all(&back).or_fail_with(failed)?;
-    state_machine::export_to_embedded_store(data_dir, &back)?;
-    fs::rename(back.join(STORE_FILE_NAME), &here)
+
+    file::none_if_not_found(fs::remove_dir_all(&export_dir)).or_fail_with(error_message)?;
+    fs::create_dir_all(&export_dir).or_fail_with(error_message)?;
+    state_machine::export_to_embedded_store(data_dir, &export_dir)?;
+    fs::rename(export_dir.join(STORE_FILE_NAME), &store_path)
         .and_then(|()| sync_dir(state_dir))
-        .or_fail_with(failed)?;
+        .or_fail_with(error_message)?;
+
     rename_member_data_dir_to_old(data_dir)
-        .and_then(|()| fs::remove_dir_all(&back))
-        .or_fail_with(failed)?;
-    if taken {
+        .and_then(|()| fs::remove_dir_all(&export_dir))
+        .or_fail_with(error_message)?;
+    if was_migrated {
         let _ = fs::remove_dir_all(state_dir.join(MIGRATED_STORE_DIR));
     }
+
     drop(lock);
     Ok(())
 }
 
-/// Has all that a member's log says in the file of its state.
+/// Applies the rest of a member's log, and writes the result to its state file.
 async fn replay_member_raft_log_and_checkpoint(
     data_dir: &Path,
-    failed: impl Fn() -> String,
+    error_message: impl Fn() -> String,
 ) -> Result<()> {
     let machine = StateMachine::open(data_dir, &QuotaAndAuthConfig::default())?;
     let mut log = crate::log::RaftLog::open(&log_dir::resolve_log_dir(data_dir)?)?;
     recover::apply_remaining_log_entries(&machine, &mut log)
         .await
-        .or_fail_with(&failed)?;
-    machine.write_checkpoint().await.or_fail_with(failed)
+        .or_fail_with(&error_message)?;
+    machine.write_checkpoint().await.or_fail_with(error_message)
 }
 
-/// Keeps the data of a member that is none any more where it is not taken for one again.
+/// Renames a former member's data directory to `NAME.old`, so that it is not started again, and
+/// deletes its external log.
 fn rename_member_data_dir_to_old(data_dir: &Path) -> std::io::Result<()> {
     log_dir::delete_external_log(data_dir);
-    let old = data_dir.with_extension("old");
-    file::none_if_not_found(fs::remove_dir_all(&old))?;
-    fs::rename(data_dir, &old)
+    let old_path = data_dir.with_extension("old");
+    file::none_if_not_found(fs::remove_dir_all(&old_path))?;
+    fs::rename(data_dir, &old_path)
 }

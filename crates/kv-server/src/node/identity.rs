@@ -1,4 +1,5 @@
-//! The identity of a member: a small file in its data directory, written once.
+//! A member's identity file, `member.json`, which is written once, and the lock on its data
+//! directory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
@@ -12,7 +13,7 @@ use crate::{MemberId, RaftMember};
 use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_open_options};
 
-/// The version of what is in a data directory.
+/// The format version of the data directory.
 const FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,11 +21,11 @@ pub(crate) struct MemberBootstrapRecord {
     pub(crate) format: u32,
     pub(crate) cluster: u64,
     pub(crate) member: MemberId,
-    /// Its name when it was made.
+    /// The member's name at bootstrap.
     pub(crate) name: String,
-    /// Its peer URLs when it was made.
+    /// The member's peer URLs at bootstrap.
     pub(crate) peer_urls: Vec<String>,
-    /// The members that begin the cluster; empty of one that joined.
+    /// The cluster's founding members; empty if this member joined an existing cluster.
     pub(crate) begins: BTreeMap<MemberId, RaftMember>,
 }
 
@@ -33,7 +34,7 @@ impl MemberBootstrapRecord {
         cluster: u64,
         member: MemberId,
         config: &MemberConfig,
-        begins: BTreeMap<MemberId, RaftMember>,
+        initial_members: BTreeMap<MemberId, RaftMember>,
     ) -> Self {
         Self {
             format: FORMAT_VERSION,
@@ -45,50 +46,61 @@ impl MemberBootstrapRecord {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            begins,
+            begins: initial_members,
         }
     }
 
-    /// Reads who the member of this directory is; none if there was none yet.
+    /// Reads the identity file in `directory`. Returns `None` if no member has been bootstrapped
+    /// there.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
         let path = identity_file_path(directory);
         let Some(text) = file::none_if_not_found(fs::read(&path)).or_file_error("read", &path)?
         else {
             return Ok(None);
         };
-        /// The fields that every version has.
+
+        /// The only field that every format version has.
         #[derive(Deserialize)]
         struct FormatVersionOnly {
             format: u32,
         }
-        let wrong = || format!("{} is damaged", path.display());
-        let any: FormatVersionOnly = serde_json::from_slice(&text).or_fail_with(wrong)?;
-        if any.format != FORMAT_VERSION {
+
+        let damaged_message = || format!("{} is damaged", path.display());
+        let version: FormatVersionOnly =
+            serde_json::from_slice(&text).or_fail_with(damaged_message)?;
+        if version.format != FORMAT_VERSION {
             return Err(Error::failed(format!(
                 "the data in {} is of format {}, and this netpipe knows format {FORMAT_VERSION}",
                 directory.display(),
-                any.format
+                version.format
             ))
             .with_hint("use the netpipe that wrote it, or a newer one"));
         }
-        serde_json::from_slice(&text).or_fail_with(wrong).map(Some)
+
+        serde_json::from_slice(&text)
+            .or_fail_with(damaged_message)
+            .map(Some)
     }
 
-    /// Writes it, so that it is there as a whole after a power cut or not at all.
+    /// Writes the identity file atomically, and syncs it.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         let path = identity_file_path(directory);
         let text = serde_json::to_vec_pretty(self).or_file_error("write", &path)?;
         file::write_atomically(&path, &text, FileMode::Private, Durability::Synced)
     }
 
-    /// Refuses the data of another member: neither name nor any peer URL is the same.
+    /// Fails if the data belongs to another member, that is, if neither the name nor any peer URL
+    /// matches `config`.
     pub(crate) fn check_matches_config(&self, config: &MemberConfig) -> Result<()> {
-        let urls = config.advertise_peer.iter().map(ToString::to_string);
-        let same =
-            self.name == config.name || urls.into_iter().any(|url| self.peer_urls.contains(&url));
-        if same {
+        let is_same_member = self.name == config.name
+            || config
+                .advertise_peer
+                .iter()
+                .any(|url| self.peer_urls.contains(&url.to_string()));
+        if is_same_member {
             return Ok(());
         }
+
         Err(Error::conflict(format!(
             "the data in {} is of the member {} at {}, not of {}",
             config.data_dir.display(),
@@ -103,7 +115,8 @@ impl MemberBootstrapRecord {
     }
 }
 
-/// Whether this is the temporary file of an identity, which a killed process may leave.
+/// Returns whether `name` is a temporary copy of the identity file, which a killed process may
+/// leave behind.
 pub(super) fn is_temp_identity_file(name: &std::ffi::OsStr) -> bool {
     let name = name.to_string_lossy();
     name.trim_start_matches('.').starts_with("member.") && name.ends_with(".new")
@@ -113,7 +126,8 @@ fn identity_file_path(directory: &Path) -> PathBuf {
     directory.join("member.json")
 }
 
-/// Refuses a directory with the data of a real etcd: this member would begin without any of it.
+/// Fails if `directory` holds a real etcd's data, because this member would ignore that data and
+/// start empty.
 pub(crate) fn reject_etcd_data_dir(directory: &Path) -> Result<()> {
     if identity_file_path(directory).exists() || !directory.join("member").is_dir() {
         return Ok(());
@@ -128,7 +142,7 @@ pub(crate) fn reject_etcd_data_dir(directory: &Path) -> Result<()> {
     ))
 }
 
-/// Keeps other processes off a data directory until it is dropped.
+/// An exclusive lock on a data directory, held until dropped.
 #[derive(Debug)]
 pub(crate) struct DataDirLock {
     _file: File,
@@ -137,16 +151,19 @@ pub(crate) struct DataDirLock {
 impl DataDirLock {
     pub(crate) const FILE_NAME: &str = "lock";
 
-    /// Makes the directory if need be, for its owner alone, and locks it.
+    /// Creates the directory if needed, sets its mode to 0700, and locks it.
     pub(crate) fn acquire(directory: &Path) -> Result<Self> {
-        let failed = || format!("cannot use the data directory {}", directory.display());
-        create_private_dir(directory).or_fail_with(failed)?;
-        fs::set_permissions(directory, Permissions::from_mode(0o700)).or_fail_with(failed)?;
+        let error_message = || format!("cannot use the data directory {}", directory.display());
+        create_private_dir(directory).or_fail_with(error_message)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o700))
+            .or_fail_with(error_message)?;
+
         let file = private_open_options()
             .create(true)
             .truncate(false)
             .open(directory.join(Self::FILE_NAME))
-            .or_fail_with(failed)?;
+            .or_fail_with(error_message)?;
+
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
             Err(TryLockError::WouldBlock) => Err(Error::conflict(format!(
@@ -157,7 +174,7 @@ impl DataDirLock {
                 "to find it: fuser -v {}",
                 directory.join(Self::FILE_NAME).display()
             ))),
-            Err(TryLockError::Error(error)) => Err(error).or_fail_with(failed),
+            Err(TryLockError::Error(error)) => Err(error).or_fail_with(error_message),
         }
     }
 }

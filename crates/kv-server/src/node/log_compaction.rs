@@ -1,4 +1,5 @@
-//! How the log is kept short: the state is written, and what it has leaves the log.
+//! Keeps the Raft log short, by taking snapshots and purging the entries that they cover. Also
+//! checks the disk space and the quota.
 
 use std::time::Duration;
 
@@ -12,43 +13,46 @@ use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_s
 use crate::{EtcdError, RaftCommand, StateMachineOperation, TypeConfig, UserIdentity};
 use netpipe_store::Revision;
 
-/// How long the state is left alone at least, however many entries there are: writing it takes the
-/// disk from the log, and the later, the more changes are of the same keys.
+/// The minimum time between snapshots triggered by the entry count. A snapshot competes with the
+/// log for the disk, and a later snapshot merges more changes to each key.
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How many bytes the log may take before it is cut off wherever the state is. Members that lag get
-/// a snapshot instead of the removed entries.
+/// The log size above which all entries covered by the snapshot are purged. Lagging members then
+/// get a snapshot instead of the entries.
 const LOG_SOFT_LIMIT_BYTES: u64 = 64 << 20;
 
-/// How many it may take while a member is sent the state, or is slow to take entries: what it needs
-/// next would be gone each time, and it would never come to vote. Beyond that nobody is waited for.
+/// The log size above which entries are purged even while a member receives a snapshot or lags.
+/// Below it purging waits, or that member would keep missing its next entries and never become a
+/// voter.
 const LOG_HARD_LIMIT_BYTES: u64 = 1 << 30;
 
-/// How often a full disk is looked at: the log tries whether it can grow.
+/// How often the log retries allocating a segment while the disk is full.
 const DISK_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reserve of a full disk for log entries that free space, and for openraft's own, after
-/// everything else is refused.
+/// The log space kept free on a full disk for openraft's own entries. Below it, even requests that
+/// free space are rejected.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
 impl RaftNode {
-    /// Refuses what a full disk has no room for (etcd: `quotaAlarmer`). Requests that free space
-    /// are accepted as long as the log, which grows in advance, has room.
+    /// Rejects a change that a full disk has no space for (etcd: `quotaAlarmer`). Requests that
+    /// free space are accepted while the preallocated log still has room.
     pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
-        let full =
+        let disk_full =
             self.inner.log.bytes_left_if_disk_full().is_some() || self.inner.machine.is_disk_full();
-        if full && needs_storage_space(change) || self.is_log_full() {
+        if disk_full && needs_storage_space(change) || self.is_log_full() {
             return Err(EtcdError::NoSpace);
         }
         Ok(())
     }
 
     pub(super) fn is_log_full(&self) -> bool {
-        let room = self.inner.log.bytes_left_if_disk_full();
-        room.is_some_and(|room| room < LOG_RESERVE_BYTES)
+        self.inner
+            .log
+            .bytes_left_if_disk_full()
+            .is_some_and(|bytes_left| bytes_left < LOG_RESERVE_BYTES)
     }
 
-    /// Has all members refuse what needs room, for want of it here.
+    /// Raises a `NoSpace` alarm for this member, so that all members reject writes that need space.
     pub async fn raise_no_space_alarm(&self) -> EtcdResult {
         let raise = AlarmRequest::Raise(MemberAlarm {
             kind: AlarmKind::NoSpace,
@@ -61,17 +65,18 @@ impl RaftNode {
         self.propose(command).await.map(drop)
     }
 
-    /// The same when others, with a larger quota, have let keys grow beyond this member's (etcd:
-    /// `applierV3Capped`). Until something is put again, an alarm that was disarmed stays so.
-    async fn compact_or_raise_quota_alarm(&self, seen: &mut Revision) {
+    /// Compacts, or else raises the `NoSpace` alarm, if members with a larger quota have let the
+    /// data outgrow this member's quota (etcd: `applierV3Capped`). A disarmed alarm stays off until
+    /// the data grows again.
+    async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
         let machine = &self.inner.machine;
         let revision = machine.last_growth_revision();
-        if revision != *seen {
-            *seen = revision;
+        if revision != *checked_revision {
+            *checked_revision = revision;
             self.compact_if_over_quota(0).await;
-            let is_told = |alarm: &MemberAlarm| alarm.kind == AlarmKind::NoSpace;
-            if !machine.fits_quota(0) && !machine.alarms().iter().any(is_told) {
-                // It is tried again with the next change.
+            let is_no_space = |alarm: &MemberAlarm| alarm.kind == AlarmKind::NoSpace;
+            if !machine.fits_quota(0) && !machine.alarms().iter().any(is_no_space) {
+                // If raising the alarm fails, the next write causes another attempt.
                 let _ =
                     tokio::time::timeout(DISK_SPACE_CHECK_INTERVAL, self.raise_no_space_alarm())
                         .await;
@@ -79,48 +84,58 @@ impl RaftNode {
         }
     }
 
-    /// Has the state written when the log has grown by the configured number of entries, or by too
-    /// many bytes, or has no room left; openraft then cuts off all but the configured rest.
+    /// Triggers a snapshot when the log has grown by `--snapshot-count` entries, is too large, or
+    /// is out of space. openraft then purges all but the catch-up entries.
     pub(super) async fn run_log_compaction(self) {
-        let mut written = Instant::now();
-        let mut cut = 0;
-        let mut looked = Instant::now();
-        let mut seen = self.inner.machine.last_growth_revision();
+        let mut last_snapshot = Instant::now();
+        let mut purged_index = 0;
+        let mut last_space_check = Instant::now();
+        let mut checked_revision = self.inner.machine.last_growth_revision();
+
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            self.compact_or_raise_quota_alarm(&mut seen).await;
+            self.compact_or_raise_quota_alarm(&mut checked_revision)
+                .await;
             if self.inner.log.bytes_left_if_disk_full().is_some()
-                && looked.elapsed() >= DISK_SPACE_CHECK_INTERVAL
+                && last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL
             {
-                looked = Instant::now();
+                last_space_check = Instant::now();
                 self.inner.log.retry_preallocation();
             }
-            let (applied, kept) = {
+
+            let (applied, snapshot_index) = {
                 let metrics = self.inner.raft.metrics();
                 let metrics = metrics.borrow_watched();
-                let index =
+                let index_of =
                     |id: Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
-                (index(metrics.last_applied), index(metrics.snapshot))
+                (index_of(metrics.last_applied), index_of(metrics.snapshot))
             };
-            let raft = self.inner.raft.trigger();
-            let log = self.inner.log.status();
+            let trigger = self.inner.raft.trigger();
+            let log_status = self.inner.log.status();
             let lag = &self.inner.links.lag;
-            let urgent = log.bytes > LOG_HARD_LIMIT_BYTES || log.full.is_some();
+            let urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
+
             if lag.is_sending_snapshot() && !urgent {
                 continue;
             }
-            if urgent && kept == cut {
-                lag.force_snapshot_below(kept);
+            if urgent && snapshot_index == purged_index {
+                lag.force_snapshot_below(snapshot_index);
             }
-            let large = log.bytes > LOG_SOFT_LIMIT_BYTES || urgent;
-            if large && kept > cut {
-                cut = kept;
-                let _ = raft.purge_log(kept).await;
+
+            let log_is_large = log_status.bytes > LOG_SOFT_LIMIT_BYTES || urgent;
+            if log_is_large && snapshot_index > purged_index {
+                purged_index = snapshot_index;
+                let _ = trigger.purge_log(snapshot_index).await;
             }
-            let many = applied.saturating_sub(kept) >= self.inner.config.snapshot_count;
-            if applied > kept && (large || many && written.elapsed() >= MIN_SNAPSHOT_INTERVAL) {
-                written = Instant::now();
-                let _ = raft.snapshot().await;
+
+            let enough_entries =
+                applied.saturating_sub(snapshot_index) >= self.inner.config.snapshot_count;
+            if applied > snapshot_index
+                && (log_is_large
+                    || enough_entries && last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL)
+            {
+                last_snapshot = Instant::now();
+                let _ = trigger.snapshot().await;
             }
         }
     }

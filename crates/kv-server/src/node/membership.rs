@@ -1,5 +1,5 @@
-//! Changes of the members, by the leader, one after the other. Refusals and their words are those
-//! of etcd (`server/etcdserver/server.go`).
+//! Membership changes, which the leader makes one at a time. The checks and error messages follow
+//! etcd (`server/etcdserver/server.go`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +13,19 @@ use crate::error::EtcdResult;
 use crate::peer::{MemberChange, PeerRequest, PeerResponse};
 use crate::{EtcdError, MemberId, RaftMember, ids};
 
-/// How much of the leader's log a learner must have to be promoted (etcd:
+/// The fraction of the leader's log that a learner needs in order to be promoted (etcd:
 /// `readyPercentThreshold`).
 const LEARNER_READY_RATIO: f64 = 0.9;
 
-/// How many entries one that was added to vote may be behind when it begins to.
+/// The maximum number of entries by which a newly added voter may lag when it starts to vote.
 const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 1000;
 
 type MemberList = Vec<(MemberId, RaftMember)>;
 
 impl RaftNode {
-    /// Has the leader make a change; returns whom it was about, and all members after it. Refusals
-    /// are etcd's: the URLs are none or taken, a learner is behind, the majority would be at risk.
+    /// Asks the leader to change the membership. Returns the affected member's id, and all members
+    /// after the change. As in etcd, fails if the URLs are invalid or in use, a learner lags, or
+    /// the quorum would be at risk.
     pub(crate) async fn request_membership_change(
         &self,
         change: MemberChange,
@@ -36,8 +37,8 @@ impl RaftNode {
     }
 
     pub(super) async fn apply_membership_change(&self, change: MemberChange) -> PeerResponse {
-        let _turn = self.inner.changes.lock().await;
-        let done = match change {
+        let _guard = self.inner.changes.lock().await;
+        let result = match change {
             MemberChange::Add { peer_urls, learner } => self.add_member(peer_urls, learner).await,
             MemberChange::Promote(id) => self.promote_learner(id).await,
             MemberChange::Update { id, peer_urls } => self.update_peer_urls(id, peer_urls).await,
@@ -47,14 +48,15 @@ impl RaftNode {
                 name,
                 client_urls,
             } => {
-                let started = |member: &mut RaftMember| {
+                let publish = |member: &mut RaftMember| {
                     member.name = name;
                     member.client_urls = client_urls;
                 };
-                self.update_member_info(id, started).await
+                self.update_member_info(id, publish).await
             }
         };
-        match done {
+
+        match result {
             Ok(id) => PeerResponse::Changed(id, self.members()),
             Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
             Err(error) => PeerResponse::Refused(error),
@@ -64,17 +66,19 @@ impl RaftNode {
     async fn add_member(&self, peer_urls: Vec<String>, learner: bool) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
+
         if self.inner.config.strict_reconfig {
             let voters = non_learner_members(&members);
             let started = count_started_members(&voters);
-            let restores = started == 1 && voters.len() == 1;
-            if !learner && !restores && started < voters.len().div_ceil(2) + 1 {
+            let is_single_member = started == 1 && voters.len() == 1;
+            if !learner && !is_single_member && started < voters.len().div_ceil(2) + 1 {
                 return Err(EtcdError::MemberNotEnoughStarted);
             }
             if self.count_connected(&voters) < voters.len() {
                 return Err(EtcdError::Unhealthy);
             }
         }
+
         if is_peer_url_in_use(&members, None, &peer_urls) {
             return Err(EtcdError::PeerUrlExists);
         }
@@ -82,18 +86,22 @@ impl RaftNode {
         if learner && learners >= self.inner.config.max_learners {
             return Err(EtcdError::TooManyLearners);
         }
+
         let token = &self.inner.config.token;
         let id = ids::generate_added_member_id(peer_urls.iter().map(String::as_str), token);
-        if members.iter().any(|(known, _)| *known == id) {
+        if members.iter().any(|(member_id, _)| *member_id == id) {
             return Err(EtcdError::MemberExists);
         }
+
         let member = RaftMember {
             peer_urls,
             learner,
             ..RaftMember::default()
         };
-        let added = self.inner.raft.add_learner(id, member, false).await;
-        added
+        self.inner
+            .raft
+            .add_learner(id, member, false)
+            .await
             .map(|_| id)
             .map_err(|error| raft_error_to_etcd_error(&error))
     }
@@ -104,11 +112,13 @@ impl RaftNode {
         if !member.learner {
             return Err(EtcdError::MemberNotLearner);
         }
-        let (has, all) = self.replication_progress(id);
+
+        let (matched_index, last_index) = self.replication_progress(id);
         #[allow(clippy::cast_precision_loss)]
-        if (has as f64) < LEARNER_READY_RATIO * (all as f64) {
+        if (matched_index as f64) < LEARNER_READY_RATIO * (last_index as f64) {
             return Err(EtcdError::LearnerNotReady);
         }
+
         if self.inner.config.strict_reconfig {
             let voters = non_learner_members(&members);
             if count_started_members(&voters) + 1 < voters.len().div_ceil(2) + 1 {
@@ -118,7 +128,7 @@ impl RaftNode {
         self.add_to_voters(id, member).await
     }
 
-    /// Has a member vote that has what the others have.
+    /// Makes a member that has caught up a Raft voter.
     async fn add_to_voters(&self, id: MemberId, mut member: RaftMember) -> EtcdResult<MemberId> {
         member.learner = false;
         let changes = ChangeMembers::Batch(vec![
@@ -146,6 +156,7 @@ impl RaftNode {
         if self.inner.config.strict_reconfig && !member.learner {
             self.check_removal_keeps_quorum(id, &members)?;
         }
+
         let ids = BTreeSet::from([id]);
         let change = if self.voter_ids().contains(&id) {
             ChangeMembers::RemoveVoters(ids)
@@ -153,6 +164,7 @@ impl RaftNode {
             ChangeMembers::RemoveNodes(ids)
         };
         self.commit_membership_change(change, false).await?;
+
         if id == self.inner.id {
             self.spawn_removal_check();
         } else {
@@ -161,18 +173,25 @@ impl RaftNode {
         Ok(id)
     }
 
-    /// Refuses to remove a voter if too few would be left (etcd: `mayRemoveMember`).
+    /// Fails if removing the voter `id` would leave too few members for a quorum (etcd:
+    /// `mayRemoveMember`).
     fn check_removal_keeps_quorum(&self, id: MemberId, members: &MemberList) -> EtcdResult {
         let voters = non_learner_members(members);
-        let others: MemberList = voters.iter().filter(|(v, _)| *v != id).cloned().collect();
-        if count_started_members(&others) < others.len() / 2 + 1 {
+        let remaining_voters: MemberList = voters
+            .iter()
+            .filter(|(voter, _)| *voter != id)
+            .cloned()
+            .collect();
+        if count_started_members(&remaining_voters) < remaining_voters.len() / 2 + 1 {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
+
         if id != self.inner.id && !self.is_connected(id) {
             return Ok(());
         }
-        let rest = self.count_connected(&voters).saturating_sub(1);
-        if rest < 1 + (voters.len() - 1) / 2 {
+
+        let remaining_connected = self.count_connected(&voters).saturating_sub(1);
+        if remaining_connected < 1 + (voters.len() - 1) / 2 {
             return Err(EtcdError::Unhealthy);
         }
         Ok(())
@@ -196,23 +215,32 @@ impl RaftNode {
         change: ChangeMembers<MemberId, RaftMember>,
         retain: bool,
     ) -> EtcdResult {
-        let changed = self.inner.raft.change_membership(change, retain).await;
-        changed
+        self.inner
+            .raft
+            .change_membership(change, retain)
+            .await
             .map(drop)
             .map_err(|error| raft_error_to_etcd_error(&error))
     }
 
-    /// Lets those vote that were added to and have what the others have; for the leader.
+    /// Promotes the members that were added as voters and have now caught up. Runs on the leader.
     pub(super) async fn promote_caught_up_members(&self) {
         let voters = self.voter_ids();
         for (id, member) in self.members() {
-            let waits = !voters.contains(&id) && !member.learner && !member.name.is_empty();
-            let (has, all) = self.replication_progress(id);
-            if waits && self.is_connected(id) && has + MAX_NEW_VOTER_LAG_ENTRIES >= all {
-                let _turn = self.inner.changes.lock().await;
-                // It may have been changed or removed meanwhile.
-                let now = self.members().into_iter().find(|(known, _)| *known == id);
-                if let Some((id, member)) = now
+            let awaits_promotion =
+                !voters.contains(&id) && !member.learner && !member.name.is_empty();
+            let (matched_index, last_index) = self.replication_progress(id);
+            if awaits_promotion
+                && self.is_connected(id)
+                && matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= last_index
+            {
+                let _guard = self.inner.changes.lock().await;
+                // The member may have been changed or removed while this task waited for the lock.
+                let current = self
+                    .members()
+                    .into_iter()
+                    .find(|(member_id, _)| *member_id == id);
+                if let Some((id, member)) = current
                     && let Err(error) = self.add_to_voters(id, member).await
                 {
                     tracing::warn!("cannot make member {id:x} a voter yet: {error}");
@@ -221,73 +249,93 @@ impl RaftNode {
         }
     }
 
-    /// Whether this member votes, or was added only to learn.
+    /// Returns whether this member is a voter, or was added as a learner.
     pub(super) fn has_intended_raft_role(&self) -> bool {
-        let own = self.inner.id;
+        let own_id = self.inner.id;
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let members = &metrics.membership_config;
-        let learns = members.get_node(&own).is_some_and(|member| member.learner);
-        learns || members.voter_ids().any(|voter| voter == own)
+        let is_learner = members
+            .get_node(&own_id)
+            .is_some_and(|member| member.learner);
+        is_learner || members.voter_ids().any(|voter| voter == own_id)
     }
 
-    /// How far a member's log is known to be the leader's, and how far that goes.
+    /// Returns the last index replicated to member `id`, and the leader's last index.
     fn replication_progress(&self, id: MemberId) -> (u64, u64) {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let all = metrics.last_log_index.unwrap_or_default();
-        let of = metrics.replication.as_ref().and_then(|all| all.get(&id));
-        let has = of.and_then(Option::as_ref).map_or(0, |id| id.index);
-        (has, all)
+        let last_index = metrics.last_log_index.unwrap_or_default();
+        let progress = metrics
+            .replication
+            .as_ref()
+            .and_then(|by_member| by_member.get(&id));
+        let matched_index = progress.and_then(Option::as_ref).map_or(0, |id| id.index);
+        (matched_index, last_index)
     }
 
     pub(super) fn is_connected(&self, id: MemberId) -> bool {
         if id == self.inner.id {
             return true;
         }
+
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let of = metrics.heartbeat.as_ref().and_then(|all| all.get(&id));
-        of.and_then(Option::as_ref)
-            .is_some_and(|at| at.elapsed() < 2 * self.inner.config.election)
+        let heartbeat = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|by_member| by_member.get(&id));
+        heartbeat
+            .and_then(Option::as_ref)
+            .is_some_and(|time| time.elapsed() < 2 * self.inner.config.election)
     }
 
     fn count_connected(&self, members: &MemberList) -> usize {
-        let connected = members.iter().filter(|(id, _)| self.is_connected(*id));
-        connected.count()
+        members
+            .iter()
+            .filter(|(id, _)| self.is_connected(*id))
+            .count()
     }
 }
 
 fn non_learner_members(members: &MemberList) -> MemberList {
-    let voting = members.iter().filter(|(_, member)| !member.learner);
-    voting.cloned().collect()
+    members
+        .iter()
+        .filter(|(_, member)| !member.learner)
+        .cloned()
+        .collect()
 }
 
 fn count_started_members(members: &MemberList) -> usize {
-    let started = members.iter().filter(|(_, member)| !member.name.is_empty());
-    started.count()
+    members
+        .iter()
+        .filter(|(_, member)| !member.name.is_empty())
+        .count()
 }
 
 fn find_member_or_fail(members: &MemberList, id: MemberId) -> EtcdResult<RaftMember> {
-    let found = members.iter().find(|(known, _)| *known == id);
-    let found = found.map(|(_, member)| member.clone());
-    found.ok_or(EtcdError::MemberNotFound)
-}
-
-fn is_peer_url_in_use(members: &MemberList, but: Option<MemberId>, urls: &[String]) -> bool {
     members
         .iter()
-        .filter(|(id, _)| Some(*id) != but)
+        .find(|(member_id, _)| *member_id == id)
+        .map(|(_, member)| member.clone())
+        .ok_or(EtcdError::MemberNotFound)
+}
+
+fn is_peer_url_in_use(members: &MemberList, except: Option<MemberId>, urls: &[String]) -> bool {
+    members
+        .iter()
+        .filter(|(id, _)| Some(*id) != except)
         .any(|(_, member)| member.peer_urls.iter().any(|url| urls.contains(url)))
 }
 
-/// The URLs as they are written here, sorted as etcd sorts them.
+/// Validates peer URLs, and returns them in canonical form, sorted as in etcd.
 fn normalize_peer_urls(urls: &[String]) -> EtcdResult<Vec<String>> {
     let parsed: Result<Vec<MemberUrl>, _> = urls.iter().map(|url| url.parse()).collect();
     let parsed = parsed.map_err(|_| EtcdError::MemberBadUrls)?;
     if parsed.is_empty() || parsed.len() > 16 {
         return Err(EtcdError::MemberBadUrls);
     }
+
     let mut urls: Vec<String> = parsed.iter().map(ToString::to_string).collect();
     urls.sort();
     Ok(urls)
@@ -299,7 +347,7 @@ fn raft_error_to_etcd_error(
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => EtcdError::NotLeader,
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => EtcdError::LeaderChanged,
-        // Another change is not committed yet, such as one of the leader before.
+        // An earlier membership change, perhaps by the previous leader, is not committed yet.
         RaftError::APIError(_) => EtcdError::Unhealthy,
         RaftError::Fatal(_) => EtcdError::Stopped,
     }

@@ -1,4 +1,5 @@
-//! A member at work.
+//! A running member: `RaftNode` proposes changes, serves reads, and forwards requests to the
+//! leader.
 
 mod auto_compaction;
 mod background_tasks;
@@ -38,10 +39,11 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_store::{LeaseId, LeaseTtl};
 use read_index::ReadIndexQueue;
 
-/// How long a member waits before it asks again who leads, if nothing tells it.
+/// How long a request waits for a leader change before it tries the leader again.
 const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A member: what the services ask for changes and reads. Clones are of one member.
+/// A handle to the running member, through which the services propose changes and read. Clones
+/// share the member.
 #[derive(Clone)]
 pub struct RaftNode {
     inner: Arc<RaftNodeInner>,
@@ -57,17 +59,19 @@ struct RaftNodeInner {
     connector: PeerConnector,
     links: Arc<PeerConnectionPool>,
     reads: ReadIndexQueue,
-    /// Changes of members are made one after the other.
+    /// Serialises membership changes.
     changes: tokio::sync::Mutex<()>,
-    /// Shared by each request, from its choice of a leader to that one's answer.
+    /// Read-locked by each request from choosing a leader until the response, so that a write lock
+    /// waits for all requests in flight.
     asking: tokio::sync::RwLock<()>,
-    /// The fewest bytes in use since the last early compaction. It is locked during such a compaction.
+    /// The lowest database use, in bytes, since the last compaction forced by the quota. Locked
+    /// during such a compaction.
     lowest_use: tokio::sync::Mutex<u64>,
-    /// When a leader was heard last.
+    /// When this member last received a message from a leader.
     heard: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,
     ending: watch::Sender<Option<NodeStopReason>>,
-    /// Nobody else opens the data while this is held.
+    /// Keeps other processes from opening the data directory.
     _lock: DataDirLock,
 }
 
@@ -80,25 +84,25 @@ pub enum NodeStopReason {
 impl fmt::Display for NodeStopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // etcd's words (`rafthttp.errMemberRemoved`).
+            // The message is etcd's (`rafthttp.errMemberRemoved`).
             Self::Removed => {
                 f.write_str("the member has been permanently removed from the cluster")
             }
-            Self::Failed(why) => f.write_str(why),
+            Self::Failed(reason) => f.write_str(reason),
         }
     }
 }
 
-/// How a member stands, for the service's Status and for metrics.
+/// A member's Raft state, for the Status RPC and for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The leader; none if there is none.
+    /// The current leader, or `None` if this member knows of no leader.
     pub leader: Option<MemberId>,
     pub term: u64,
-    /// The last entry of the log that this member knows to be committed.
+    /// The index of the last entry that this member knows to be committed.
     pub committed: u64,
     pub last: u64,
-    /// The last entry that was applied to its state.
+    /// The index of the last entry applied to the state machine.
     pub applied: u64,
     pub learner: bool,
 }
@@ -108,11 +112,12 @@ impl RaftNode {
         &self.inner.config
     }
 
-    /// Has a change made by the cluster; returns when a majority has it on disk and this member
-    /// has applied it. A member that does not lead asks the leader.
+    /// Replicates `command`, and returns once a majority has it on disk and this member has applied
+    /// it. A follower forwards the command to the leader.
     pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
         let _pending = stats::PENDING_PROPOSALS.increment_until_drop();
-        let done = async {
+
+        let proposal = async {
             match self.send_to_leader(PeerRequest::Propose(command)).await? {
                 PeerResponse::Proposed(index, outcome) => {
                     self.wait_until_applied(index).await?;
@@ -121,12 +126,14 @@ impl RaftNode {
                 _ => Err(unexpected_peer_response_error()),
             }
         };
-        let done = done.await;
-        stats::FAILED_PROPOSALS.add(u64::from(done.is_err()));
-        done
+
+        let result = proposal.await;
+        stats::FAILED_PROPOSALS.add(u64::from(result.is_err()));
+        result
     }
 
-    /// Returns the state that has all that was acknowledged before the call, anywhere.
+    /// Waits until the local state machine has every change that any member acknowledged before
+    /// this call, and returns the state machine.
     pub async fn wait_for_linearizable_state(&self) -> EtcdResult<&StateMachine> {
         if !self.is_sole_voter_and_leader() {
             self.inner.reads.wait_until_current().await?;
@@ -134,12 +141,12 @@ impl RaftNode {
         Ok(&self.inner.machine)
     }
 
-    /// Returns the state as this member knows it, which may be behind.
+    /// Returns the local state machine, which may lag behind the leader's.
     pub fn state_machine(&self) -> &StateMachine {
         &self.inner.machine
     }
 
-    /// Renews a lease, by the leader; returns its TTL in seconds, 0 if there is none.
+    /// Renews a lease on the leader. Returns its TTL in seconds, or 0 if the lease does not exist.
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         match self.send_to_leader(PeerRequest::KeepAlive(id)).await? {
             PeerResponse::Ttl(ttl) => Ok(ttl),
@@ -147,10 +154,11 @@ impl RaftNode {
         }
     }
 
-    /// The remaining time of a lease, from the leader; a TTL of −1 if there is none.
-    pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> EtcdResult<LeaseTtl> {
+    /// Returns a lease's remaining time, according to the leader. The TTL is −1 if the lease does
+    /// not exist.
+    pub async fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> EtcdResult<LeaseTtl> {
         match self
-            .send_to_leader(PeerRequest::TimeToLive(id, keys))
+            .send_to_leader(PeerRequest::TimeToLive(id, with_keys))
             .await?
         {
             PeerResponse::Lease(lease) => Ok(lease),
@@ -176,8 +184,8 @@ impl RaftNode {
             .term
     }
 
-    /// The leader, as far as this member knows; none if it has not heard from one for longer than
-    /// an election takes.
+    /// Returns the current leader, or `None` if no leader has been in contact for two election
+    /// timeouts.
     pub fn leader(&self) -> Option<MemberId> {
         *self.inner.leader.borrow()
     }
@@ -186,17 +194,20 @@ impl RaftNode {
         self.inner.leader.subscribe()
     }
 
-    /// Returns when there has been no leader for that time.
+    /// Returns a future that completes once this member has had no leader for `duration`.
     pub fn wait_until_leaderless(
         &self,
-        time: Duration,
+        duration: Duration,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let mut changes = self.watch_leader();
+        let mut leader_changes = self.watch_leader();
         async move {
             // A removed member has no leader either.
-            while changes.wait_for(Option::is_none).await.is_ok() {
-                let led = changes.wait_for(Option::is_some);
-                if tokio::time::timeout(time, led).await.is_err() {
+            while leader_changes.wait_for(Option::is_none).await.is_ok() {
+                let leader_elected = leader_changes.wait_for(Option::is_some);
+                if tokio::time::timeout(duration, leader_elected)
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
@@ -206,13 +217,14 @@ impl RaftNode {
     pub fn raft_status(&self) -> RaftStatus {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let index = |id: &Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
+        let index_of =
+            |id: &Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
         RaftStatus {
             leader: self.leader(),
             term: metrics.current_term,
-            committed: index(&metrics.local_committed),
+            committed: index_of(&metrics.local_committed),
             last: metrics.last_log_index.unwrap_or_default(),
-            applied: index(&metrics.last_applied),
+            applied: index_of(&metrics.last_applied),
             learner: metrics.state == ServerState::Learner,
         }
     }
@@ -221,39 +233,47 @@ impl RaftNode {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let config = &metrics.membership_config;
-        // Before the log has any, openraft takes a member for one on its own, which the others
-        // must not take for a cluster that has begun.
-        let begun = config.log_id().is_some();
-        let nodes = config.membership().nodes().filter(|_| begun);
-        nodes.map(|(id, member)| (*id, member.clone())).collect()
+
+        // Until the log has a membership entry, openraft may list this member alone. Return no
+        // members then, so that peers do not mistake it for a bootstrapped cluster.
+        if config.log_id().is_none() {
+            return Vec::new();
+        }
+
+        config
+            .membership()
+            .nodes()
+            .map(|(id, member)| (*id, member.clone()))
+            .collect()
     }
 
-    /// Calls `each` now, and whenever the members may have changed, until the member stops.
-    pub async fn on_each_membership_change(&self, each: impl Fn()) {
+    /// Calls `callback` now, and whenever the membership may have changed, until the member stops.
+    pub async fn on_each_membership_change(&self, callback: impl Fn()) {
         let mut metrics = self.inner.raft.server_metrics();
-        each();
+        callback();
         while metrics.changed().await.is_ok() {
-            each();
+            callback();
         }
     }
 
     pub async fn wait_until_stopped(&self) -> NodeStopReason {
-        let mut ending = self.inner.ending.subscribe();
+        let mut stop_reason = self.inner.ending.subscribe();
         loop {
-            if let Some(ending) = ending.borrow_and_update().clone() {
-                return ending;
+            if let Some(reason) = stop_reason.borrow_and_update().clone() {
+                return reason;
             }
-            if ending.changed().await.is_err() {
+            if stop_reason.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
         }
     }
 
     async fn wait_until_applied(&self, index: u64) -> EtcdResult {
-        // The leader's own state mostly has it: its machine gives the answer.
+        // Fast path: on the leader, the entry has normally been applied already.
         if self.inner.machine.applied_index() >= index {
             return Ok(());
         }
+
         let mut progress = self.inner.raft.watch_apply_progress();
         let reached =
             progress.wait_until(|applied| applied.is_some_and(|applied| applied.index >= index));
@@ -264,86 +284,91 @@ impl RaftNode {
         }
     }
 
-    /// How long a request may take (etcd: `ServerConfig.ReqTimeout`).
+    /// Returns the timeout for a request (etcd: `ServerConfig.ReqTimeout`).
     fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.inner.config.election
     }
 
-    /// Sends a request to the leader, this member or another, until it is answered or the time is
-    /// up. A request that may have arrived is repeated only if that does no harm.
-    async fn send_to_leader(&self, question: PeerRequest) -> EtcdResult<PeerResponse> {
-        let end = Instant::now() + self.request_timeout();
-        let mut changes = self.inner.leader.subscribe();
+    /// Sends a request to the leader, which may be this member, and retries until there is a
+    /// response or a timeout. A request that may have arrived is retried only if it is idempotent.
+    async fn send_to_leader(&self, request: PeerRequest) -> EtcdResult<PeerResponse> {
+        let deadline = Instant::now() + self.request_timeout();
+        let mut leader_changes = self.inner.leader.subscribe();
+
         loop {
-            let asking = self.inner.asking.read().await;
-            let leader = *changes.borrow_and_update();
-            let left = end.saturating_duration_since(Instant::now());
-            let answer = match leader {
+            let in_flight = self.inner.asking.read().await;
+            let leader = *leader_changes.borrow_and_update();
+            let remaining = deadline.saturating_duration_since(Instant::now());
+
+            let response = match leader {
                 Some(id) if id == self.inner.id => {
-                    let asked = self.handle_as_leader(question.clone());
-                    let answer = tokio::time::timeout(left, asked).await;
-                    answer.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
+                    let call = self.handle_as_leader(request.clone());
+                    let response = tokio::time::timeout(remaining, call).await;
+                    response.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
                 }
                 Some(id) => {
-                    let asked = self.inner.links.send_request(id, &question, left);
-                    let answer = tokio::select! {
-                        answer = asked => answer,
-                        // The one that was asked may be silent for long: another one leads.
-                        Ok(()) = changes.changed(), if question.is_idempotent() => continue,
+                    let call = self.inner.links.send_request(id, &request, remaining);
+                    let response = tokio::select! {
+                        response = call => response,
+                        // The old leader may never respond, so retry with the new leader at once.
+                        Ok(()) = leader_changes.changed(), if request.is_idempotent() => continue,
                     };
-                    match answer {
+                    match response {
                         Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
-                        // That the other one has stopped is not true of this one.
+                        // Do not pass on the leader's `Stopped` error: the client would think that
+                        // this member has stopped.
                         Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
-                            retry_response_only_if_idempotent(&question)
+                            retry_response_only_if_idempotent(&request)
                         }
-                        Ok(answer) => answer,
+                        Ok(response) => response,
                     }
                 }
                 None => PeerResponse::NotLeader,
             };
-            drop(asking);
-            match answer {
+            drop(in_flight);
+
+            match response {
                 PeerResponse::NotLeader => {}
                 PeerResponse::Refused(error) => return Err(error),
-                answer => return Ok(answer),
+                response => return Ok(response),
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(match leader {
                     Some(_) => EtcdError::Timeout,
                     None => EtcdError::NoLeader,
                 });
             }
-            let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, changes.changed()).await;
+            let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, leader_changes.changed()).await;
         }
     }
 
-    /// Has a command written to the log, if this member leads.
+    /// Appends `command` to the Raft log and waits for its result. Responds `NotLeader` if this
+    /// member is not the leader.
     async fn propose_as_leader(&self, command: RaftCommand) -> PeerResponse {
         match self.inner.raft.client_write(command).await {
-            Ok(written) => PeerResponse::Proposed(written.log_id.index, written.data),
-            // It never got into the log.
+            Ok(response) => PeerResponse::Proposed(response.log_id.index, response.data),
+            // The command never entered the log, so it is safe to retry.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 PeerResponse::NotLeader
             }
-            // The entry was in the log of this leader, which has been replaced: the result is
+            // The entry was appended, but this member lost its leadership, so the outcome is
             // unknown.
             Err(RaftError::APIError(_)) => PeerResponse::Refused(EtcdError::LeaderChanged),
             Err(RaftError::Fatal(_)) => PeerResponse::Refused(EtcdError::Stopped),
         }
     }
 
-    fn has_heard_leader_within(&self, time: Duration) -> bool {
-        lock_ignoring_poison(&self.inner.heard).is_some_and(|at| at.elapsed() < time)
+    fn has_heard_leader_within(&self, duration: Duration) -> bool {
+        lock_ignoring_poison(&self.inner.heard).is_some_and(|contact| contact.elapsed() < duration)
     }
 
-    fn signal_stop(&self, ending: NodeStopReason) {
-        self.inner.ending.send_if_modified(|now| {
-            let first = now.is_none();
-            if first {
-                *now = Some(ending);
+    fn signal_stop(&self, reason: NodeStopReason) {
+        self.inner.ending.send_if_modified(|current| {
+            let is_first = current.is_none();
+            if is_first {
+                *current = Some(reason);
             }
-            first
+            is_first
         });
     }
 }
@@ -358,10 +383,10 @@ fn unexpected_peer_response_error() -> EtcdError {
     EtcdError::internal("a member sent an answer of the wrong kind")
 }
 
-/// The result of a question that another member may have heard, and did not answer: it is asked
-/// again only if it may be heard twice.
-fn retry_response_only_if_idempotent(question: &PeerRequest) -> PeerResponse {
-    if question.is_idempotent() {
+/// Returns the response for a request that may have reached the leader but got no reply:
+/// `NotLeader`, which causes a retry, if the request is idempotent, and otherwise an error.
+fn retry_response_only_if_idempotent(request: &PeerRequest) -> PeerResponse {
+    if request.is_idempotent() {
         PeerResponse::NotLeader
     } else {
         PeerResponse::Refused(EtcdError::TimeoutConnectionLost)

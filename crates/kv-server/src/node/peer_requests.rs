@@ -24,19 +24,21 @@ impl PeerRequestHandler for RaftNode {
     }
 
     fn is_peer_allowed(&self, id: MemberId) -> bool {
-        let known = {
+        let is_known = {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let members = &metrics.membership_config;
-            // A member without a list of members gets it from the leader, perhaps in a snapshot.
+            // A member with no membership yet accepts any peer: it gets the list from the leader,
+            // perhaps in a snapshot.
             members.get_node(&id).is_some()
                 || members.nodes().next().is_none()
                 || metrics.current_leader == Some(id)
         };
-        // A leader that this member has not heard of yet is a stranger only as long as another
-        // one leads.
-        let leads = self.leader() == Some(self.inner.id);
-        known || !(leads || self.has_heard_leader_within(self.inner.config.election))
+
+        // An unknown peer may be a newly added leader, so reject it only while another leader is
+        // active.
+        let is_leader = self.leader() == Some(self.inner.id);
+        is_known || !(is_leader || self.has_heard_leader_within(self.inner.config.election))
     }
 
     fn has_log_space(&self) -> bool {
@@ -47,8 +49,8 @@ impl PeerRequestHandler for RaftNode {
         *lock_ignoring_poison(&self.inner.heard) = Some(tokio::time::Instant::now());
     }
 
-    async fn handle_request(&self, from: MemberId, question: PeerRequest) -> PeerResponse {
-        match question {
+    async fn handle_request(&self, from: MemberId, request: PeerRequest) -> PeerResponse {
+        match request {
             PeerRequest::Who => PeerResponse::Members(self.inner.cluster, self.members()),
             PeerRequest::Removed => {
                 tracing::info!("the member {from:x} says that this one was removed");
@@ -60,10 +62,10 @@ impl PeerRequestHandler for RaftNode {
                 Err(error) => PeerResponse::Refused(error),
             },
             PeerRequest::Leaving => self.drain_requests_to_old_leader(from).await,
-            question if self.is_leader() => {
-                let asked = self.handle_as_leader(question);
-                let answer = tokio::time::timeout(self.request_timeout(), asked).await;
-                answer.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
+            request if self.is_leader() => {
+                let handling = self.handle_as_leader(request);
+                let response = tokio::time::timeout(self.request_timeout(), handling).await;
+                response.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
             }
             _ => PeerResponse::NotLeader,
         }
@@ -75,27 +77,28 @@ impl RaftNode {
         self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Whether no majority is without this member: it leads, has applied what leaders before it had
-    /// acknowledged, and nobody else votes. Then its state has all that was acknowledged anywhere,
-    /// for nothing is before it is applied here. A new voter counts from the moment when this log
-    /// has the change of members, so before it can vote.
+    /// Returns whether this member is the leader and the only voter, and has applied all earlier
+    /// leaders' entries. Its state then has every acknowledged change, so reads need no read index.
+    /// A new voter counts as soon as its membership entry is in this log, which is before it can
+    /// vote.
     pub(super) fn is_sole_voter_and_leader(&self) -> bool {
-        let alone = {
+        let is_sole_voter = {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
-        alone && self.inner.machine.is_primary_lessor()
+        is_sole_voter && self.inner.machine.is_primary_lessor()
     }
 
-    /// Answers what only a leader can, or says that it is none.
-    pub(super) async fn handle_as_leader(&self, question: PeerRequest) -> PeerResponse {
+    /// Handles a request that needs the leader. Responds `NotLeader` if this member is not the
+    /// leader.
+    pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
         let machine = &self.inner.machine;
-        match question {
+        match request {
             PeerRequest::Propose(command) => match self.check_disk_space(&command.change) {
                 Ok(()) => self.propose_as_leader(command).await,
-                Err(refused) => PeerResponse::Refused(refused),
+                Err(error) => PeerResponse::Refused(error),
             },
             PeerRequest::ReadIndex => self.confirm_read_index().await,
             PeerRequest::KeepAlive(id) => match machine.lease_keepalive(id).await {
@@ -104,12 +107,14 @@ impl RaftNode {
                 Err(error) => PeerResponse::Refused(error),
             },
             PeerRequest::TimeToLive(..) if !machine.is_primary_lessor() => PeerResponse::NotLeader,
-            PeerRequest::TimeToLive(id, keys) => match machine.lease_time_to_live(id, keys) {
-                Ok(lease) => PeerResponse::Lease(lease),
-                Err(error) => PeerResponse::Refused(error.into()),
-            },
+            PeerRequest::TimeToLive(id, with_keys) => {
+                match machine.lease_time_to_live(id, with_keys) {
+                    Ok(lease) => PeerResponse::Lease(lease),
+                    Err(error) => PeerResponse::Refused(error.into()),
+                }
+            }
             PeerRequest::Change(change) => self.apply_membership_change(change).await,
-            PeerRequest::MoveLeader(to) => self.transfer_leadership_to(to).await,
+            PeerRequest::MoveLeader(target) => self.transfer_leadership_to(target).await,
             PeerRequest::Who
             | PeerRequest::Removed
             | PeerRequest::Hash(_)
@@ -117,8 +122,8 @@ impl RaftNode {
         }
     }
 
-    /// Up to where the state must be applied to have all that was acknowledged: known once a
-    /// majority has said that there is no later leader.
+    /// Confirms this member's leadership with a majority, and returns the index up to which a
+    /// linearizable read must wait.
     async fn confirm_read_index(&self) -> PeerResponse {
         let raft = &self.inner.raft;
         match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {

@@ -1,5 +1,5 @@
-//! A member with a retention drops history early if it would otherwise reach its quota. etcd raises its alarm instead,
-//! and so needs an administrator after each burst of writes.
+//! Compacts history ahead of the configured retention when the member would otherwise reach its
+//! quota. etcd raises an alarm instead, and so needs an administrator after each burst of writes.
 
 use std::time::Duration;
 
@@ -7,65 +7,74 @@ use super::RaftNode;
 use crate::config::AutoCompactionPolicy;
 use crate::{RaftCommand, StateMachineOperation};
 
-/// A compaction may wait for a full disk for ever, and its callers must not.
+/// How long callers wait for an early compaction, which could block forever on a full disk.
 const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl RaftNode {
-    /// Compacts only if `bytes` more would not fit, because clients may rely on the retention until then.
+    /// Compacts early if another `bytes` would exceed the quota. Does nothing before that, because
+    /// clients may rely on the retention.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
         let machine = &self.inner.machine;
-        // Whatever has been written since the use was lowest may be history by now.
-        if let Ok(mut lowest) = self.inner.lowest_use.try_lock() {
-            *lowest = machine.count_used_bytes().min(*lowest);
+        // Track the lowest use: data written since then may have become history that compaction can
+        // free.
+        if let Ok(mut lowest_used) = self.inner.lowest_use.try_lock() {
+            *lowest_used = machine.count_used_bytes().min(*lowest_used);
         }
 
-        let keeps_all = matches!(
+        let compaction_off = matches!(
             self.inner.config.compaction,
             AutoCompactionPolicy::Off | AutoCompactionPolicy::Periodic(Duration::ZERO)
         );
-        if !keeps_all && !machine.fits_quota(bytes) && !machine.is_disk_full() {
+        if !compaction_off && !machine.fits_quota(bytes) && !machine.is_disk_full() {
             let _ =
                 tokio::time::timeout(EARLY_COMPACTION_TIMEOUT, self.compact_to_free_quota(bytes))
                     .await;
         }
     }
 
-    /// Drops the oldest history, until a quarter of the quota is free.
+    /// Compacts the oldest history in steps, until a quarter of the quota is free.
     async fn compact_to_free_quota(&self, bytes: usize) {
         let machine = &self.inner.machine;
-        let mut lowest = self.inner.lowest_use.lock().await;
+        let mut lowest_used = self.inner.lowest_use.lock().await;
+
         // An earlier compaction may not have freed its space yet.
         if machine.delete_compacted_rows().await.is_err() {
             return;
         }
-        // If the current keys themselves take the room, a compaction at each write would only break the watches.
-        let is_futile = machine.count_used_bytes().abs_diff(*lowest) < machine.quota() / 32;
+
+        // If live keys fill the quota, compacting on every write would free nothing and only break
+        // watches.
+        let is_futile = machine.count_used_bytes().abs_diff(*lowest_used) < machine.quota() / 32;
         if machine.fits_quota(bytes) || is_futile {
             return;
         }
 
-        // Watches that lag need the newest revisions, so those go last.
+        // Compact half the history, then seven eighths, then all: lagging watches need the newest
+        // revisions.
         for divisor in [2, 8, i64::MAX] {
-            let known =
+            let revisions =
                 machine.with_reader(|reader| Ok((reader.revision(), reader.compacted_revision())));
-            let Ok((revision, compacted)) = known else {
+            let Ok((revision, compacted)) = revisions else {
                 return;
             };
+
             let oldest = revision - (revision - compacted) / divisor;
-            // Another member may have been faster, which frees the same space.
-            let proposed = self
+            // An inner `Compacted` error is ignored: another member compacted first, which frees
+            // the space too.
+            let result = self
                 .propose(RaftCommand::with_internal_identity(
                     StateMachineOperation::Compact(oldest),
                 ))
                 .await;
-            if proposed.is_err() || machine.delete_compacted_rows().await.is_err() {
+            if result.is_err() || machine.delete_compacted_rows().await.is_err() {
                 return;
             }
+
             tracing::info!("compacted up to revision {oldest} to stay within the quota");
             if machine.fits_quota(bytes) && machine.count_used_bytes() <= machine.quota() / 4 * 3 {
                 break;
             }
         }
-        *lowest = machine.count_used_bytes();
+        *lowest_used = machine.count_used_bytes();
     }
 }

@@ -1,4 +1,5 @@
-//! Linearizable reads: all that wait share one question to the leader.
+//! Batches linearizable reads, so that all waiting reads share one read index request to the
+//! leader.
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -9,38 +10,39 @@ use crate::peer::{PeerRequest, PeerResponse};
 
 type ReadWaiter = oneshot::Sender<EtcdResult>;
 
-/// The readers that wait for the next round.
+/// The queue of reads that wait for the next read index request.
 pub(super) struct ReadIndexQueue(mpsc::UnboundedSender<ReadWaiter>);
 
 impl ReadIndexQueue {
-    /// The queue, and what is to be given to [`run_read_index_rounds`].
+    /// Creates the queue, and the receiver to pass to [`run_read_index_rounds`].
     pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<ReadWaiter>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (Self(sender), receiver)
     }
 
-    /// Waits until this member's state has all that was acknowledged before the call.
+    /// Waits until the local state has every change that was acknowledged before this call.
     pub(super) async fn wait_until_current(&self) -> EtcdResult {
-        let (done, waits) = oneshot::channel();
-        self.0.send(done).map_err(|_| EtcdError::Stopped)?;
-        waits.await.map_err(|_| EtcdError::Stopped)?
+        let (sender, receiver) = oneshot::channel();
+        self.0.send(sender).map_err(|_| EtcdError::Stopped)?;
+        receiver.await.map_err(|_| EtcdError::Stopped)?
     }
 }
 
-/// Runs rounds as long as there are readers. A reader that comes during a round waits for the next
-/// one, because the current one may have asked before.
+/// Requests one read index for each batch of waiting reads. A read that arrives during a request
+/// waits for the next batch, because the current index may predate the read.
 pub(super) async fn run_read_index_rounds(
     node: RaftNode,
-    mut waiting: mpsc::UnboundedReceiver<ReadWaiter>,
+    mut queue: mpsc::UnboundedReceiver<ReadWaiter>,
 ) {
-    while let Some(first) = waiting.recv().await {
-        let mut round = vec![first];
-        while let Ok(next) = waiting.try_recv() {
-            round.push(next);
+    while let Some(first_waiter) = queue.recv().await {
+        let mut batch = vec![first_waiter];
+        while let Ok(waiter) = queue.try_recv() {
+            batch.push(waiter);
         }
-        let done = wait_until_read_index_applied(&node).await;
-        for waiter in round {
-            let _ = waiter.send(done.clone());
+
+        let result = wait_until_read_index_applied(&node).await;
+        for waiter in batch {
+            let _ = waiter.send(result.clone());
         }
     }
 }

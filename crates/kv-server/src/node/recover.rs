@@ -1,5 +1,5 @@
-//! A cluster made of what there is: of a snapshot's file, or of the data of one member after a
-//! majority is lost.
+//! Disaster recovery: creates a cluster from a snapshot file, or from one member's data after the
+//! quorum is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -24,35 +24,39 @@ use netpipe_store::bolt::{self, BoltReader};
 /// How many entries are read from the log at once.
 const REPLAY_BATCH_ENTRIES: u64 = 1000;
 
-/// Where in the log a state is that begins a cluster: not at its begin, so that who has less is
-/// sent the state.
+/// The log index of a restored or imported state. It is above 0, so that a member with an empty log
+/// is sent the state as a snapshot.
 const INITIAL_LOG_INDEX: u64 = 1;
 
-/// Makes the data of a member that begins a cluster of a snapshot's file (etcdctl: `snapshot
-/// restore`). All members that begin it are made of the same file and the same words. Returns the
-/// revision of the last change.
+/// Creates a founding member's data directory from a snapshot file (`etcdctl snapshot restore`).
+/// All founders must be restored from one file with matching cluster flags. Returns the snapshot's
+/// revision.
 pub fn restore_member_from_snapshot(
     file: &Path,
-    unsummed: bool,
+    skip_hash_check: bool,
     config: &MemberConfig,
 ) -> Result<Revision> {
     let directory = &config.data_dir;
     require_unused_data_dir(directory)?;
+
     let database = BoltReader::open(file)?;
-    if !bolt::verify_snapshot_sha256_if_present(file)? && !unsummed {
+    if !bolt::verify_snapshot_sha256_if_present(file)? && !skip_hash_check {
         return Err(
             Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
                 "if it is a copy of a database that no server had open: pass --skip-hash-check",
             ),
         );
     }
-    let (own, members) = start::own_id_and_initial_members(config)?;
-    let existed = directory.exists();
+
+    let (own_id, members) = start::own_id_and_initial_members(config)?;
+    let dir_existed = directory.exists();
     let _lock = DataDirLock::acquire(directory)?;
-    // Somebody else may have used it while the file was read.
+    // Check again under the lock: another process may have used the directory while the snapshot
+    // was read.
     require_unused_data_dir(directory)?;
     delete_files_except_lock(directory);
-    let made = state_machine::restore_from_snapshot(
+
+    let result = state_machine::restore_from_snapshot(
         &database,
         directory,
         &initial_applied_position(&members),
@@ -60,33 +64,35 @@ pub fn restore_member_from_snapshot(
     .map_err(|error| error.with_prefix(&file.display().to_string()))
     .and_then(|revision| {
         let cluster = super::super::ids::hash_member_ids_to_cluster_id(members.keys().copied());
-        MemberBootstrapRecord::new(cluster, own, config, members).write(directory)?;
-        if let Some(elsewhere) = &config.log_dir {
-            log_dir::ensure_external_log_dir(directory, elsewhere)?;
+        MemberBootstrapRecord::new(cluster, own_id, config, members).write(directory)?;
+        if let Some(external_dir) = &config.log_dir {
+            log_dir::ensure_external_log_dir(directory, external_dir)?;
         }
         Ok(revision)
     });
-    if made.is_err() {
+
+    if result.is_err() {
         delete_files_except_lock(directory);
         let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
-        if !existed {
+        if !dir_existed {
             let _ = fs::remove_dir(directory);
         }
     }
-    made
+    result
 }
 
-/// Refuses a directory that has anything but what a restoration leaves that was killed: a state
-/// without the name of its member is nobody's.
+/// Fails unless the directory is empty, or has only the leftovers of an interrupted restore. A
+/// state file without an identity file is such a leftover.
 fn require_unused_data_dir(directory: &Path) -> Result<()> {
-    let begun = |name: &OsStr| {
+    let is_leftover = |name: &OsStr| {
         name == DataDirLock::FILE_NAME
             || is_temp_identity_file(name)
             || state_machine::is_state_or_partial_file_name(name)
     };
-    if list_file_names(directory).all(|name| begun(&name)) {
+    if list_file_names(directory).all(|name| is_leftover(&name)) {
         return Ok(());
     }
+
     Err(Error::conflict(format!(
         "data-dir \"{}\" not empty or could not be read",
         directory.display()
@@ -101,86 +107,97 @@ fn delete_files_except_lock(directory: &Path) {
 }
 
 fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.map(|entry| entry.file_name())
+    fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name())
 }
 
-/// The place in the log of a cluster that these members begin.
+/// Returns the applied log id and membership with which a cluster founded by `members` starts.
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
 ) -> AppliedLogIdAndMembership {
-    let at = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
+    let log_id = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
     let membership = Membership::new_with_defaults(vec![voters], []);
     let membership = Membership::new(membership.get_joint_config().clone(), members.clone())
         .unwrap_or(membership);
     AppliedLogIdAndMembership {
-        applied: Some(at),
-        membership: StoredMembershipOf::<TypeConfig>::new(Some(at), membership),
+        applied: Some(log_id),
+        membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id), membership),
     }
 }
 
-/// Has a member be the only one of its cluster, with all that its log has. Entries that no
-/// majority had are kept too: nobody can tell them from those that were acknowledged.
+/// Makes this member the only member of its cluster, after applying its whole log. Uncommitted
+/// entries are applied too, because they cannot be distinguished from acknowledged entries.
 pub(super) async fn force_single_member_cluster(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
     machine: &StateMachine,
     log: &mut RaftLog,
 ) -> Result<()> {
-    let last = apply_remaining_log_entries(machine, log)
+    let last_log_id = apply_remaining_log_entries(machine, log)
         .await
         .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
-    let Some(last) = last else {
+    let Some(last_log_id) = last_log_id else {
         return Ok(());
     };
-    let own = identity.member;
+
+    let own_id = identity.member;
     let members = machine.applied_position().membership;
-    if members.nodes().all(|(id, _)| *id == own) {
+    if members.nodes().all(|(id, _)| *id == own_id) {
         return Ok(());
     }
+
     let member = RaftMember {
         learner: false,
-        ..members.get_node(&own).cloned().unwrap_or_default()
+        ..members.get_node(&own_id).cloned().unwrap_or_default()
     };
-    let alone = BTreeMap::from([(own, member)]);
-    let membership = Membership::new(vec![BTreeSet::from([own])], alone)
+    let nodes = BTreeMap::from([(own_id, member)]);
+    let membership = Membership::new(vec![BTreeSet::from([own_id])], nodes)
         .or_fail_with(|| "cannot create a cluster from this member".into())?;
     let position = AppliedLogIdAndMembership {
-        applied: Some(last),
-        membership: StoredMembershipOf::<TypeConfig>::new(Some(last), membership),
+        applied: Some(last_log_id),
+        membership: StoredMembershipOf::<TypeConfig>::new(Some(last_log_id), membership),
     };
-    // A crash leaves the state at the one position or at the other.
-    let moved = machine.rewrite_applied_position(position).await;
-    moved.or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
-    let purged = log.purge(last).await;
-    purged.or_fail_with(|| "cannot cut the log".into())
+
+    // The rewrite is atomic: a crash leaves either the old membership or the new.
+    machine
+        .rewrite_applied_position(position)
+        .await
+        .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
+    log.purge(last_log_id)
+        .await
+        .or_fail_with(|| "cannot cut the log".into())
 }
 
-/// Applies what the log has and the state has not; returns the last entry of both.
+/// Applies all log entries that the state machine lacks. Returns the id of the last applied entry.
 pub(super) async fn apply_remaining_log_entries(
     machine: &StateMachine,
     log: &mut RaftLog,
 ) -> io::Result<Option<LogIdOf<TypeConfig>>> {
     let mut machine = machine.clone();
-    let end = log
+    let last_index = log
         .get_log_state()
         .await?
         .last_log_id
         .map_or(0, |id| id.index);
+
     loop {
-        let next = machine
+        let next_index = machine
             .applied_position()
             .applied
             .map_or(0, |id| id.index + 1);
-        if next > end || end == 0 {
+        if next_index > last_index || last_index == 0 {
             return Ok(machine.applied_position().applied);
         }
+
         let entries = log
-            .try_get_log_entries(next..=end.min(next + REPLAY_BATCH_ENTRIES))
+            .try_get_log_entries(next_index..=last_index.min(next_index + REPLAY_BATCH_ENTRIES))
             .await?;
         if entries.is_empty() {
-            return Err(io::Error::other(format!("there is no entry {next}")));
+            return Err(io::Error::other(format!("there is no entry {next_index}")));
         }
         let entries = entries.into_iter().map(|entry| Ok((entry, None)));
         machine.apply(futures_util::stream::iter(entries)).await?;

@@ -1,4 +1,5 @@
-//! The start of a member: who it is, and how it finds the others.
+//! Starts a member: determines its identity, opens its storage, and bootstraps or joins the
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -24,14 +25,15 @@ use crate::tls::{ConnectionListener, PeerConnector};
 use crate::{MemberId, RaftMember, ids};
 use netpipe_base::{Error, Result};
 
-/// How long the members of a cluster to join are asked who they are.
+/// How long a joining member keeps asking the existing members for the member list.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many entries go in one frame. Most are small; what counts in bytes the log bounds.
+/// The maximum number of entries in one replication message. The log separately limits their total
+/// bytes.
 const MAX_ENTRIES_PER_APPEND: u64 = 512;
 
 impl RaftNode {
-    /// Starts a member, which is served to others at `listeners`.
+    /// Starts a member, and accepts peer connections on `listeners`.
     pub async fn start(
         config: &MemberConfig,
         connector: PeerConnector,
@@ -40,37 +42,46 @@ impl RaftNode {
         identity::reject_etcd_data_dir(&config.data_dir)?;
         let lock = DataDirLock::acquire(&config.data_dir)?;
         let identity = load_identity_or_init_data_dir(config, &connector, &listeners).await?;
-        let (reads, waiting) = ReadIndexQueue::new();
+
+        let (read_index_queue, read_waiters) = ReadIndexQueue::new();
         let node =
-            Self::open_storage_and_start_raft(config, connector, &identity, lock, reads).await?;
+            Self::open_storage_and_start_raft(config, connector, &identity, lock, read_index_queue)
+                .await?;
         for listener in listeners {
             tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
+
         node.bootstrap_cluster_if_new(identity.begins).await?;
-        tokio::spawn(read_index::run_read_index_rounds(node.clone(), waiting));
+        tokio::spawn(read_index::run_read_index_rounds(
+            node.clone(),
+            read_waiters,
+        ));
         node.spawn_background_tasks();
         Ok(node)
     }
 
-    /// Opens what the member has on disk, where Raft goes on from.
+    /// Opens the state machine and the log, and starts Raft from their contents.
     async fn open_storage_and_start_raft(
         config: &MemberConfig,
         connector: PeerConnector,
         identity: &MemberBootstrapRecord,
         lock: DataDirLock,
-        reads: ReadIndexQueue,
+        read_index_queue: ReadIndexQueue,
     ) -> Result<Self> {
         let id = identity.member;
         let cluster = identity.cluster;
-        let links = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
+        let peers = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
         let (machine, log) = open_state_and_log_or_force_new_cluster(config, identity).await?;
         if config.initial_corrupt_check {
-            check_kv_hash_matches_peers(&machine, &links, id).await?;
+            check_kv_hash_matches_peers(&machine, &peers, id).await?;
         }
-        let settings = Arc::new(build_raft_config(config)?);
-        let peers = RaftClientFactory(Arc::clone(&links));
-        let raft = Raft::new(id, settings, peers, log.clone(), machine.clone());
-        let raft = raft.await.map_err(|error| start_failed_error(&error))?;
+
+        let raft_config = Arc::new(build_raft_config(config)?);
+        let network = RaftClientFactory(Arc::clone(&peers));
+        let raft = Raft::new(id, raft_config, network, log.clone(), machine.clone())
+            .await
+            .map_err(|error| start_failed_error(&error))?;
+
         Ok(Self {
             inner: Arc::new(RaftNodeInner {
                 raft,
@@ -80,8 +91,8 @@ impl RaftNode {
                 cluster,
                 config: config.clone(),
                 connector,
-                links,
-                reads,
+                links: peers,
+                reads: read_index_queue,
                 changes: tokio::sync::Mutex::default(),
                 asking: tokio::sync::RwLock::default(),
                 lowest_use: tokio::sync::Mutex::default(),
@@ -93,44 +104,50 @@ impl RaftNode {
         })
     }
 
-    /// Begins the cluster, if it is to and was not begun yet. All who begin it do the same.
+    /// Initialises Raft with the founding `members`, unless it is already initialised or this
+    /// member joined later. Every founder calls this with an identical list.
     async fn bootstrap_cluster_if_new(
         &self,
         members: BTreeMap<MemberId, RaftMember>,
     ) -> Result<()> {
         let raft = &self.inner.raft;
-        let begun = raft
+        let is_initialized = raft
             .is_initialized()
             .await
             .map_err(|error| start_failed_error(&error))?;
-        if begun && raft.voter_ids().eq([self.inner.id]) {
-            // There is nobody to wait for.
+
+        if is_initialized && raft.voter_ids().eq([self.inner.id]) {
+            // The only voter need not wait for an election timeout.
             return raft
                 .trigger()
                 .elect(false)
                 .await
                 .map_err(|error| start_failed_error(&error));
         }
-        if begun || members.is_empty() {
+        if is_initialized || members.is_empty() {
             return Ok(());
         }
-        // A member that is alone wins the first election.
-        let is_last = members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
+
+        // A single founder wins the first election by itself, so only larger clusters need
+        // `trigger_first_election`.
+        let has_highest_id =
+            members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
         match raft.initialize(members).await {
-            Ok(()) if is_last => {
+            Ok(()) if has_highest_id => {
                 tokio::spawn(self.clone().trigger_first_election());
                 Ok(())
             }
-            // Another one was first, and this one has heard of it.
+            // `NotAllowed` means that another founder initialised the cluster first, and has
+            // already contacted this member.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(start_failed_error(&error)),
         }
     }
 
-    /// Elects a first leader as soon as a majority is there. In term 1 each member votes for
-    /// itself, so the one with the last id stands again as soon as a pre-vote passes. Later
-    /// elections are openraft's: one more would end the one under way. It is asked itself, as its
-    /// figures are late while a slow disk keeps the vote.
+    /// Gets a first leader elected as soon as a majority is up. In term 1 every founder votes for
+    /// itself, so the member with the highest id campaigns again, with a pre-vote. Later terms are
+    /// left to openraft, because another election would abort the current one. The vote is read
+    /// from Raft's state, as the metrics lag while a slow disk writes it.
     async fn trigger_first_election(self) {
         let raft = &self.inner.raft;
         loop {
@@ -143,16 +160,16 @@ impl RaftNode {
         }
     }
 
-    /// Waits until this member takes part: there is a leader, all that was acknowledged when it
-    /// started is applied here, the others know it, and it votes if it was added to.
+    /// Waits until this member is ready: there is a leader, the local state is up to date, the
+    /// member's name and URLs are published, and it is a voter unless it was added as a learner.
     pub async fn publish_and_wait_ready(&self) -> std::result::Result<(), NodeStopReason> {
         loop {
             let ready = tokio::select! {
                 ready = self.wait_for_linearizable_state() => ready.is_ok(),
-                ending = self.wait_until_stopped() => return Err(ending),
+                reason = self.wait_until_stopped() => return Err(reason),
             };
-            // The others must know that it has taken part, so that it cannot do so twice: see
-            // `reject_repeated_bootstrap`.
+            // Publishing the client URLs marks this member as started, which
+            // `reject_repeated_bootstrap` relies on.
             if ready && self.publish_name_and_urls().await && self.has_intended_raft_role() {
                 return Ok(());
             }
@@ -161,7 +178,8 @@ impl RaftNode {
     }
 }
 
-/// The identity of this member. At its first start it finds out, and takes over the store of its host.
+/// Returns this member's identity. On the first start, determines the identity, imports the host's
+/// embedded store, and writes the identity file.
 async fn load_identity_or_init_data_dir(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -172,6 +190,7 @@ async fn load_identity_or_init_data_dir(
         ensure_external_log_dir_if_set(config)?;
         return Ok(identity);
     }
+
     let identity = resolve_new_identity(config, connector, listeners).await?;
     ensure_external_log_dir_if_set(config)?;
     embedded_migration::migrate_store_to_first_member(config, &identity)?;
@@ -184,23 +203,24 @@ async fn resolve_new_identity(
     connector: &PeerConnector,
     listeners: &[ConnectionListener],
 ) -> Result<MemberBootstrapRecord> {
-    let (own, members) = own_id_and_initial_members(config)?;
+    let (own_id, members) = own_id_and_initial_members(config)?;
     if config.bootstrap == InitialClusterState::Existing {
         return fetch_identity_from_peers(config, connector).await;
     }
+
     let cluster = ids::hash_member_ids_to_cluster_id(members.keys().copied());
-    let mut answers: FuturesUnordered<_> = listeners
+    let mut responders: FuturesUnordered<_> = listeners
         .iter()
-        .map(|listener| peer::tell_joining_peers_no_members_yet(own, cluster, listener))
+        .map(|listener| peer::tell_joining_peers_no_members_yet(own_id, cluster, listener))
         .collect();
     tokio::select! {
-        refused = reject_repeated_bootstrap(config, connector, cluster, own) => refused?,
-        Some(()) = answers.next() => {}
+        result = reject_repeated_bootstrap(config, connector, cluster, own_id) => result?,
+        Some(()) = responders.next() => {}
     }
-    Ok(MemberBootstrapRecord::new(cluster, own, config, members))
+    Ok(MemberBootstrapRecord::new(cluster, own_id, config, members))
 }
 
-/// The members that begin the cluster, and which of them this one is.
+/// Returns this member's id and the founding members, from `--initial-cluster`.
 pub(super) fn own_id_and_initial_members(
     config: &MemberConfig,
 ) -> Result<(MemberId, BTreeMap<MemberId, RaftMember>)> {
@@ -213,14 +233,18 @@ pub(super) fn own_id_and_initial_members(
             member.name == config.name
         }
     };
-    let own = members.iter().find(|(_, member)| is_own(member));
-    let (own, member) = own.ok_or_else(|| {
-        Error::usage(format!(
-            "couldn't find local name \"{}\" in the initial cluster configuration",
-            config.name
-        ))
-        .with_hint("use the same name for this member in --initial-cluster and in --name")
-    })?;
+
+    let (own_id, member) = members
+        .iter()
+        .find(|(_, member)| is_own(member))
+        .ok_or_else(|| {
+            Error::usage(format!(
+                "couldn't find local name \"{}\" in the initial cluster configuration",
+                config.name
+            ))
+            .with_hint("use the same name for this member in --initial-cluster and in --name")
+        })?;
+
     if member.peer_urls != urls {
         return Err(Error::usage(format!(
             "--initial-cluster has {} for {}, and --advertise-peer is {}",
@@ -230,15 +254,16 @@ pub(super) fn own_id_and_initial_members(
         ))
         .with_hint("both are the URLs that other members use for this one: make them equal"));
     }
-    Ok((*own, members))
+    Ok((*own_id, members))
 }
 
 fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember> {
-    let member = |(name, urls): (&String, &Vec<MemberUrl>)| {
+    let to_member = |(name, urls): (&String, &Vec<MemberUrl>)| {
         let peer_urls = urls_to_sorted_strings(urls);
         let id = ids::derive_initial_member_id(peer_urls.iter().map(String::as_str), &config.token);
         let member = RaftMember {
-            // All who begin the cluster do so with the same words; each tells its name later.
+            // All founders must start from an identical member list, but DNS has no names. Each
+            // member publishes its name later.
             name: if config.by_srv {
                 String::new()
             } else {
@@ -249,7 +274,7 @@ fn build_initial_members(config: &MemberConfig) -> BTreeMap<MemberId, RaftMember
         };
         (id, member)
     };
-    config.initial_cluster.iter().map(member).collect()
+    config.initial_cluster.iter().map(to_member).collect()
 }
 
 fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
@@ -259,41 +284,44 @@ fn urls_to_sorted_strings(urls: &[MemberUrl]) -> Vec<String> {
 }
 
 fn list_other_peer_urls(config: &MemberConfig) -> impl Iterator<Item = &MemberUrl> {
-    let named = config.initial_cluster.iter();
-    named
+    config
+        .initial_cluster
+        .iter()
         .filter(|(name, _)| **name != config.name)
         .flat_map(|(_, urls)| urls)
 }
 
-/// A member that has taken part and lost its data must not begin again as the same one: what it
-/// has promised is lost, and it would promise the contrary.
+/// Fails if a peer reports that this member has started before, or is not in the cluster. A member
+/// that lost its data must not rejoin under its old id, because it could contradict its earlier
+/// votes and acknowledgements.
 async fn reject_repeated_bootstrap(
     config: &MemberConfig,
     connector: &PeerConnector,
     cluster: u64,
-    own: MemberId,
+    own_id: MemberId,
 ) -> Result<()> {
     for url in list_other_peer_urls(config) {
-        let Ok(PeerResponse::Members(theirs, members)) =
+        let Ok(PeerResponse::Members(peer_cluster, members)) =
             peer::fetch_member_list(connector, url).await
         else {
             continue;
         };
-        if theirs != cluster {
+        if peer_cluster != cluster {
             return Err(Error::conflict(format!(
-                "cluster ID mismatch: {url} is of the cluster {theirs:x}, not of {cluster:x}"
+                "cluster ID mismatch: {url} is of the cluster {peer_cluster:x}, not of {cluster:x}"
             ))
             .with_hint(
                 "make --initial-cluster and --initial-cluster-token the same on all members",
             ));
         }
+
         if members.is_empty() {
-            // It begins too.
+            // This peer is still bootstrapping too.
             continue;
         }
-        let known = members.iter().find(|(id, _)| *id == own);
-        if known.is_none_or(|(_, member)| !member.client_urls.is_empty()) {
-            return Err(already_bootstrapped_error(own, url));
+        let own_entry = members.iter().find(|(id, _)| *id == own_id);
+        if own_entry.is_none_or(|(_, member)| !member.client_urls.is_empty()) {
+            return Err(already_bootstrapped_error(own_id, url));
         }
         return Ok(());
     }
@@ -307,28 +335,31 @@ fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
     ))
 }
 
-/// Asks the members of a cluster which of them this one is.
+/// Asks the existing members for the member list, and finds this member in it by its peer URLs.
 async fn fetch_identity_from_peers(
     config: &MemberConfig,
     connector: &PeerConnector,
 ) -> Result<MemberBootstrapRecord> {
-    let end = Instant::now() + JOIN_TIMEOUT;
-    let own = urls_to_sorted_strings(&config.advertise_peer);
-    let mut told = Error::usage("there is no other member in --initial-cluster to ask");
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    let own_urls = urls_to_sorted_strings(&config.advertise_peer);
+    let mut last_error = Error::usage("there is no other member in --initial-cluster to ask");
+
     loop {
         for url in list_other_peer_urls(config) {
             let (cluster, members) = match peer::fetch_member_list(connector, url).await {
                 Ok(PeerResponse::Members(cluster, members)) => (cluster, members),
                 Ok(_) => continue,
                 Err(error) => {
-                    told = Error::failed(format!(
+                    last_error = Error::failed(format!(
                         "could not retrieve cluster information from {url}: {error}"
                     ));
                     continue;
                 }
             };
-            let found = members.iter().find(|(_, member)| member.peer_urls == own);
-            match found {
+            let own_entry = members
+                .iter()
+                .find(|(_, member)| member.peer_urls == own_urls);
+            match own_entry {
                 Some((id, member)) if member.client_urls.is_empty() => {
                     return Ok(MemberBootstrapRecord::new(
                         cluster,
@@ -338,32 +369,38 @@ async fn fetch_identity_from_peers(
                     ));
                 }
                 Some((id, _)) => return Err(already_bootstrapped_error(*id, url)),
-                None => told = member_not_added_error(config, url, &own.join(",")),
+                None => last_error = member_not_added_error(config, url, &own_urls.join(",")),
             }
         }
-        if Instant::now() >= end {
-            return Err(told);
+
+        if Instant::now() >= deadline {
+            return Err(last_error);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own: &str) -> Error {
-    Error::not_found(format!("the cluster of {url} has no member at {own}")).with_hint(format!(
-        "add it first: netpipe kv member add {} --peer-urls {own}",
-        config.name
-    ))
+fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str) -> Error {
+    Error::not_found(format!("the cluster of {url} has no member at {own_urls}")).with_hint(
+        format!(
+            "add it first: netpipe kv member add {} --peer-urls {own_urls}",
+            config.name
+        ),
+    )
 }
 
-/// Opens the state and the log, as those of a new cluster if they are to become that.
+/// Opens the state machine and the log. With `--force-new-cluster`, makes this member the only
+/// member.
 async fn open_state_and_log_or_force_new_cluster(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<(StateMachine, RaftLog)> {
-    // The repair of a large database would keep this thread from its pulse.
-    let own = config.clone();
-    let machine = tokio::task::spawn_blocking(move || open_state_machine(&own)).await;
+    // Use a blocking thread: repairing a large database here would stop the heartbeat that the
+    // hang watchdog expects.
+    let owned_config = config.clone();
+    let machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config)).await;
     let machine = machine.map_err(|error| start_failed_error(&error))??;
+
     let mut log = open_and_claim_raft_log(config, identity).await?;
     if config.force_new_cluster {
         recover::force_single_member_cluster(config, identity, &machine, &mut log).await?;
@@ -387,15 +424,16 @@ fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
     StateMachine::open(&config.data_dir, &options)
 }
 
-/// Puts the log where it was asked for, while nothing else is changed that a refusal would leave.
+/// Creates the external log directory if `--wal-dir` is set. Called before any other change, so
+/// that a failure leaves nothing behind.
 fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     match &config.log_dir {
-        Some(elsewhere) => log_dir::ensure_external_log_dir(&config.data_dir, elsewhere),
+        Some(external_dir) => log_dir::ensure_external_log_dir(&config.data_dir, external_dir),
         None => Ok(()),
     }
 }
 
-/// Opens the log of a member, which has what followed.
+/// Opens the Raft log, and records or checks that it belongs to this member.
 async fn open_and_claim_raft_log(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
@@ -410,33 +448,35 @@ async fn open_and_claim_raft_log(
 }
 
 fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let raft = openraft::Config {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let raft_config = openraft::Config {
         cluster_name: "netpipe".into(),
         heartbeat_interval: millis(config.heartbeat),
-        // A member votes for nobody else for the longest of these after it has heard a leader, and for
-        // one of them later it stands itself: after 1.4 to 1.6 times what was asked for. The shortest is also
-        // how long a vote may take, which has to be on a disk.
+        // After contact with a leader, a member rejects votes for `election_timeout_max`, and
+        // campaigns one random timeout later: after 1.4 to 1.6 times `--election-timeout` in total.
+        // The minimum is also the timeout for a vote, which includes a disk sync.
         election_timeout_min: millis(config.election) * 3 / 5,
         election_timeout_max: millis(config.election) * 4 / 5,
         install_snapshot_timeout: 60_000,
         max_payload_entries: MAX_ENTRIES_PER_APPEND,
-        // See `trim`.
+        // `run_log_compaction` triggers snapshots instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.catch_up,
         replication_lag_threshold: config.snapshot_count + config.catch_up,
         enable_pre_vote: Some(config.pre_vote),
-        // A leader that was killed may have sent entries that its own disk does not have. In its
-        // old term it would send others of the same places, and members would diverge.
+        // A killed leader may have replicated entries that its own disk lacks. If it resumed its
+        // old term, it would send different entries for those indexes, and members would diverge.
         enable_leader_restore: Some(false),
-        // A member that was put back to an older image of its disk is sent what it lacks. Otherwise
-        // the leader would count entries that the member no longer has, and never repair it.
+        // Resend entries to a member whose disk was restored from an older image. Otherwise the
+        // leader would count entries that the member no longer has, and never repair it.
         allow_log_reversion: Some(true),
         removed_leader_step_down: StepDownPolicy::After(millis(config.heartbeat)),
         backoff: "50ms 100ms 200ms ..500ms".into(),
         ..openraft::Config::default()
     };
-    raft.validate().map_err(|error| start_failed_error(&error))
+    raft_config
+        .validate()
+        .map_err(|error| start_failed_error(&error))
 }
 
 fn start_failed_error(error: &impl std::fmt::Display) -> Error {

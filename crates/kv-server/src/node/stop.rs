@@ -1,4 +1,4 @@
-//! The end of a member, and the hand-over of who leads.
+//! Stops a member, and transfers leadership.
 
 use std::time::Duration;
 
@@ -11,41 +11,45 @@ use crate::error::EtcdResult;
 use crate::peer::{PeerRequest, PeerResponse};
 use crate::{EtcdError, MemberId};
 
-/// How long a member that is asked to take over may take before the next one is.
+/// How long to wait for one leadership transfer attempt before the next attempt.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long a leader that ends waits for an heir at most, and then for the others to let it go.
+/// How long a stopping leader waits for a successor, and then again for its peers' requests to
+/// finish.
 const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftNode {
-    /// Hands the lead over to a member (etcd: `MoveLeader`), which only the leader can.
-    pub async fn move_leader(&self, to: MemberId) -> EtcdResult {
+    /// Transfers leadership to `target` (etcd: `MoveLeader`). Fails unless this member is the
+    /// leader.
+    pub async fn move_leader(&self, target: MemberId) -> EtcdResult {
         if !self.is_leader() {
             return Err(EtcdError::NotLeader);
         }
-        match self.transfer_leadership_to(to).await {
+        match self.transfer_leadership_to(target).await {
             PeerResponse::Refused(error) => Err(error),
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn transfer_leadership_to(&self, to: MemberId) -> PeerResponse {
-        if !self.voter_ids().contains(&to) {
+    pub(super) async fn transfer_leadership_to(&self, target: MemberId) -> PeerResponse {
+        if !self.voter_ids().contains(&target) {
             return PeerResponse::Refused(EtcdError::BadLeaderTransferee);
         }
-        if to == self.inner.id {
+        if target == self.inner.id {
             return PeerResponse::Done;
         }
-        let end = Instant::now() + self.request_timeout();
-        while Instant::now() < end {
-            let _ = self.inner.raft.trigger().transfer_leader(to).await;
+
+        let deadline = Instant::now() + self.request_timeout();
+        while Instant::now() < deadline {
+            let _ = self.inner.raft.trigger().transfer_leader(target).await;
             if self
-                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id == to)
+                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id == target)
                 .await
             {
                 return PeerResponse::Done;
             }
         }
+
         PeerResponse::Refused(EtcdError::unknown(
             "etcdserver: request timed out, leader transfer took too long",
         ))
@@ -59,26 +63,27 @@ impl RaftNode {
 
     async fn wait_for_matching_leader(
         &self,
-        time: Duration,
-        by: impl Fn(MemberId) -> bool,
+        timeout: Duration,
+        matches: impl Fn(MemberId) -> bool,
     ) -> bool {
-        let mut changes = self.watch_leader();
-        let leads = changes.wait_for(|leader| leader.is_some_and(&by));
-        tokio::time::timeout(time, leads)
+        let mut leader_changes = self.watch_leader();
+        let matching_leader = leader_changes.wait_for(|leader| leader.is_some_and(&matches));
+        tokio::time::timeout(timeout, matching_leader)
             .await
-            .is_ok_and(|leads| leads.is_ok())
+            .is_ok_and(|result| result.is_ok())
     }
 
-    /// Has another voter lead, the one that has most of the log if it can; returns whether one does.
+    /// Transfers leadership to another voter, preferring the most up-to-date. Returns whether
+    /// another member now leads.
     async fn transfer_leadership_to_any(&self) -> bool {
-        let heirs = self.leader_candidates();
-        // An election would be no slower than trying on.
-        let end = Instant::now() + self.inner.config.election.min(SHUTDOWN_HANDOVER_TIMEOUT);
-        for (tried, heir) in heirs.iter().cycle().enumerate() {
-            if tried >= heirs.len() && Instant::now() >= end {
+        let candidates = self.leader_candidates();
+        // Give up after an election timeout, when a normal election would be as fast.
+        let deadline = Instant::now() + self.inner.config.election.min(SHUTDOWN_HANDOVER_TIMEOUT);
+        for (attempt, candidate) in candidates.iter().cycle().enumerate() {
+            if attempt >= candidates.len() && Instant::now() >= deadline {
                 break;
             }
-            let _ = self.inner.raft.trigger().transfer_leader(*heir).await;
+            let _ = self.inner.raft.trigger().transfer_leader(*candidate).await;
             if self
                 .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id)
                 .await
@@ -89,7 +94,8 @@ impl RaftNode {
         false
     }
 
-    /// Answers when this member asks another leader, and has the answers to all it asked before.
+    /// Responds once this member follows a leader other than `leaving`, and its requests in flight
+    /// have finished.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
         if self
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
@@ -100,41 +106,48 @@ impl RaftNode {
         PeerResponse::Done
     }
 
-    /// Ends its work. A leader hands over first, and stays until the others have its answers: a
-    /// change that it took is committed by its heir, and nobody may ask for that a second time.
+    /// Stops the member. A leader first transfers leadership, and waits until the requests
+    /// forwarded to it are answered: its successor commits those changes, so the peers must not
+    /// retry them.
     pub async fn stop(&self) {
         if self.is_leader() {
-            let mut others: Vec<_> = self.members().into_iter().map(|(id, _)| id).collect();
-            others.retain(|id| *id != self.inner.id && self.is_connected(*id));
+            let mut connected_peers: Vec<_> =
+                self.members().into_iter().map(|(id, _)| id).collect();
+            connected_peers.retain(|id| *id != self.inner.id && self.is_connected(*id));
             if self.transfer_leadership_to_any().await {
-                let links = &self.inner.links;
+                let peers = &self.inner.links;
                 let leaving = PeerRequest::Leaving;
-                let asked = others
+                let requests = connected_peers
                     .iter()
-                    .map(|id| links.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
-                let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(asked)).await;
+                    .map(|id| peers.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
+                let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(requests)).await;
             }
         }
-        // Requests that wait for a full disk would keep the others from ending.
+
+        // Writes that wait for disk space would block the shutdown.
         self.inner.log.stop_waiting_for_space();
         self.inner.machine.stop_waiting_for_space();
         let _ = self.inner.raft.shutdown().await;
     }
 
-    /// The other voters that answer, the one with most of the log first.
+    /// Returns the other connected voters, ordered from the longest log to the shortest.
     fn leader_candidates(&self) -> Vec<MemberId> {
-        let mut heirs: Vec<(u64, MemberId)> = {
+        let mut candidates: Vec<(u64, MemberId)> = {
             let metrics = self.inner.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let has = |id: &MemberId| {
-                let of = metrics.replication.as_ref().and_then(|all| all.get(id));
-                of.and_then(Option::as_ref).map_or(0, |id| id.index)
+            let matched_index = |id: &MemberId| {
+                let progress = metrics
+                    .replication
+                    .as_ref()
+                    .and_then(|by_member| by_member.get(id));
+                progress.and_then(Option::as_ref).map_or(0, |id| id.index)
             };
             let voters = metrics.membership_config.voter_ids();
-            voters.map(|id| (has(&id), id)).collect()
+            voters.map(|id| (matched_index(&id), id)).collect()
         };
-        heirs.retain(|(_, id)| *id != self.inner.id && self.is_connected(*id));
-        heirs.sort_unstable_by(|a, b| b.cmp(a));
-        heirs.into_iter().map(|(_, id)| id).collect()
+
+        candidates.retain(|(_, id)| *id != self.inner.id && self.is_connected(*id));
+        candidates.sort_unstable_by(|a, b| b.cmp(a));
+        candidates.into_iter().map(|(_, id)| id).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Connections to other members, from the side that opened them.
+//! Outgoing connections to other members, and their pool.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,15 +21,15 @@ use super::lag::CatchUpLogRetention;
 use super::messages::{HandshakeRejectionReason, PeerCallError, PeerHello, PeerHelloResponse};
 use netpipe_base::lock_ignoring_poison;
 
-/// How long opening a connection may take, the welcome included.
+/// The timeout for opening a connection, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time without a new attempt after a connection failed, so that many callers do not wait one
-/// after the other.
+/// How long after a failed connection attempt callers fail at once, instead of each waiting for its
+/// own attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// How long a question goes unanswered, and all else too, before the connection is given up for
-/// another: after the network was cut, TCP would take long to try again.
+/// How long a connection may receive nothing after a request before it is replaced. After a network
+/// partition, TCP would take long to retransmit.
 const STALE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_QUEUED_FRAMES: usize = 64;
@@ -45,16 +45,19 @@ pub(super) struct PeerConnection {
 impl Drop for PeerConnection {
     fn drop(&mut self) {
         self.waiting.close();
-        self.tasks.iter().for_each(AbortHandle::abort);
+        for task in &self.tasks {
+            task.abort();
+        }
     }
 }
 
-/// The receivers of the other side's frames, by their ids.
+/// The channels on which callers wait for response frames, keyed by request or stream id.
 #[derive(Debug, Default)]
 struct PendingResponses {
     sinks: Mutex<HashMap<u32, ResponseSender>>,
     closed: AtomicBool,
-    /// Since when something was asked, and nothing was heard.
+    /// When the first request since the last received frame was sent; `None` if there has been no
+    /// such request.
     asked: Mutex<Option<Instant>>,
 }
 
@@ -71,16 +74,17 @@ impl PendingResponses {
 
     fn deliver_response(&self, frame: PeerFrame) {
         *lock_ignoring_poison(&self.asked) = None;
-        let mut sinks = lock_ignoring_poison(&self.sinks);
-        match sinks.remove(&frame.id) {
-            Some(ResponseSender::Once(sink)) => drop(sink.send(frame)),
-            Some(ResponseSender::Many(sink)) => {
+
+        let mut senders = lock_ignoring_poison(&self.sinks);
+        match senders.remove(&frame.id) {
+            Some(ResponseSender::Once(sender)) => drop(sender.send(frame)),
+            Some(ResponseSender::Many(sender)) => {
                 let id = frame.id;
-                if sink.send(frame).is_ok() {
-                    sinks.insert(id, ResponseSender::Many(sink));
+                if sender.send(frame).is_ok() {
+                    senders.insert(id, ResponseSender::Many(sender));
                 }
             }
-            // A frame of an abandoned stream, or of a question that has timed out.
+            // Ignore a frame for an abandoned stream, or for a request that has timed out.
             None => {}
         }
     }
@@ -111,8 +115,10 @@ impl MultiplexedRequestStream {
 
     async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
         self.waiting.start_stale_timer();
-        let sent = self.out.send(bytes).await;
-        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.out
+            .send(bytes)
+            .await
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
@@ -141,43 +147,46 @@ fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
 }
 
 impl PeerConnection {
-    /// Opens a connection to the member at a URL, and says hello.
+    /// Connects to the member at `url`, and performs the handshake.
     async fn open(
         connector: &PeerConnector,
         url: &MemberUrl,
         hello: &PeerHello,
     ) -> Result<Self, ConnectError> {
-        let failed = |error: String| ConnectError::Failed(error);
+        let connect_error = |error: String| ConnectError::Failed(error);
         let stream = connector
             .connect(&url.host, url.port)
             .await
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| connect_error(error.to_string()))?;
+
         let (mut reader, writer) = tokio::io::split(stream);
         let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-        let waiting = Arc::new(PendingResponses::default());
-        let closing = Arc::clone(&waiting);
-        let sends = tokio::spawn(async move {
+        let pending = Arc::new(PendingResponses::default());
+        let pending_for_sender = Arc::clone(&pending);
+        let send_task = tokio::spawn(async move {
             let _ = frame::send_queued_frames(writer, frames).await;
-            closing.close();
+            pending_for_sender.close();
         });
-        let bytes =
-            frame::encode(PeerFrameKind::Hello, 0, hello).map_err(|e| failed(e.to_string()))?;
+
+        let bytes = frame::encode(PeerFrameKind::Hello, 0, hello)
+            .map_err(|error| connect_error(error.to_string()))?;
         let _ = out.send(bytes).await;
-        let welcome = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES)
+        let hello_response = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES)
             .await
-            .map_err(|error| failed(format!("{url}: {error}")))?
-            .ok_or_else(|| failed(format!("{url} closed the connection")))?;
-        match welcome.decode_body() {
+            .map_err(|error| connect_error(format!("{url}: {error}")))?
+            .ok_or_else(|| connect_error(format!("{url} closed the connection")))?;
+        match hello_response.decode_body() {
             Ok(PeerHelloResponse::Yes(_)) => {}
-            Ok(PeerHelloResponse::No(refusal)) => return Err(ConnectError::Refused(refusal)),
-            Err(error) => return Err(failed(format!("{url}: {error}"))),
+            Ok(PeerHelloResponse::No(reason)) => return Err(ConnectError::Refused(reason)),
+            Err(error) => return Err(connect_error(format!("{url}: {error}"))),
         }
-        let receives = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&waiting)));
+
+        let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
             out,
-            waiting,
+            waiting: pending,
             next: AtomicU32::new(1),
-            tasks: [sends.abort_handle(), receives.abort_handle()],
+            tasks: [send_task.abort_handle(), receive_task.abort_handle()],
         })
     }
 
@@ -188,18 +197,18 @@ impl PeerConnection {
     }
 
     pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
-        let (sink, answers) = mpsc::unbounded_channel();
+        let (sender, responses) = mpsc::unbounded_channel();
         MultiplexedRequestStream {
-            id: self.register_response_sender(ResponseSender::Many(sink)),
+            id: self.register_response_sender(ResponseSender::Many(sender)),
             out: self.out.clone(),
-            answers,
+            answers: responses,
             waiting: Arc::clone(&self.waiting),
         }
     }
 
-    fn register_response_sender(&self, sink: ResponseSender) -> u32 {
+    fn register_response_sender(&self, sender: ResponseSender) -> u32 {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        lock_ignoring_poison(&self.waiting.sinks).insert(id, sink);
+        lock_ignoring_poison(&self.waiting.sinks).insert(id, sender);
         if self.is_closed_or_stale() {
             lock_ignoring_poison(&self.waiting.sinks).clear();
         }
@@ -209,42 +218,44 @@ impl PeerConnection {
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         kind: PeerFrameKind,
-        question: &impl Serialize,
-        within: Duration,
+        request: &impl Serialize,
+        limit: Duration,
     ) -> Result<T, PeerCallError> {
-        let (sink, answered) = oneshot::channel();
-        let id = self.register_response_sender(ResponseSender::Once(sink));
-        let bytes = frame::encode(kind, id, question);
+        let (sender, receiver) = oneshot::channel();
+        let id = self.register_response_sender(ResponseSender::Once(sender));
+        let bytes = frame::encode(kind, id, request);
         let bytes = bytes.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
         self.waiting.start_stale_timer();
+
         let exchange = async {
-            let lost = || PeerCallError::Unknown("the connection was lost".into());
+            let connection_lost = || PeerCallError::Unknown("the connection was lost".into());
             if let Err(unsent) = self.out.send(bytes).await {
                 drop(unsent);
                 return Err(PeerCallError::NotSent("the connection was lost".into()));
             }
-            let frame = answered.await.map_err(|_| lost())?;
+            let frame = receiver.await.map_err(|_| connection_lost())?;
             decode_response(&frame).map_err(|error| PeerCallError::Failed(error.to_string()))
         };
-        let answer = timeout(within, exchange).await;
-        answer.unwrap_or_else(|_| {
+
+        let result = timeout(limit, exchange).await;
+        result.unwrap_or_else(|_| {
             lock_ignoring_poison(&self.waiting.sinks).remove(&id);
             Err(PeerCallError::Unknown(format!(
-                "no answer within {within:?}"
+                "no answer within {limit:?}"
             )))
         })
     }
 }
 
-/// Hands out what comes in, until the connection ends.
+/// Delivers incoming frames to the waiting callers until the connection ends.
 async fn dispatch_incoming_frames(
     mut reader: impl AsyncRead + Unpin,
-    waiting: Arc<PendingResponses>,
+    pending: Arc<PendingResponses>,
 ) {
     while let Ok(Some(frame)) = frame::receive(&mut reader, frame::MAX_BODY_BYTES).await {
-        waiting.deliver_response(frame);
+        pending.deliver_response(frame);
     }
-    waiting.close();
+    pending.close();
 }
 
 #[derive(Debug, Clone)]
@@ -256,22 +267,23 @@ enum ConnectError {
 impl std::fmt::Display for ConnectError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Failed(why) => f.write_str(why),
+            Self::Failed(reason) => f.write_str(reason),
             Self::Refused(refusal) => refusal.fmt(f),
         }
     }
 }
 
-/// The purpose of a connection to a member: long transfers are kept away from urgent messages.
+/// The purpose of a connection. Each purpose has a separate connection, so that bulk transfers do
+/// not delay urgent messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum PeerConnectionPurpose {
     Log,
-    /// Heartbeats, votes, and all that is asked.
+    /// Heartbeats, votes, and every `PeerRequest`.
     Control,
     Snapshot,
 }
 
-/// The way to one member, for one purpose: opened when it is needed, and again if it breaks.
+/// The connection to one member for one purpose; opened on demand, and reopened if it breaks.
 type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
 
 #[derive(Debug, Default)]
@@ -282,15 +294,17 @@ struct ConnectionSlot {
 
 impl ConnectionSlot {
     fn live_connection(&self) -> Option<Arc<PeerConnection>> {
-        let open = self.connection.as_ref();
-        open.filter(|open| !open.is_closed_or_stale()).cloned()
+        self.connection
+            .as_ref()
+            .filter(|connection| !connection.is_closed_or_stale())
+            .cloned()
     }
 
     fn store_connect_result(
         &mut self,
-        opened: Result<PeerConnection, ConnectError>,
+        result: Result<PeerConnection, ConnectError>,
     ) -> Result<Arc<PeerConnection>, PeerCallError> {
-        match opened {
+        match result {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 self.connection = Some(Arc::clone(&connection));
@@ -298,10 +312,10 @@ impl ConnectionSlot {
                 Ok(connection)
             }
             Err(error) => {
-                let told = error.to_string();
+                let message = error.to_string();
                 self.connection = None;
                 self.failed = Some((Instant::now(), error));
-                Err(PeerCallError::NotSent(told))
+                Err(PeerCallError::NotSent(message))
             }
         }
     }
@@ -313,19 +327,19 @@ pub(in super::super) struct PeerConnectionPool {
     cluster: u64,
     own: MemberId,
     links: Mutex<HashMap<(MemberId, PeerConnectionPurpose), Arc<ConnectionSlotMutex>>>,
-    /// Where each is reached, as far as this member knows.
+    /// The known peer URLs of each member.
     book: Mutex<HashMap<MemberId, Vec<String>>>,
-    /// The members that said that this one is a stranger.
+    /// The peers that rejected this member as unknown, with the time of the rejection.
     estranged: Mutex<HashMap<MemberId, Instant>>,
     pub(in super::super) lag: CatchUpLogRetention,
 }
 
 impl PeerConnectionPool {
-    pub(in super::super) fn new(connector: PeerConnector, cluster: u64, own: MemberId) -> Self {
+    pub(in super::super) fn new(connector: PeerConnector, cluster: u64, own_id: MemberId) -> Self {
         Self {
             connector,
             cluster,
-            own,
+            own: own_id,
             links: Mutex::default(),
             book: Mutex::default(),
             estranged: Mutex::default(),
@@ -333,99 +347,108 @@ impl PeerConnectionPool {
         }
     }
 
-    /// Notes where a member is reached. Connections that are open stay.
+    /// Records a member's peer URLs. Open connections are not affected.
     pub(in super::super) fn set_peer_urls(&self, id: MemberId, urls: &[String]) {
-        let mut book = lock_ignoring_poison(&self.book);
-        if book.get(&id).is_none_or(|known| known != urls) {
-            book.insert(id, urls.to_vec());
+        let mut peer_urls = lock_ignoring_poison(&self.book);
+        if peer_urls.get(&id).is_none_or(|current| current != urls) {
+            peer_urls.insert(id, urls.to_vec());
         }
     }
 
-    /// How many others said within that time that their working cluster has no such member.
-    pub(in super::super) fn recently_rejecting_peers(&self, within: Duration) -> Vec<MemberId> {
-        let told = lock_ignoring_poison(&self.estranged);
-        let told = told.iter().filter(|(_, at)| at.elapsed() < within);
-        told.map(|(id, _)| *id).collect()
+    /// Returns the peers that rejected this member as unknown to their cluster within the last
+    /// `period`.
+    pub(in super::super) fn recently_rejecting_peers(&self, period: Duration) -> Vec<MemberId> {
+        lock_ignoring_poison(&self.estranged)
+            .iter()
+            .filter(|(_, time)| time.elapsed() < period)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// The connection to a member, opened if there is none. If a caller gives up waiting, as a
-    /// heartbeat soon does, the opening continues.
+    /// Returns the connection to member `to`, and opens it if needed. Connecting continues even if
+    /// the caller times out, as a heartbeat soon does.
     pub(super) async fn get_or_connect(
         self: &Arc<Self>,
         to: MemberId,
         purpose: PeerConnectionPurpose,
     ) -> Result<Arc<PeerConnection>, PeerCallError> {
-        let link = {
-            let mut links = lock_ignoring_poison(&self.links);
-            Arc::clone(links.entry((to, purpose)).or_default())
+        let slot_mutex = {
+            let mut slots = lock_ignoring_poison(&self.links);
+            Arc::clone(slots.entry((to, purpose)).or_default())
         };
-        if let Ok(slot) = link.try_lock()
-            && let Some(open) = slot.live_connection()
+
+        if let Ok(slot) = slot_mutex.try_lock()
+            && let Some(connection) = slot.live_connection()
         {
-            return Ok(open);
+            return Ok(connection);
         }
-        let links = Arc::clone(self);
-        let opening = tokio::spawn(async move {
-            let mut slot = link.lock().await;
-            if let Some(open) = slot.live_connection() {
-                return Ok(open);
+
+        let pool = Arc::clone(self);
+        let connect_task = tokio::spawn(async move {
+            let mut slot = slot_mutex.lock().await;
+            if let Some(connection) = slot.live_connection() {
+                return Ok(connection);
             }
-            let failed = slot
+
+            let recent_failure = slot
                 .failed
                 .as_ref()
-                .filter(|(at, _)| at.elapsed() < RECONNECT_DELAY);
-            if let Some((_, error)) = failed {
+                .filter(|(time, _)| time.elapsed() < RECONNECT_DELAY);
+            if let Some((_, error)) = recent_failure {
                 return Err(PeerCallError::NotSent(error.to_string()));
             }
-            let opened = links.connect_to_member(to).await;
-            slot.store_connect_result(opened)
+            let result = pool.connect_to_member(to).await;
+            slot.store_connect_result(result)
         });
-        let opened = opening.await;
-        opened.unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
+        let result = connect_task.await;
+        result.unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
     async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
         let urls = {
-            let book = lock_ignoring_poison(&self.book);
-            book.get(&to).cloned().unwrap_or_default()
+            let peer_urls = lock_ignoring_poison(&self.book);
+            peer_urls.get(&to).cloned().unwrap_or_default()
         };
         let hello = PeerHello::new(self.cluster, self.own, to);
-        let mut last = ConnectError::Failed(format!("the address of member {to:x} is unknown"));
+        let mut last_error =
+            ConnectError::Failed(format!("the address of member {to:x} is unknown"));
+
         for url in urls.iter().filter_map(|url| url.parse().ok()) {
             match connect_with_timeout(&self.connector, &url, &hello).await {
                 Ok(connection) => {
                     self.set_rejected_by_peer(to, false);
                     return Ok(connection);
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        if let ConnectError::Refused(refusal) = &last {
-            tracing::warn!("member {to:x} refuses the connection: {refusal}");
-            self.set_rejected_by_peer(to, *refusal == HandshakeRejectionReason::Stranger);
+
+        if let ConnectError::Refused(reason) = &last_error {
+            tracing::warn!("member {to:x} refuses the connection: {reason}");
+            self.set_rejected_by_peer(to, *reason == HandshakeRejectionReason::Stranger);
         }
-        Err(last)
+        Err(last_error)
     }
 
-    fn set_rejected_by_peer(&self, from: MemberId, stranger: bool) {
-        let mut told = lock_ignoring_poison(&self.estranged);
-        if stranger {
-            told.insert(from, Instant::now());
+    fn set_rejected_by_peer(&self, peer: MemberId, rejected: bool) {
+        let mut rejections = lock_ignoring_poison(&self.estranged);
+        if rejected {
+            rejections.insert(peer, Instant::now());
         } else {
-            told.remove(&from);
+            rejections.remove(&peer);
         }
     }
 
     pub(in super::super) async fn send_request(
         self: &Arc<Self>,
         to: MemberId,
-        question: &super::PeerRequest,
-        within: Duration,
+        request: &super::PeerRequest,
+        limit: Duration,
     ) -> Result<super::PeerResponse, PeerCallError> {
         let connection = self
             .get_or_connect(to, PeerConnectionPurpose::Control)
             .await?;
-        connection.call(PeerFrameKind::Ask, question, within).await
+        connection.call(PeerFrameKind::Ask, request, limit).await
     }
 }
 
@@ -443,13 +466,13 @@ async fn connect_with_timeout(
         })
 }
 
-/// Asks the member at a URL for the list of members, before this one is a member itself.
+/// Requests the member list from the member at `url`. Works even if the caller is not a member.
 pub(in super::super) async fn fetch_member_list(
     connector: &PeerConnector,
     url: &MemberUrl,
 ) -> Result<super::PeerResponse, PeerCallError> {
-    let opened = connect_with_timeout(connector, url, &PeerHello::new(0, 0, 0)).await;
-    let connection = opened.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
+    let result = connect_with_timeout(connector, url, &PeerHello::new(0, 0, 0)).await;
+    let connection = result.map_err(|error| PeerCallError::NotSent(error.to_string()))?;
     connection
         .call(
             PeerFrameKind::Ask,

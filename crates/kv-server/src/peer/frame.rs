@@ -1,8 +1,7 @@
 //! The frames on a connection between members, each with its length and a checksum.
 //!
 //! ```text
-//! length of the body (4), kind (1), 3 zeroes, id (4), checksum of all that follows it and of
-//! kind and id (4), body
+//! body length (4), kind (1), 3 zeroes, id (4), checksum of the body, kind and id (4), body
 //! ```
 //!
 //! Numbers are little-endian.
@@ -15,16 +14,17 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The longest body. A batch of entries is far shorter, for the log reads it in pieces.
+/// The maximum size of a frame's body. Batches of entries are far smaller, because the log limits
+/// them.
 pub(super) const MAX_BODY_BYTES: usize = 64 << 20;
 
-/// The longest body before the other side has identified itself.
+/// The maximum size of a frame's body before the peer has identified itself.
 pub(super) const MAX_HANDSHAKE_BODY_BYTES: usize = 16 << 10;
 
-/// How much of the writer's backlog goes to the kernel at once.
+/// The number of queued bytes at which the writer stops adding frames to one write.
 const WRITE_BATCH_BYTES: usize = 256 << 10;
 
-/// How much memory is taken for a body before any of it has come.
+/// The maximum memory reserved for a frame's body before its bytes arrive.
 const MAX_PREALLOCATED_BODY_BYTES: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 16;
@@ -32,23 +32,23 @@ const HEADER_BYTES: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum PeerFrameKind {
-    /// The first one of each side: who it is.
+    /// The handshake: the first frame in each direction.
     Hello = 1,
-    /// Entries of the leader's log, one of a stream.
+    /// A batch of the leader's log entries, or a heartbeat, as part of a stream.
     Append,
     Vote,
-    /// Whether a vote would be given.
+    /// Asks whether the receiver would grant a vote, without starting an election.
     PreVote,
-    /// The receiver is to become the leader.
+    /// Asks the receiver to take over as leader.
     Transfer,
     Snapshot,
-    /// A piece of it; an empty one is the end.
+    /// A chunk of a snapshot; an empty chunk ends the snapshot.
     Chunk,
-    /// Anything else that is asked.
+    /// A `PeerRequest`, that is, any request other than openraft's.
     Ask,
-    /// The answer to the frame with the same id.
+    /// The response to the request frame that has this frame's id.
     Answer,
-    /// Why nothing came of it.
+    /// An error message, sent instead of a response.
     Failed,
 }
 
@@ -74,7 +74,7 @@ impl PeerFrameKind {
 #[derive(Debug)]
 pub(super) struct PeerFrame {
     pub(super) kind: PeerFrameKind,
-    /// Which question, or which stream, this is of.
+    /// The id of the request or stream that this frame belongs to.
     pub(super) id: u32,
     pub(super) body: Vec<u8>,
 }
@@ -101,18 +101,19 @@ pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Resul
 }
 
 fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
-    let (head, body) = frame.split_at_mut(HEADER_BYTES);
+    let (header, body) = frame.split_at_mut(HEADER_BYTES);
     if body.len() > MAX_BODY_BYTES {
         return Err(io::Error::other(format!(
             "a frame of {} bytes is too long",
             body.len()
         )));
     }
+
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    head[0..4].copy_from_slice(&length.to_le_bytes());
-    head[4] = kind as u8;
-    head[8..12].copy_from_slice(&id.to_le_bytes());
-    head[12..16].copy_from_slice(&compute_xxh3_checksum(kind as u8, id, body).to_le_bytes());
+    header[0..4].copy_from_slice(&length.to_le_bytes());
+    header[4] = kind as u8;
+    header[8..12].copy_from_slice(&id.to_le_bytes());
+    header[12..16].copy_from_slice(&compute_xxh3_checksum(kind as u8, id, body).to_le_bytes());
     Ok(frame)
 }
 
@@ -121,56 +122,61 @@ fn compute_xxh3_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
     (xxh3_64_with_seed(body, seed) >> 32) as u32
 }
 
-/// Receives a frame with a body of at most `longest`; none if the other side closed between two.
+/// Receives a frame whose body is at most `max_body_bytes`. Returns `None` if the peer closed the
+/// connection between frames.
 pub(super) async fn receive(
-    from: &mut (impl AsyncRead + Unpin),
-    longest: usize,
+    reader: &mut (impl AsyncRead + Unpin),
+    max_body_bytes: usize,
 ) -> io::Result<Option<PeerFrame>> {
-    let mut head = [0; HEADER_BYTES];
-    if from.read(&mut head[..1]).await? == 0 {
+    let mut header = [0; HEADER_BYTES];
+    if reader.read(&mut header[..1]).await? == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut head[1..]).await?;
-    let number = |at: usize| {
-        let bytes = head[at..at + 4].first_chunk().copied();
+    reader.read_exact(&mut header[1..]).await?;
+
+    let read_u32 = |offset: usize| {
+        let bytes = header[offset..offset + 4].first_chunk().copied();
         u32::from_le_bytes(bytes.unwrap_or_default())
     };
-    let length = number(0) as usize;
-    let id = number(8);
-    let sum = number(12);
-    let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
-    let kind = PeerFrameKind::from_byte(head[4])
-        .ok_or_else(|| wrong("not a frame of netpipe's members"))?;
-    if length > longest {
-        return Err(wrong("a frame is too long"));
+    let length = read_u32(0) as usize;
+    let id = read_u32(8);
+    let checksum = read_u32(12);
+
+    let invalid_data = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
+    let kind = PeerFrameKind::from_byte(header[4])
+        .ok_or_else(|| invalid_data("not a frame of netpipe's members"))?;
+    if length > max_body_bytes {
+        return Err(invalid_data("a frame is too long"));
     }
+
     let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BODY_BYTES));
-    let read = from.take(length as u64).read_to_end(&mut body).await?;
-    if read < length {
+    let bytes_read = reader.take(length as u64).read_to_end(&mut body).await?;
+    if bytes_read < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    if compute_xxh3_checksum(kind as u8, id, &body) != sum {
-        return Err(wrong("a frame is damaged"));
+
+    if compute_xxh3_checksum(kind as u8, id, &body) != checksum {
+        return Err(invalid_data("a frame is damaged"));
     }
     Ok(Some(PeerFrame { kind, id, body }))
 }
 
-/// Sends what comes through the channel until that or the connection ends.
+/// Writes the frames from `frames`, in batches, until the channel closes or a write fails.
 pub(super) async fn send_queued_frames(
-    mut to: impl AsyncWrite + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
     mut frames: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
     while let Some(mut bytes) = frames.recv().await {
         while bytes.len() < WRITE_BATCH_BYTES {
             match frames.try_recv() {
-                Ok(more) => bytes.extend_from_slice(&more),
+                Ok(frame) => bytes.extend_from_slice(&frame),
                 Err(_) => break,
             }
         }
-        to.write_all(&bytes).await?;
-        to.flush().await?;
+        writer.write_all(&bytes).await?;
+        writer.flush().await?;
     }
-    to.shutdown().await
+    writer.shutdown().await
 }
 
 #[cfg(test)]
@@ -197,19 +203,25 @@ mod tests {
     async fn a_flipped_bit_or_a_piece_is_no_frame() {
         let bytes = encode_raw(PeerFrameKind::Chunk, 1, b"some bytes").unwrap();
         for bit in 0..bytes.len() * 8 {
-            let mut other = bytes.clone();
-            other[bit / 8] ^= 1 << (bit % 8);
-            let spare = (5..8).contains(&(bit / 8));
-            assert_eq!(receive_from_bytes(&other).await.is_ok(), spare, "bit {bit}");
+            let mut flipped = bytes.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let in_padding = (5..8).contains(&(bit / 8));
+            assert_eq!(
+                receive_from_bytes(&flipped).await.is_ok(),
+                in_padding,
+                "bit {bit}"
+            );
         }
+
         for length in 1..bytes.len() {
             assert!(
                 receive_from_bytes(&bytes[..length]).await.is_err(),
                 "{length} bytes"
             );
         }
-        let long = encode_raw(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
-        assert!(receive_from_bytes(&long).await.is_err());
+
+        let too_long = encode_raw(PeerFrameKind::Chunk, 1, &[0; 1001]).unwrap();
+        assert!(receive_from_bytes(&too_long).await.is_err());
         assert!(
             receive_from_bytes(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                 .await

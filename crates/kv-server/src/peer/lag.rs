@@ -1,34 +1,35 @@
-//! Members that are behind, for whose sake the log stays longer.
+//! Coordinates log purging with members that are catching up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The log's information about members that are behind.
+/// The state that log compaction shares with replication, about members that are catching up.
 #[derive(Debug, Default)]
 pub(in super::super) struct CatchUpLogRetention {
-    /// One more of it for each state under way.
+    /// Cloned for each snapshot transfer in progress, so that the reference count tracks them.
     states: Arc<()>,
     floor: AtomicU64,
 }
 
 impl CatchUpLogRetention {
-    /// Whether any member is sent the state. It will need what is in the log behind that.
+    /// Returns whether a snapshot is being sent to any member, which will then need the entries
+    /// after it.
     pub(in super::super) fn is_sending_snapshot(&self) -> bool {
         Arc::strong_count(&self.states) > 1
     }
 
-    /// A state is under way for as long as this is held.
+    /// Returns a guard that marks a snapshot transfer as in progress until it is dropped.
     pub(super) fn track_snapshot_transfer(&self) -> Arc<()> {
         Arc::clone(&self.states)
     }
 
-    /// Has members that have not come as far as an index get no more entries, but the state: so the
-    /// log can be cut off there.
+    /// Stops sending entries to members that lag behind `index`, so that the log can be purged up
+    /// to there. Those members then get a snapshot.
     pub(in super::super) fn force_snapshot_below(&self, index: u64) {
         self.floor.store(index, Ordering::Relaxed);
     }
 
-    /// Whether entries behind an index are sent to nobody any more.
+    /// Returns whether a member whose log ends at `index` must get a snapshot instead of entries.
     pub(super) fn needs_snapshot(&self, index: u64) -> bool {
         index < self.floor.load(Ordering::Relaxed)
     }

@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 use super::super::{ApplyOutcome, EtcdError, MemberId, RaftCommand, RaftMember, TypeConfig};
 use netpipe_store::{LeaseId, LeaseTtl, Revision};
 
-/// The version of all this; members of different ones do not talk.
+/// The version of the peer protocol. Members reject connections with a different version.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
 
-/// The first message of a member.
+/// The handshake message, which the connecting member sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PeerHello {
     pub(super) magic: [u8; 8],
     pub(super) version: u16,
-    /// The cluster it is of; 0 if it is about to join and may only ask who is there.
+    /// The sender's cluster id; 0 if the sender is not a member yet, and may only list the members.
     pub(super) cluster: u64,
     pub(super) from: MemberId,
-    /// The member to reach; 0 is any.
+    /// The id of the member that the sender wants to reach; 0 for any member.
     pub(super) to: MemberId,
 }
 
@@ -33,25 +33,25 @@ impl PeerHello {
     }
 }
 
-/// The start of a hello, which distinguishes it from other protocols.
+/// The first bytes of a `PeerHello`, which distinguish it from other protocols.
 pub(super) const MAGIC: [u8; 8] = *b"netpipe\x01";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum PeerHelloResponse {
     Yes(MemberId),
-    /// It does not talk with whom said hello.
+    /// The receiver rejects the connection.
     No(HandshakeRejectionReason),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum HandshakeRejectionReason {
-    /// It speaks this version of the protocol.
+    /// The receiver uses this other version of the protocol.
     Version(u16),
     Cluster(u64),
     Member(MemberId),
-    /// The cluster works, and has no such member.
+    /// The receiver's cluster has a leader, and the sender is not one of its members.
     Stranger,
-    /// It has as many connections as it may have.
+    /// The receiver has reached its connection limit.
     Busy,
 }
 
@@ -67,48 +67,49 @@ impl std::fmt::Display for HandshakeRejectionReason {
     }
 }
 
-/// A request to another member, beside openraft's own for votes and entries.
+/// A request to another member, other than openraft's own RPCs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in super::super) enum PeerRequest {
-    /// The list of members: the only question of a member that is about to join.
+    /// Lists the members. This is the only request allowed before the sender has joined.
     Who,
-    /// Have this change made. For the leader.
+    /// Asks the leader to replicate and apply a command.
     Propose(RaftCommand),
-    /// Up to where must a state be applied to have all that was acknowledged? For the leader.
+    /// Asks the leader for the log index that a linearizable read must wait for.
     ReadIndex,
-    /// Renew a lease. For the leader.
+    /// Asks the leader to renew a lease.
     KeepAlive(LeaseId),
-    /// The remaining time of a lease, and its keys if requested. For the leader.
+    /// Asks the leader for a lease's remaining time, and for its keys if the flag is set.
     TimeToLive(LeaseId, bool),
-    /// Change the members. For the leader.
+    /// Asks the leader to change the membership.
     Change(MemberChange),
-    /// Hand over to that member. For the leader.
+    /// Asks the leader to transfer leadership to this member id.
     MoveLeader(MemberId),
-    /// Whether the cluster has taken the member that is asked out of it.
+    /// Notifies the receiver that it has been removed from the cluster.
     Removed,
-    /// The hash of all changes up to that revision.
+    /// Requests the hash of the receiver's key-value history up to this revision.
     Hash(Revision),
-    /// The one who asks has handed over, and ends once no answer of it is waited for. A member
-    /// that is too old to know this closes the connection.
+    /// Announces that the sender has transferred leadership and will stop. The receiver responds
+    /// once it has no requests in flight to the sender. Older releases close the connection
+    /// instead.
     Leaving,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum MemberChange {
-    /// Add one that is reached so, to vote or to learn.
+    /// Adds a member with these peer URLs, as a voter or as a learner.
     Add {
         peer_urls: Vec<String>,
         learner: bool,
     },
     Promote(MemberId),
-    /// Say where it is reached.
+    /// Changes a member's peer URLs.
     Update {
         id: MemberId,
         peer_urls: Vec<String>,
     },
-    /// Take it out for ever.
+    /// Removes a member permanently.
     Remove(MemberId),
-    /// It has started, with this name and these client URLs.
+    /// Publishes the name and client URLs of a member that has started.
     Started {
         id: MemberId,
         name: String,
@@ -120,36 +121,38 @@ pub(in super::super) enum MemberChange {
 pub(in super::super) enum PeerResponse {
     /// The cluster's id, and its members.
     Members(u64, Vec<(MemberId, RaftMember)>),
-    /// The result of a change, and its place in the log.
+    /// The log index of a proposed command, and its result.
     Proposed(u64, ApplyOutcome),
     Index(u64),
-    /// Seconds.
+    /// A renewed lease's TTL, in seconds.
     Ttl(i64),
     Lease(LeaseTtl),
-    /// The member that was added or changed, and all members after it.
+    /// The id of the affected member, and all members after the change.
     Changed(MemberId, Vec<(MemberId, RaftMember)>),
     Done,
-    /// The one asked does not lead, and has done nothing.
+    /// The receiver is not the leader, and has not acted on the request.
     NotLeader,
     Refused(EtcdError),
-    /// A hash, and up to where history was compacted before it.
+    /// The key-value hash, and the revision up to which history is compacted.
     Hash(u32, Revision),
 }
 
 #[derive(Debug)]
 pub(in super::super) enum PeerCallError {
-    /// It never left this member.
+    /// The request was never sent, so it is safe to retry.
     NotSent(String),
-    /// The connection broke, or the time was up: it may have been heard.
+    /// The connection broke or the request timed out. The peer may have received the request.
     Unknown(String),
-    /// The other member could not answer.
+    /// The peer reported an error, or sent an invalid response.
     Failed(String),
 }
 
 impl std::fmt::Display for PeerCallError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NotSent(why) | Self::Unknown(why) | Self::Failed(why) => f.write_str(why),
+            Self::NotSent(reason) | Self::Unknown(reason) | Self::Failed(reason) => {
+                f.write_str(reason)
+            }
         }
     }
 }
@@ -163,7 +166,7 @@ pub(super) struct SnapshotStartMessage {
 }
 
 impl PeerRequest {
-    /// Whether it can be asked again when nobody knows if it was heard.
+    /// Returns whether the request is safe to repeat when the first attempt may have arrived.
     pub(in super::super) fn is_idempotent(&self) -> bool {
         !matches!(
             self,

@@ -1,8 +1,9 @@
-//! The way to the other members and from them: connections over which frames go, with openraft's
-//! messages and what a member asks of the leader.
+//! The protocol between members: framed connections that carry openraft's messages, and requests
+//! forwarded to the leader.
 //!
-//! Each connection begins with who speaks, of which cluster, in which version: who is of another
-//! cluster, or no member, is refused, and nobody else notices. Everything that comes is bounded.
+//! Each connection starts with a handshake that states the sender, its cluster and the protocol
+//! version. A sender that is not a member of this cluster is rejected, without affecting other
+//! connections. All incoming data is limited in size.
 
 mod client;
 mod frame;

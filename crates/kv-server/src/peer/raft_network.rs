@@ -1,4 +1,4 @@
-//! Implements openraft's network.
+//! Implements openraft's network traits over the peer protocol.
 
 use std::future::Future;
 use std::io;
@@ -26,10 +26,10 @@ use super::frame::PeerFrameKind;
 use super::messages::{PeerCallError, SnapshotStartMessage};
 use crate::stats;
 
-/// How many batches of entries are under way to one member at once.
+/// The maximum number of unanswered append requests to one member.
 const MAX_IN_FLIGHT_APPENDS: usize = 32;
 
-/// How long entries go unanswered before the connection is given up.
+/// How long to wait for the response to an append request before the stream fails.
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -95,44 +95,48 @@ fn io_error_to_rpc_error(error: &io::Error) -> RPCError<TypeConfig> {
 
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Entries under way: what is still to be sent, and how many were not answered.
+/// A pipelined stream of append requests to one member.
 struct AppendPipeline<S> {
     links: Arc<PeerConnectionPool>,
     input: Option<S>,
     channel: MultiplexedRequestStream,
     pending: usize,
     last: Instant,
-    /// The peer, if this stream carries heartbeats. Only they measure the network: entries also wait for its disk.
+    /// The peer's id if this stream carries heartbeats. Only heartbeats measure the round-trip
+    /// time, because entries also wait for the peer's disk.
     heartbeat_peer: Option<MemberId>,
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
-    /// The next answer; sends meanwhile what there is to be sent. None when all was answered.
+    /// Returns the next response, and sends further requests while waiting. Returns `None` once all
+    /// requests are sent and answered.
     async fn send_until_next_response(&mut self) -> Option<AppendResult> {
         loop {
-            let more = self.input.is_some() && self.pending < MAX_IN_FLIGHT_APPENDS;
+            let can_send = self.input.is_some() && self.pending < MAX_IN_FLIGHT_APPENDS;
             if self.input.is_none() && self.pending == 0 {
                 return None;
             }
+
             tokio::select! {
                 biased;
-                answer = self.channel.receive(), if self.pending > 0 => {
-                    if let Some(peer) = self.heartbeat_peer && answer.is_ok() {
+                response = self.channel.receive(), if self.pending > 0 => {
+                    if let Some(peer) = self.heartbeat_peer && response.is_ok() {
                         stats::record_peer_round_trip(peer, self.last.elapsed());
                     }
                     self.pending -= 1;
                     self.last = Instant::now();
-                    return Some(answer.map_err(|error| io_error_to_rpc_error(&error)));
+                    return Some(response.map_err(|error| io_error_to_rpc_error(&error)));
                 }
-                request = next_from_optional_stream(&mut self.input), if more => match request {
+                request = next_from_optional_stream(&mut self.input), if can_send => match request {
                     Some(request) => {
                         if self.pending == 0 {
                             self.last = Instant::now();
                         }
                         self.pending += 1;
-                        let before = request.prev_log_id.as_ref().map_or(0, |id| id.index);
-                        // Heartbeats go to everybody.
-                        if !request.entries.is_empty() && self.links.lag.needs_snapshot(before) {
+                        let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
+                        // Heartbeats, which have no entries, are still sent to a member that needs
+                        // a snapshot.
+                        if !request.entries.is_empty() && self.links.lag.needs_snapshot(prev_index) {
                             return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
                         }
                         if let Err(error) = self.channel.send(PeerFrameKind::Append, &request).await {
@@ -157,14 +161,14 @@ impl RaftPeerClient {
     async fn call<T: DeserializeOwned>(
         &self,
         kind: PeerFrameKind,
-        question: &impl Serialize,
-        within: Duration,
+        request: &impl Serialize,
+        timeout: Duration,
     ) -> Result<T, RPCError<TypeConfig>> {
         let connection = self
             .links
             .get_or_connect(self.target, PeerConnectionPurpose::Control)
             .await?;
-        Ok(connection.call(kind, question, within).await?)
+        Ok(connection.call(kind, request, timeout).await?)
     }
 }
 
@@ -177,9 +181,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let request = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
-        let mut answers = self.stream_append(request, option).await?;
-        match answers.next().await {
-            Some(answer) => Ok(answer?.into()),
+        let mut responses = self.stream_append(request, option).await?;
+        match responses.next().await {
+            Some(response) => Ok(response?.into()),
             None => Err(io_error_to_rpc_error(&io::ErrorKind::UnexpectedEof.into())),
         }
     }
@@ -203,15 +207,17 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 heartbeat_peer: matches!(self.purpose, PeerConnectionPurpose::Control)
                     .then_some(self.target),
             };
-            let answers = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
+
+            let responses = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
                 let mut pipeline = pipeline?;
-                let answer = pipeline.send_until_next_response().await?;
-                // After an error, what follows on the stream means nothing.
-                let goes_on = matches!(&answer, Ok(Ok(_)));
-                Some((answer, goes_on.then_some(pipeline)))
+                let response = pipeline.send_until_next_response().await?;
+                // End the stream after an error or a conflict: later responses would be
+                // meaningless.
+                let succeeded = matches!(&response, Ok(Ok(_)));
+                Some((response, succeeded.then_some(pipeline)))
             });
-            let answers: BoxStream<'s, AppendResult> = Box::pin(answers);
-            Ok(answers)
+            let responses: BoxStream<'s, AppendResult> = Box::pin(responses);
+            Ok(responses)
         })
     }
 
@@ -246,9 +252,9 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
             .get_or_connect(self.target, PeerConnectionPurpose::Snapshot)
             .await
             .map_err(RPCError::from)?;
-        let sent = send_snapshot(connection.open_stream(), vote, snapshot);
+        let transfer = send_snapshot(connection.open_stream(), vote, snapshot);
         tokio::select! {
-            response = sent => response.map_err(|error| NetworkError::new(&error).into()),
+            response = transfer => response.map_err(|error| NetworkError::new(&error).into()),
             closed = cancel => Err(closed.into()),
         }
     }
@@ -263,21 +269,22 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
     }
 }
 
-/// Sends a snapshot piece by piece; the connection's backlog bounds how many are under way.
+/// Sends a snapshot in chunks. The connection's send queue limits how many chunks are in flight.
 async fn send_snapshot(
-    mut channel: MultiplexedRequestStream,
+    mut stream: MultiplexedRequestStream,
     vote: VoteOf<TypeConfig>,
     snapshot: SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>,
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
-    let begin = SnapshotStartMessage {
+    let start_message = SnapshotStartMessage {
         vote,
         meta: snapshot.meta,
     };
-    channel.send(PeerFrameKind::Snapshot, &begin).await?;
-    let mut pieces = snapshot.snapshot.into_chunks()?;
-    while let Some(piece) = pieces.read_chunk().await? {
-        channel.send_raw(PeerFrameKind::Chunk, &piece).await?;
+    stream.send(PeerFrameKind::Snapshot, &start_message).await?;
+
+    let mut chunks = snapshot.snapshot.into_chunks()?;
+    while let Some(chunk) = chunks.read_chunk().await? {
+        stream.send_raw(PeerFrameKind::Chunk, &chunk).await?;
     }
-    channel.send_raw(PeerFrameKind::Chunk, &[]).await?;
-    channel.receive().await
+    stream.send_raw(PeerFrameKind::Chunk, &[]).await?;
+    stream.receive().await
 }

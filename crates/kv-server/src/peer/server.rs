@@ -1,4 +1,4 @@
-//! Connections of other members, from the side that accepted them.
+//! Serves incoming connections from other members.
 
 use std::future::Future;
 use std::io;
@@ -24,25 +24,25 @@ use super::messages::{
     PeerResponse, SnapshotStartMessage,
 };
 
-/// How long who connects may take to say who it is.
+/// How long a new connection may take to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a connection that could not be accepted.
+/// The delay before accepting again after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// How many connections of members there may be.
+/// The maximum number of incoming peer connections.
 const MAX_CONNECTIONS: usize = 256;
 
-/// How many frames of a connection are worked on at once.
+/// The maximum number of requests handled concurrently on one connection.
 const MAX_CONCURRENT_CALLS: usize = 1024;
 
-/// How many answers may wait to be sent.
+/// The maximum number of response frames waiting to be sent on one connection.
 const MAX_QUEUED_FRAMES: usize = 64;
 
-/// How many batches of entries wait for the log.
+/// The maximum number of received append requests waiting for Raft.
 const MAX_QUEUED_APPENDS: usize = 32;
 
-/// The handler of the members' frames.
+/// The interface through which the peer server calls its member.
 pub(in super::super) trait PeerRequestHandler:
     Clone + Send + Sync + 'static
 {
@@ -50,68 +50,69 @@ pub(in super::super) trait PeerRequestHandler:
 
     fn state_machine(&self) -> &StateMachine;
 
-    /// This member's id, and its cluster's.
+    /// Returns this member's id and its cluster's id.
     fn member_and_cluster_id(&self) -> (MemberId, u64);
 
-    /// Whether it may talk with that one: a member, or whoever may be one of whom this member has
-    /// not heard yet.
+    /// Returns whether the peer `id` may connect: it is a member, or may be a new member that this
+    /// member does not know yet.
     fn is_peer_allowed(&self, id: MemberId) -> bool;
 
-    /// Whether the log can take more entries.
+    /// Returns whether the log has space for more entries.
     fn has_log_space(&self) -> bool;
 
-    /// Notes that a leader was heard.
+    /// Records that a message from a leader has just arrived.
     fn record_leader_contact(&self);
 
     fn handle_request(
         &self,
         from: MemberId,
-        question: PeerRequest,
+        request: PeerRequest,
     ) -> impl Future<Output = PeerResponse> + Send;
 }
 
-/// Serves members until the listener fails.
+/// Accepts and serves peer connections until the listener fails.
 pub(in super::super) async fn serve_peers(
     handler: impl PeerRequestHandler,
     listener: ConnectionListener,
 ) {
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut incoming = listener.start_accepting();
     while let Some(connection) = incoming.next().await {
         let Ok(connection) = connection else { continue };
-        let place = Arc::clone(&room).try_acquire_owned().ok();
+        let permit = Arc::clone(&permits).try_acquire_owned().ok();
         let handler = handler.clone();
         tokio::spawn(async move {
-            let full = place.is_none();
-            if let Err(error) = serve_connection(handler, connection, full).await {
+            let at_limit = permit.is_none();
+            if let Err(error) = serve_connection(handler, connection, at_limit).await {
                 tracing::info!("a connection of a member ended: {error}");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-/// Tells those who ask that this member begins too, while it asks others itself: two that start at once
-/// would wait for each other. Does not end.
+/// Answers member list requests with an empty list while this member is bootstrapping; otherwise
+/// two members that start together would wait for each other. Never returns.
 pub(in super::super) async fn tell_joining_peers_no_members_yet(
-    own: MemberId,
+    own_id: MemberId,
     cluster: u64,
     listener: &ConnectionListener,
 ) {
     loop {
         match listener.accept_one().await {
-            Some(new) => drop(tokio::spawn(timeout(
+            Some(connection) => drop(tokio::spawn(timeout(
                 HANDSHAKE_TIMEOUT,
-                tell_joining_peer_no_members_yet(own, cluster, new),
+                tell_joining_peer_no_members_yet(own_id, cluster, connection),
             ))),
             None => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-/// Others than those who ask come again when it serves.
+/// Answers one connection's member list requests with an empty list. Closes other connections,
+/// whose peers reconnect once this member serves.
 async fn tell_joining_peer_no_members_yet(
-    own: MemberId,
+    own_id: MemberId,
     cluster: u64,
     connection: impl Future<Output = Option<IncomingConnection>>,
 ) -> io::Result<()> {
@@ -123,22 +124,25 @@ async fn tell_joining_peer_no_members_yet(
     if hello.is_none_or(|hello| hello.cluster != 0) {
         return Ok(());
     }
+
     let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let writing = tokio::spawn(frame::send_queued_frames(writer, frames));
+    let writer_task = tokio::spawn(frame::send_queued_frames(writer, frames));
     queue_frame(
         &out,
-        frame::encode(PeerFrameKind::Hello, 0, &PeerHelloResponse::Yes(own))?,
+        frame::encode(PeerFrameKind::Hello, 0, &PeerHelloResponse::Yes(own_id))?,
     )
     .await?;
+
     while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
         if frame.kind != PeerFrameKind::Ask || !matches!(frame.decode_body()?, PeerRequest::Who) {
             break;
         }
-        let nobody = PeerResponse::Members(cluster, Vec::new());
-        queue_response_or_error_frame(&out, frame.id, Ok::<_, io::Error>(nobody)).await;
+        let empty_list = PeerResponse::Members(cluster, Vec::new());
+        queue_response_or_error_frame(&out, frame.id, Ok::<_, io::Error>(empty_list)).await;
     }
+
     drop(out);
-    let _ = writing.await;
+    let _ = writer_task.await;
     Ok(())
 }
 
@@ -146,27 +150,34 @@ async fn tell_joining_peer_no_members_yet(
 async fn serve_connection(
     handler: impl PeerRequestHandler,
     connection: IncomingConnection,
-    full: bool,
+    at_limit: bool,
 ) -> io::Result<()> {
     let (mut reader, writer) = tokio::io::split(connection);
     let Some(hello) = receive_hello(&mut reader).await? else {
         return Ok(());
     };
+
     let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let mut writing = tokio::spawn(frame::send_queued_frames(writer, frames));
-    let refusal = if full {
+    let mut writer_task = tokio::spawn(frame::send_queued_frames(writer, frames));
+
+    let rejection = if at_limit {
         Some(HandshakeRejectionReason::Busy)
     } else {
         find_handshake_rejection(&handler, &hello)
     };
-    let welcome = match &refusal {
-        Some(refusal) => PeerHelloResponse::No(refusal.clone()),
+    let hello_response = match &rejection {
+        Some(rejection) => PeerHelloResponse::No(rejection.clone()),
         None => PeerHelloResponse::Yes(handler.member_and_cluster_id().0),
     };
-    queue_frame(&out, frame::encode(PeerFrameKind::Hello, 0, &welcome)?).await?;
-    let served = match refusal {
-        Some(refusal) => {
-            tracing::info!("refused the member {:x}: {refusal}", hello.from);
+    queue_frame(
+        &out,
+        frame::encode(PeerFrameKind::Hello, 0, &hello_response)?,
+    )
+    .await?;
+
+    let result = match rejection {
+        Some(rejection) => {
+            tracing::info!("refused the member {:x}: {rejection}", hello.from);
             Ok(())
         }
         None => {
@@ -180,18 +191,21 @@ async fn serve_connection(
                 snapshot: None,
             };
             tokio::select! {
-                served = session.handle_frames(&mut reader) => served,
-                // A write can fail on a sound socket, as after a change of the CA. Only the end of the
-                // connection tells the sender of a snapshot that no answer will come.
-                written = &mut writing => return written?,
+                result = session.handle_frames(&mut reader) => result,
+                // A write can fail while the socket stays open, for example after the CA changes.
+                // Close the connection then, or a snapshot's sender would wait forever for its
+                // response.
+                result = &mut writer_task => return result?,
             }
         }
     };
-    let _ = timeout(HANDSHAKE_TIMEOUT, writing).await;
-    served
+
+    let _ = timeout(HANDSHAKE_TIMEOUT, writer_task).await;
+    result
 }
 
-/// The first message of a member; none if another program connects.
+/// Receives the handshake. Returns `None` if the connection closes first, or the first frame is not
+/// a netpipe handshake.
 async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<PeerHello>> {
     let frame = timeout(
         HANDSHAKE_TIMEOUT,
@@ -209,7 +223,7 @@ fn find_handshake_rejection(
     handler: &impl PeerRequestHandler,
     hello: &PeerHello,
 ) -> Option<HandshakeRejectionReason> {
-    let (own, cluster) = handler.member_and_cluster_id();
+    let (own_id, cluster) = handler.member_and_cluster_id();
     if hello.version != PROTOCOL_VERSION {
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
@@ -219,27 +233,28 @@ fn find_handshake_rejection(
     if hello.cluster != cluster {
         return Some(HandshakeRejectionReason::Cluster(cluster));
     }
-    if hello.to != own || hello.from == own {
-        return Some(HandshakeRejectionReason::Member(own));
+    if hello.to != own_id || hello.from == own_id {
+        return Some(HandshakeRejectionReason::Member(own_id));
     }
     (!handler.is_peer_allowed(hello.from)).then_some(HandshakeRejectionReason::Stranger)
 }
 
 async fn queue_frame(out: &mpsc::Sender<Vec<u8>>, frame: Vec<u8>) -> io::Result<()> {
-    let sent = out.send(frame).await;
-    sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    out.send(frame)
+        .await
+        .map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
 struct PeerSession<D> {
     handler: D,
     from: MemberId,
-    /// It may only ask who is there.
+    /// Whether the peer is not a member yet, and so may only list the members.
     joins: bool,
     out: mpsc::Sender<Vec<u8>>,
     calls: Arc<Semaphore>,
-    /// The stream of entries that is open, and where they go.
+    /// The id of the open append stream, and the channel that feeds its requests to Raft.
     entries: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,
-    /// The snapshot that is coming.
+    /// The snapshot being received, with its stream id and start message.
     snapshot: Option<(u32, SnapshotStartMessage, IncomingSnapshot)>,
 }
 
@@ -276,7 +291,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         }
     }
 
-    /// Works on a frame beside the others, and sends what comes of it.
+    /// Runs `work` in a separate task, and sends its result as the response to request `id`.
     async fn spawn_and_respond<T, E>(
         &self,
         id: u32,
@@ -286,21 +301,23 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         T: Serialize + Send,
         E: std::fmt::Display + Send,
     {
-        let turn = Arc::clone(&self.calls).acquire_owned().await;
-        let turn = turn.map_err(io::Error::other)?;
+        let permit = Arc::clone(&self.calls)
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
         let out = self.out.clone();
         tokio::spawn(async move {
             queue_response_or_error_frame(&out, id, work.await).await;
-            drop(turn);
+            drop(permit);
         });
         Ok(())
     }
 
-    async fn handle_vote(&self, frame: &PeerFrame, only_asks: bool) -> io::Result<()> {
+    async fn handle_vote(&self, frame: &PeerFrame, is_pre_vote: bool) -> io::Result<()> {
         let request: VoteRequest<TypeConfig> = frame.decode_body()?;
         let raft = self.handler.raft().clone();
         self.spawn_and_respond(frame.id, async move {
-            if only_asks {
+            if is_pre_vote {
                 raft.pre_vote(request).await
             } else {
                 raft.vote(request).await
@@ -319,92 +336,102 @@ impl<D: PeerRequestHandler> PeerSession<D> {
     }
 
     async fn handle_request(&self, frame: &PeerFrame) -> io::Result<()> {
-        let question: PeerRequest = frame.decode_body()?;
-        if self.joins && !matches!(question, PeerRequest::Who) {
+        let request: PeerRequest = frame.decode_body()?;
+        if self.joins && !matches!(request, PeerRequest::Who) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let handler = self.handler.clone();
         let from = self.from;
         self.spawn_and_respond(frame.id, async move {
-            Ok::<_, io::Error>(handler.handle_request(from, question).await)
+            Ok::<_, io::Error>(handler.handle_request(from, request).await)
         })
         .await
     }
 
-    /// Entries go to the log in the order in which they come; so do the answers. A frame of
-    /// another stream ends the one before.
+    /// Passes an append request to Raft. Requests and responses keep their order. A frame with a
+    /// new stream id ends the previous stream.
     async fn handle_append_entries(&mut self, frame: &PeerFrame) -> io::Result<()> {
         let request: AppendEntriesRequest<TypeConfig> = frame.decode_body()?;
         self.handler.record_leader_contact();
         if !request.entries.is_empty() && !self.handler.has_log_space() {
-            // In the log they would wait, and heartbeats and votes behind them.
+            // Fail at once: entries would wait for disk space in Raft, and block heartbeats and
+            // votes behind them.
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let open = match &self.entries {
-            Some((id, open)) if *id == frame.id => open,
+
+        let stream = match &self.entries {
+            Some((id, stream)) if *id == frame.id => stream,
             _ => {
-                let (entries, input) = mpsc::channel(MAX_QUEUED_APPENDS);
-                let answers = self
+                let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
+                let responses = self
                     .handler
                     .raft()
-                    .stream_append(ReceiverStream::new(input));
+                    .stream_append(ReceiverStream::new(receiver));
                 tokio::spawn(send_append_responses(
-                    Box::pin(answers),
+                    Box::pin(responses),
                     frame.id,
                     self.out.clone(),
                 ));
-                &self.entries.insert((frame.id, entries)).1
+                &self.entries.insert((frame.id, sender)).1
             }
         };
-        // The stream ends by itself after a conflict; what follows on it means nothing then.
-        let _ = open.send(request).await;
+
+        // Ignore a send error: Raft ends the stream after a conflict, and later requests on it are
+        // meaningless.
+        let _ = stream.send(request).await;
         Ok(())
     }
 
     fn handle_snapshot_chunk(&mut self, frame: &PeerFrame) -> io::Result<()> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "a fragment without a snapshot");
-        let coming = self.snapshot.take().filter(|(id, ..)| *id == frame.id);
-        let (id, begin, mut incoming) = coming.ok_or_else(wrong)?;
+        let no_snapshot_error =
+            || io::Error::new(io::ErrorKind::InvalidData, "a fragment without a snapshot");
+        let pending_snapshot = self.snapshot.take().filter(|(id, ..)| *id == frame.id);
+        let (id, start_message, mut incoming) = pending_snapshot.ok_or_else(no_snapshot_error)?;
+
         if !frame.body.is_empty() {
             incoming.write(&frame.body)?;
-            self.snapshot = Some((id, begin, incoming));
+            self.snapshot = Some((id, start_message, incoming));
             return Ok(());
         }
+
         let raft = self.handler.raft().clone();
         let out = self.out.clone();
         tokio::spawn(async move {
             let snapshot = Snapshot {
-                meta: begin.meta,
+                meta: start_message.meta,
                 snapshot: incoming.into_snapshot_data(),
             };
-            let installed = raft.install_full_snapshot(begin.vote, snapshot).await;
-            queue_response_or_error_frame(&out, id, installed).await;
+            let result = raft
+                .install_full_snapshot(start_message.vote, snapshot)
+                .await;
+            queue_response_or_error_frame(&out, id, result).await;
         });
         Ok(())
     }
 }
 
-/// Sends the answers to a stream of entries.
+/// Sends Raft's responses to an append stream.
 async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
-    mut answers: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
+    mut responses: impl futures_util::Stream<Item = Result<T, E>> + Unpin,
     id: u32,
     out: mpsc::Sender<Vec<u8>>,
 ) {
-    while let Some(answer) = answers.next().await {
-        if !queue_response_or_error_frame(&out, id, answer).await {
+    while let Some(response) = responses.next().await {
+        if !queue_response_or_error_frame(&out, id, response).await {
             return;
         }
     }
 }
 
-/// Sends what came of a frame; returns whether that could be.
+/// Queues the response or error frame for request `id`. Returns false if it cannot be encoded, or
+/// the connection has closed.
 async fn queue_response_or_error_frame<T: Serialize, E: std::fmt::Display>(
     out: &mpsc::Sender<Vec<u8>>,
     id: u32,
     outcome: Result<T, E>,
 ) -> bool {
     let frame = match outcome {
-        Ok(answer) => frame::encode(PeerFrameKind::Answer, id, &answer),
+        Ok(response) => frame::encode(PeerFrameKind::Answer, id, &response),
         Err(error) => frame::encode_raw(PeerFrameKind::Failed, id, error.to_string().as_bytes()),
     };
     match frame {

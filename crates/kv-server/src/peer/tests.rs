@@ -1,4 +1,4 @@
-//! Both sides of a connection between members, over real sockets.
+//! Tests of the peer client and server together, over real sockets.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ const CLUSTER_ID: u64 = 7;
 const CLIENT_MEMBER_ID: MemberId = 1;
 const SERVER_MEMBER_ID: MemberId = 2;
 
-/// A member that gets another CA between a request and its answer.
+/// A request handler that replaces its trusted CA between a request and the response.
 #[derive(Clone)]
 struct CaRotatingHandler {
     tls: Arc<ReloadingTls>,
@@ -53,7 +53,8 @@ impl PeerRequestHandler for CaRotatingHandler {
     fn record_leader_contact(&self) {}
 
     async fn handle_request(&self, _: MemberId, _: PeerRequest) -> PeerResponse {
-        // The connection waits for its next frame first, as it does while a snapshot is installed.
+        // Yield so that the connection is already waiting for its next frame, as during a snapshot
+        // installation.
         tokio::task::yield_now().await;
         std::fs::rename(&self.next, &self.trusted).unwrap();
         drop(self.tls.reload_and_get_server_config());
@@ -61,16 +62,16 @@ impl PeerRequestHandler for CaRotatingHandler {
     }
 }
 
-/// Makes a CA, and returns the files of a member.
+/// Creates a CA and certificates in `directory`, and returns the peer TLS paths.
 fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
-    let request = CertGenerationOptions {
+    let options = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: Vec::new(),
         users: Vec::new(),
         days: 1,
         force: false,
     };
-    certs::create_certificates(&request).unwrap();
+    certs::create_certificates(&options).unwrap();
     TlsPathsAndPolicy {
         cert: directory.join("peer.crt"),
         key: directory.join("peer.key"),
@@ -79,16 +80,17 @@ fn create_peer_certs(directory: &Path) -> TlsPathsAndPolicy {
     }
 }
 
-/// The sender of a snapshot waits without a limit and sends nothing more, so it would wait for ever.
+/// A snapshot's sender waits for its response without a timeout, so the server must close the
+/// connection.
 #[tokio::test]
 async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
-    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let files = create_peer_certs(old.path());
-    let next = create_peer_certs(new.path());
+    let [old_dir, new_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let files = create_peer_certs(old_dir.path());
+    let new_files = create_peer_certs(new_dir.path());
     let member = CaRotatingHandler {
         tls: ReloadingTls::load(files.clone()).unwrap(),
         trusted: files.trusted_ca.clone().unwrap(),
-        next: next.trusted_ca.unwrap(),
+        next: new_files.trusted_ca.unwrap(),
     };
     let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("https://{}", tcp.local_addr().unwrap());
@@ -96,23 +98,25 @@ async fn a_connection_ends_when_a_new_ca_keeps_an_answer_back() {
     tokio::spawn(serve_peers(member, listener));
 
     let connector = PeerConnector::new(Some(ReloadingTls::load(files).unwrap()));
-    let links = Arc::new(PeerConnectionPool::new(
+    let peers = Arc::new(PeerConnectionPool::new(
         connector,
         CLUSTER_ID,
         CLIENT_MEMBER_ID,
     ));
-    links.set_peer_urls(SERVER_MEMBER_ID, &[url]);
-    let connection = links
+    peers.set_peer_urls(SERVER_MEMBER_ID, &[url]);
+    let connection = peers
         .get_or_connect(SERVER_MEMBER_ID, PeerConnectionPurpose::Snapshot)
         .await
         .unwrap();
-    let mut channel = connection.open_stream();
-    let sent = channel
+
+    let mut stream = connection.open_stream();
+    let send_result = stream
         .send(frame::PeerFrameKind::Ask, &PeerRequest::Who)
         .await;
-    sent.unwrap();
-    let answer =
-        tokio::time::timeout(Duration::from_secs(20), channel.receive::<PeerResponse>()).await;
-    let error = answer.expect("the connection stays open").unwrap_err();
+    send_result.unwrap();
+
+    let response =
+        tokio::time::timeout(Duration::from_secs(20), stream.receive::<PeerResponse>()).await;
+    let error = response.expect("the connection stays open").unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
 }

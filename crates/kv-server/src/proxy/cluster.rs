@@ -1,4 +1,4 @@
-//! The service `Cluster`, of a proxy that clients are to take for the members.
+//! The `Cluster` service of a proxy that advertises itself to clients in place of the members.
 
 use tonic::{Request, Response, Status};
 
@@ -10,7 +10,8 @@ use pb::cluster_server::Cluster;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
 
-/// Changes are passed on. The list of members has this proxy, and those that have registered.
+/// Forwards membership changes, but answers `MemberList` with this proxy and the registered
+/// proxies.
 pub struct ProxyClusterService {
     pub way: RequestForwarder,
     pub own: pb::Member,
@@ -57,25 +58,27 @@ impl Cluster for ProxyClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> GrpcResult<pb::MemberListResponse> {
-        let mut answer = self.upstream_client().member_list(request).await?;
-        let mut all = match &self.resolver {
-            // The client reaches this one, whatever is known of the others.
+        let mut response = self.upstream_client().member_list(request).await?;
+
+        let mut proxies = match &self.resolver {
+            // On an error, still list this proxy, which the client can evidently reach.
             Some(resolver) => resolver
                 .list_registered_proxies(&self.way.members)
                 .await
-                .unwrap_or_else(|why| {
-                    tracing::warn!("cannot list the other proxies: {}", why.message());
+                .unwrap_or_else(|status| {
+                    tracing::warn!("cannot list the other proxies: {}", status.message());
                     Vec::new()
                 }),
             None => Vec::new(),
         };
-        if all
+        if proxies
             .iter()
-            .all(|one| one.client_ur_ls != self.own.client_ur_ls)
+            .all(|proxy| proxy.client_ur_ls != self.own.client_ur_ls)
         {
-            all.push(self.own.clone());
+            proxies.push(self.own.clone());
         }
-        answer.get_mut().members = all;
-        Ok(answer)
+
+        response.get_mut().members = proxies;
+        Ok(response)
     }
 }

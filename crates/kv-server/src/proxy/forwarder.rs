@@ -1,4 +1,4 @@
-//! The way of a request to a member, and to another one if nothing was done.
+//! Forwards a request to a member, and retries at another member if that is safe.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,10 +24,10 @@ use netpipe_store::proto::etcdserverpb::RangeRequest;
 
 const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 
-/// The only calls of several messages, besides those that watch: it belongs to one member.
+/// The only client-streaming call besides watches. Its whole stream goes to one member.
 const KEEP_ALIVE_METHOD: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-/// What changes nothing, and may be asked again.
+/// The methods that change nothing, and so are safe to retry.
 const RETRYABLE_READ_METHODS: [&str; 12] = [
     RANGE_METHOD,
     "/etcdserverpb.Lease/LeaseTimeToLive",
@@ -43,15 +43,16 @@ const RETRYABLE_READ_METHODS: [&str; 12] = [
     "/etcdserverpb.Auth/RoleList",
 ];
 
-/// Refusals of one member before it has done anything, where another one may do it.
+/// Errors that a member returns before executing a request, so that it is safe to try another
+/// member.
 const FAILOVER_ERROR_MESSAGES: [&str; 3] = [
     "etcdserver: not leader",
     "etcdserver: no leader",
-    // It may not have heard yet of a token that another one gave.
+    // The member may not have replicated a token yet that another member issued.
     "etcdserver: invalid auth token",
 ];
 
-/// The way to whichever member answers. Clones are of one.
+/// A service that forwards each request to a reachable member. Clones share the member pool.
 #[derive(Clone)]
 pub struct RequestForwarder {
     pub members: Arc<UpstreamMemberPool>,
@@ -59,19 +60,23 @@ pub struct RequestForwarder {
 }
 
 impl RequestForwarder {
-    /// One for requests of so many bytes at most.
-    pub fn new(members: &Arc<UpstreamMemberPool>, most: usize) -> Self {
+    /// Creates a forwarder that accepts requests of up to `max_request_bytes`.
+    pub fn new(members: &Arc<UpstreamMemberPool>, max_request_bytes: usize) -> Self {
         let members = Arc::clone(members);
-        Self { members, most }
+        Self {
+            members,
+            most: max_request_bytes,
+        }
     }
 
     async fn forward(self, request: http::Request<Body>) -> RouterHttpResponse {
         let (mut head, body) = request.into_parts();
         head.extensions.clear();
-        // The server of this call ends it in time.
+        // The proxy's own server enforces the client's deadline.
         head.headers.remove("grpc-timeout");
         add_header_disabling_cert_auth(&mut head.headers);
-        let answer = match head.uri.path() {
+
+        let response = match head.uri.path() {
             KEEP_ALIVE_METHOD => {
                 self.forward_stream(http::Request::from_parts(head, body))
                     .await
@@ -84,8 +89,11 @@ impl RequestForwarder {
                 ))),
             },
         };
-        match answer {
-            Ok(answer) => answer.map(|body| Body::new(ForwardedResponseBody { body, lost: false })),
+
+        match response {
+            Ok(response) => {
+                response.map(|body| Body::new(ForwardedResponseBody { body, lost: false }))
+            }
             Err(status) => status.into_http(),
         }
     }
@@ -97,42 +105,46 @@ impl RequestForwarder {
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
-        let choice = match is_read {
+        let policy = match is_read {
             true if path == RANGE_METHOD && is_serializable_range(body) => {
                 MemberSelectionPolicy::Same
             }
             true => MemberSelectionPolicy::Soonest,
             false => MemberSelectionPolicy::Leader,
         };
+
         let mut tried = Vec::new();
-        let mut last = Err(Status::unavailable("no member of the store answers"));
-        while let Some(member) = self.members.pick_next_member(&tried, choice) {
+        let mut last_result = Err(Status::unavailable("no member of the store answers"));
+        while let Some(member) = self.members.pick_next_member(&tried, policy) {
             let body = Body::new(Full::new(body.clone()));
             let request = http::Request::from_parts(head.clone(), body);
-            last = self.send_to_member(&member, request, is_read).await;
-            let refused = match &last {
-                Ok(answer) => Status::from_header_map(answer.headers()),
+            last_result = self.send_to_member(&member, request, is_read).await;
+
+            let failure = match &last_result {
+                Ok(response) => Status::from_header_map(response.headers()),
                 Err(status) => Some(status.clone()),
             };
-            let Some(refused) = refused.filter(|status| status.code() != Code::Ok) else {
+            let Some(failure) = failure.filter(|status| status.code() != Code::Ok) else {
                 break;
             };
-            if is_member_failure(&refused) {
+            if is_member_failure(&failure) {
                 self.members.mark_unreachable(&member);
             }
-            let not_done =
-                was_not_executed(&refused) || FAILOVER_ERROR_MESSAGES.contains(&refused.message());
-            let may_repeat = is_read && is_member_unavailable(&refused);
-            if !(not_done || may_repeat) {
+
+            let not_executed =
+                was_not_executed(&failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
+            let may_repeat = is_read && is_member_unavailable(&failure);
+            if !(not_executed || may_repeat) {
                 break;
             }
             tried.push(member);
         }
-        last.map_err(|status| {
+
+        last_result.map_err(|status| {
             if was_not_sent(&status) {
-                let why = status.message();
+                let reason = status.message();
                 Status::unavailable(format!(
-                    "no member of the store behind this proxy answers: {why}"
+                    "no member of the store behind this proxy answers: {reason}"
                 ))
             } else {
                 status
@@ -146,24 +158,28 @@ impl RequestForwarder {
         request: http::Request<Body>,
         is_read: bool,
     ) -> Result<RouterHttpResponse, Status> {
-        let waits = is_streaming_or_blocking_rpc(request.uri().path());
+        let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
         let mut transport = member.transport();
         let mut exchange = transport.call(request);
-        if waits {
+        if is_long_running {
             return exchange.await;
         }
-        let _asked = member.track_in_flight_request();
-        if let Ok(answer) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
-            return answer;
+
+        let _in_flight = member.track_in_flight_request();
+        if let Ok(response) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
+            return response;
         }
-        // Others are not to wait as long. If the member is only slow, it says so soon.
+
+        // Send other requests elsewhere. If the member is only slow, the next probe marks it
+        // reachable again.
         self.members.mark_unreachable(member);
         if !is_read {
             return exchange.await;
         }
+
         loop {
             match timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(_) => {
                     member.probe_and_update_health().await;
                     if member.is_unreachable() {
@@ -174,7 +190,8 @@ impl RequestForwarder {
         }
     }
 
-    /// Passes on a call whose messages are still to come, which cannot be sent twice.
+    /// Forwards a streaming call to the first member that accepts a connection. The stream cannot
+    /// be replayed, so the call is not retried.
     async fn forward_stream(
         &self,
         request: http::Request<Body>,
@@ -190,26 +207,29 @@ impl RequestForwarder {
             self.members.mark_unreachable(&member);
             tried.push(member);
         }
+
         Err(Status::unavailable("no member of the store answers"))
     }
 }
 
-/// Has members not take the proxy's certificate for that of who asks (etcd: `AuthInfoFromTLS`).
-pub fn add_header_disabling_cert_auth(head: &mut http::HeaderMap) {
-    let any = http::HeaderValue::from_static("*/*");
-    head.insert("grpcgateway-accept", any);
+/// Marks the request as proxied, so that members do not take the proxy's TLS certificate as the
+/// client's identity (etcd: `AuthInfoFromTLS`).
+pub fn add_header_disabling_cert_auth(headers: &mut http::HeaderMap) {
+    let any_media_type = http::HeaderValue::from_static("*/*");
+    headers.insert("grpcgateway-accept", any_media_type);
 }
 
-/// Whether a failure is the member's, which may have the next request fail too.
+/// Returns whether an error is the member's fault, so that further requests to that member would
+/// probably fail too.
 fn is_member_failure(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
         || std::error::Error::source(status).is_some()
 }
 
-/// Whether a read may be answered from what one member knows. From another one, the next answer could
-/// be older.
+/// Returns whether `body` is a serializable range request; a compressed request is assumed to be.
+/// Such reads stay with one member, because another member could return older data.
 fn is_serializable_range(body: &[u8]) -> bool {
-    // A byte that says whether it is compressed, and the length, come first.
+    // Skip gRPC's 5-byte prefix: the compression flag and the length.
     let message = body.get(5..).unwrap_or_default();
     body.first() != Some(&0) || RangeRequest::decode(message).is_ok_and(|read| read.serializable)
 }
@@ -224,13 +244,13 @@ impl Service<http::Request<Body>> for RequestForwarder {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let way = self.clone();
-        Box::pin(async move { Ok(way.forward(request).await) })
+        let forwarder = self.clone();
+        Box::pin(async move { Ok(forwarder.forward(request).await) })
     }
 }
 
-/// The body of an answer. If its member dies, it ends as a call of gRPC, so that clients know that they
-/// may ask again.
+/// A response body from a member. If the connection breaks, the body ends with the gRPC status
+/// `Unavailable`, so that clients know that they may retry.
 struct ForwardedResponseBody {
     body: Body,
     lost: bool,
@@ -247,10 +267,12 @@ impl http_body::Body for ForwardedResponseBody {
         if self.lost {
             return Poll::Ready(None);
         }
+
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let Some(Err(_)) = frame else {
             return Poll::Ready(frame);
         };
+
         self.lost = true;
         let status = Status::unavailable("the connection to the member was lost");
         Poll::Ready(Some(status_to_trailers(&status)))

@@ -1,4 +1,4 @@
-//! The members behind a proxy: which there are, and which of them answer.
+//! The pool of members behind a proxy, and their health.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -16,53 +16,55 @@ use netpipe_store::etcd::{
 use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Status;
 
-/// How long a member may be silent about what is soon done, before others are asked instead. Clients have
-/// the patience of a few seconds.
+/// How long a member may take for a quick request before the proxy prefers other members. Clients
+/// usually time out after a few seconds.
 pub const SLOW_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request may take that a member works on: its client ends it earlier.
+/// The timeout for a forwarded request; generous, because the client's own deadline normally
+/// expires first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause before members are looked at again of which one did not answer.
+/// The interval between health probes while any member is unreachable.
 const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The least pause: many requests may fail at once.
+/// The minimum interval between probes, because many requests may fail at once.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct UpstreamMember {
     url: MemberEndpointUrl,
     transport: FailoverTransport,
-    /// For watches: clients that do not read an answer hold up all that comes by the same connection.
+    /// A separate connection for watches, because a client that does not read its response stalls
+    /// everything else on its connection.
     watching: FailoverTransport,
-    /// For the proxy's own questions, with its own user.
+    /// The connection for the proxy's own requests, authenticated as the proxy's user.
     own: EtcdConnection,
-    /// As the cluster knows it; 0 until it has answered.
+    /// The member's id; 0 until it has responded to a probe.
     id: AtomicU64,
     away: AtomicBool,
-    /// Held by each request that waits for its answer.
+    /// Cloned by each request in flight, so that the reference count tracks them.
     asked: Arc<()>,
-    /// Whether the caller named it, and not the cluster.
+    /// Whether the endpoint was configured, rather than discovered from the member list.
     is_given: bool,
 }
 
-/// Who is to get a request.
+/// How to choose the member for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberSelectionPolicy {
-    /// Each in turn.
+    /// Round robin over the members.
     Any,
-    /// The leader while it has no request of this proxy's, for any other one has to ask it before it
-    /// answers a read. Otherwise each in turn.
+    /// The leader if this proxy has no request in flight to it, because a follower must consult the
+    /// leader for a read. Otherwise round robin.
     Soonest,
-    /// The same one as long as that answers.
+    /// Always the first reachable member.
     Same,
-    /// The leader, to which any other one would pass it on.
+    /// The leader, to which a follower would forward the request anyway.
     Leader,
 }
 
 pub struct UpstreamMemberPool {
     access: KvClientConfig,
     all: RwLock<Vec<Arc<UpstreamMember>>>,
-    /// The id of the member that led when it was asked last; 0 if none did.
+    /// The leader's id as of the last status request; 0 if unknown.
     leader: AtomicU64,
     turn: AtomicUsize,
     failed: Notify,
@@ -72,22 +74,23 @@ impl UpstreamMember {
     fn new(
         client_config: &KvClientConfig,
         url: &MemberEndpointUrl,
-        is_given: bool,
+        is_configured: bool,
     ) -> Result<Self> {
-        let mut access = client_config.clone();
-        access.endpoints = vec![url.clone()];
-        access.request_timeout = SLOW_MEMBER_TIMEOUT;
-        let own = access.connect_lazily()?;
-        access.request_timeout = REQUEST_TIMEOUT;
+        let mut config = client_config.clone();
+        config.endpoints = vec![url.clone()];
+        config.request_timeout = SLOW_MEMBER_TIMEOUT;
+        let internal_connection = config.connect_lazily()?;
+        config.request_timeout = REQUEST_TIMEOUT;
+
         Ok(Self {
             url: url.clone(),
-            transport: access.resolve_and_build_transport()?,
-            watching: access.resolve_and_build_transport()?,
-            own,
+            transport: config.resolve_and_build_transport()?,
+            watching: config.resolve_and_build_transport()?,
+            own: internal_connection,
             id: AtomicU64::new(0),
             away: AtomicBool::new(false),
             asked: Arc::default(),
-            is_given,
+            is_given: is_configured,
         })
     }
 
@@ -99,7 +102,7 @@ impl UpstreamMember {
         self.watching.clone()
     }
 
-    /// Counts a request as long as the value lives.
+    /// Returns a guard that counts a request as in flight until it is dropped.
     pub fn track_in_flight_request(&self) -> Arc<()> {
         Arc::clone(&self.asked)
     }
@@ -112,41 +115,50 @@ impl UpstreamMember {
         self.away.load(Ordering::Relaxed)
     }
 
-    /// Asks for the members, which only one that hears of the others can tell.
+    /// Requests a linearizable member list, which only a member with a quorum can return, and
+    /// records whether the member is reachable.
     pub async fn probe_and_update_health(&self) -> Option<pb::MemberListResponse> {
         let request = pb::MemberListRequest { linearizable: true };
-        let question = self
-            .own
-            .call_with_reauth(|to| async move { to.cluster().member_list(request).await });
-        let answer = timeout(2 * SLOW_MEMBER_TIMEOUT, question).await;
-        if answer.is_err() {
-            // The connection may be dead, too.
+        let call = self.own.call_with_reauth(|connection| async move {
+            connection.cluster().member_list(request).await
+        });
+        let response = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await;
+        if response.is_err() {
+            // The connection may be dead too, so make the next request reconnect.
             self.transport.switch_to_next_member().await;
         }
-        let answer = answer.unwrap_or_else(|_| Err(Status::unavailable("silent")));
-        // Who refuses a question is there.
-        let is_away = matches!(&answer, Err(status) if is_member_unavailable(status));
-        if self.away.swap(is_away, Ordering::Relaxed) != is_away {
-            if is_away {
+
+        let response = response.unwrap_or_else(|_| Err(Status::unavailable("silent")));
+        // A member that rejects the request, for example for lack of permission, is still
+        // reachable.
+        let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
+        if self.away.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
+            if is_unreachable {
                 tracing::warn!("the store at {} does not answer", self.url)
             } else {
                 tracing::warn!("the store at {} answers again", self.url)
             }
         }
-        let answer = answer.ok()?.into_inner();
-        let id = answer.header.as_ref().map_or(0, |header| header.member_id);
+
+        let response = response.ok()?.into_inner();
+        let id = response
+            .header
+            .as_ref()
+            .map_or(0, |header| header.member_id);
         self.id.store(id, Ordering::Relaxed);
-        Some(answer)
+        Some(response)
     }
 }
 
 impl UpstreamMemberPool {
     pub fn new(client_config: &KvClientConfig) -> Result<Arc<Self>> {
-        let given = client_config.endpoints.iter();
-        let given = given.map(|url| UpstreamMember::new(client_config, url, true).map(Arc::new));
+        let members = client_config
+            .endpoints
+            .iter()
+            .map(|url| UpstreamMember::new(client_config, url, true).map(Arc::new));
         Ok(Arc::new(Self {
             access: client_config.clone(),
-            all: RwLock::new(given.collect::<Result<_>>()?),
+            all: RwLock::new(members.collect::<Result<_>>()?),
             leader: AtomicU64::new(0),
             turn: AtomicUsize::new(0),
             failed: Notify::new(),
@@ -168,67 +180,83 @@ impl UpstreamMemberPool {
             .count()
     }
 
-    /// The member for the next request, but none of those; without one that answers, any.
+    /// Picks a member that is not in `tried`, preferring reachable members. Returns `None` once all
+    /// have been tried.
     pub fn pick_next_member(
         &self,
         tried: &[Arc<UpstreamMember>],
-        choice: MemberSelectionPolicy,
+        policy: MemberSelectionPolicy,
     ) -> Option<Arc<UpstreamMember>> {
-        let all = self.read_members();
+        let members = self.read_members();
         let is_tried =
-            |one: &Arc<UpstreamMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
-        let left: Vec<_> = all.iter().filter(|one| !is_tried(one)).collect();
-        let live: Vec<_> = left
+            |member: &Arc<UpstreamMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, member));
+        let untried: Vec<_> = members.iter().filter(|member| !is_tried(member)).collect();
+        let reachable: Vec<_> = untried
             .iter()
-            .filter(|one| !one.is_unreachable())
+            .filter(|member| !member.is_unreachable())
             .copied()
             .collect();
-        let these = if live.is_empty() { left } else { live };
-        let leader = self.leader.load(Ordering::Relaxed);
-        let leads =
-            |one: &&Arc<UpstreamMember>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
-        let chosen = match choice {
-            MemberSelectionPolicy::Any => None,
-            MemberSelectionPolicy::Soonest => {
-                these.iter().position(|one| leads(one) && one.is_idle())
-            }
-            MemberSelectionPolicy::Same => Some(0),
-            MemberSelectionPolicy::Leader => these.iter().position(leads),
+        let candidates = if reachable.is_empty() {
+            untried
+        } else {
+            reachable
         };
-        let turn = || self.turn.fetch_add(1, Ordering::Relaxed);
-        let nth = chosen.unwrap_or_else(turn).checked_rem(these.len())?;
-        Some(Arc::clone(these[nth]))
+
+        let leader = self.leader.load(Ordering::Relaxed);
+        let is_leader = |member: &&Arc<UpstreamMember>| {
+            leader != 0 && member.id.load(Ordering::Relaxed) == leader
+        };
+        let preferred = match policy {
+            MemberSelectionPolicy::Any => None,
+            MemberSelectionPolicy::Soonest => candidates
+                .iter()
+                .position(|member| is_leader(member) && member.is_idle()),
+            MemberSelectionPolicy::Same => Some(0),
+            MemberSelectionPolicy::Leader => candidates.iter().position(is_leader),
+        };
+
+        let next_in_turn = || self.turn.fetch_add(1, Ordering::Relaxed);
+        let index = preferred
+            .unwrap_or_else(next_in_turn)
+            .checked_rem(candidates.len())?;
+        Some(Arc::clone(candidates[index]))
     }
 
-    /// A connection for the proxy's own questions.
+    /// Returns a connection to any member, for the proxy's own requests.
     pub fn pick_internal_connection(&self) -> Result<EtcdConnection, Status> {
-        let member = self.pick_next_member(&[], MemberSelectionPolicy::Any);
-        let own = member.map(|member| member.own.clone());
-        own.ok_or_else(|| Status::unavailable("no member of the store answers"))
+        self.pick_next_member(&[], MemberSelectionPolicy::Any)
+            .map(|member| member.own.clone())
+            .ok_or_else(|| Status::unavailable("no member of the store answers"))
     }
 
-    /// Notes that a member failed: it gets no more requests until it answers again.
+    /// Marks a member as unreachable, so that requests avoid it until a probe succeeds.
     pub fn mark_unreachable(&self, member: &UpstreamMember) {
         member.away.store(true, Ordering::Relaxed);
         self.failed.notify_one();
     }
 
-    /// Follows which members there are, and which of them answer.
-    pub async fn run_member_sync(&self, every: Duration) {
+    /// Probes the members and refreshes the member list every `interval`, or sooner after a
+    /// failure. Never returns.
+    pub async fn run_member_sync(&self, interval: Duration) {
         loop {
-            let known = self.read_members().clone();
-            let answers =
-                join_all(known.iter().map(|member| member.probe_and_update_health())).await;
-            if let Some(answer) = answers.into_iter().flatten().next() {
-                self.apply_member_list(&answer).await;
+            let members = self.read_members().clone();
+            let responses = join_all(
+                members
+                    .iter()
+                    .map(|member| member.probe_and_update_health()),
+            )
+            .await;
+            if let Some(response) = responses.into_iter().flatten().next() {
+                self.apply_member_list(&response).await;
                 self.refresh_leader_id().await;
             }
-            let pause = if self.count_unreachable() == 0 {
-                every
+
+            let delay = if self.count_unreachable() == 0 {
+                interval
             } else {
                 UNREACHABLE_PROBE_INTERVAL
             };
-            let _ = timeout(pause, self.failed.notified()).await;
+            let _ = timeout(delay, self.failed.notified()).await;
             sleep(MIN_PROBE_INTERVAL).await;
         }
     }
@@ -237,53 +265,57 @@ impl UpstreamMemberPool {
         let Ok(member) = self.pick_internal_connection() else {
             return;
         };
-        let question = member.call_with_reauth(|to| async move {
-            to.maintenance().status(pb::StatusRequest {}).await
+        let call = member.call_with_reauth(|connection| async move {
+            connection.maintenance().status(pb::StatusRequest {}).await
         });
-        let status = timeout(SLOW_MEMBER_TIMEOUT, question).await;
+        let status = timeout(SLOW_MEMBER_TIMEOUT, call).await;
         let leader = status.map_or(0, |status| {
             status.map_or(0, |status| status.into_inner().leader)
         });
         self.leader.store(leader, Ordering::Relaxed);
     }
 
-    /// Adds the members that the cluster names, and drops those that it had named and that are none any
-    /// more. Their URLs may be of use at other hosts alone: one that leads elsewhere is passed over.
-    async fn apply_member_list(&self, answer: &pb::MemberListResponse) {
-        let cluster = |of: &pb::MemberListResponse| of.header.as_ref().map(|one| one.cluster_id);
-        let knows = |id| {
+    /// Adds newly listed members to the pool, and drops discovered members that are no longer
+    /// listed. A client URL may be valid only on another host, so a URL is used only if the
+    /// expected member responds there.
+    async fn apply_member_list(&self, response: &pb::MemberListResponse) {
+        let cluster_id =
+            |list: &pb::MemberListResponse| list.header.as_ref().map(|header| header.cluster_id);
+        let is_in_pool = |id| {
             self.read_members()
                 .iter()
-                .any(|one| one.id.load(Ordering::Relaxed) == id)
+                .any(|member| member.id.load(Ordering::Relaxed) == id)
         };
-        let mut found = Vec::new();
-        for member in answer
+
+        let mut discovered = Vec::new();
+        for member in response
             .members
             .iter()
-            .filter(|one| !one.is_learner && !knows(one.id))
+            .filter(|member| !member.is_learner && !is_in_pool(member.id))
         {
             for url in member
                 .client_ur_ls
                 .iter()
                 .filter_map(|url| url.parse().ok())
             {
-                let Ok(new) = UpstreamMember::new(&self.access, &url, false) else {
+                let Ok(candidate) = UpstreamMember::new(&self.access, &url, false) else {
                     continue;
                 };
-                let same = new
+                let same_cluster = candidate
                     .probe_and_update_health()
                     .await
-                    .is_some_and(|own| cluster(&own) == cluster(answer));
-                if same && new.id.load(Ordering::Relaxed) == member.id {
+                    .is_some_and(|member_list| cluster_id(&member_list) == cluster_id(response));
+                if same_cluster && candidate.id.load(Ordering::Relaxed) == member.id {
                     tracing::info!("{url} is a member, too");
-                    found.push(Arc::new(new));
+                    discovered.push(Arc::new(candidate));
                     break;
                 }
             }
         }
-        let is_member = |id| answer.members.iter().any(|one| one.id == id);
-        let mut all = self.all.write().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|one| one.is_given || is_member(one.id.load(Ordering::Relaxed)));
-        all.extend(found);
+
+        let is_member = |id| response.members.iter().any(|member| member.id == id);
+        let mut members = self.all.write().unwrap_or_else(PoisonError::into_inner);
+        members.retain(|member| member.is_given || is_member(member.id.load(Ordering::Relaxed)));
+        members.extend(discovered);
     }
 }

@@ -1,12 +1,12 @@
-//! A proxy for hosts without a member: one address that stands for the whole cluster.
+//! A gRPC proxy for hosts without a member: a single address for the whole cluster.
 //!
-//! - `members`: which members there are, and which of them answer.
-//! - `forwarder`: a request goes to one of them, and to another one if nothing was done.
-//! - `upstream_watches`: watches of the same keys are one at a member, which goes on at another member where the
-//!   last one ended; `watches`: the clients' side of them.
-//! - `namespace`: clients see only the keys behind a prefix.
-//! - `cluster`, `registration`: clients take proxies for the members.
-//! - `request_router`: tells the requests apart.
+//! - `members`: tracks the cluster's members, and which are reachable.
+//! - `forwarder`: forwards a request to a member, and retries at another member if that is safe.
+//! - `upstream_watches`: shares one watch at a member among clients that watch the same keys, and
+//!   resumes it at another member after a failure. `watches` is the clients' side.
+//! - `namespace`: restricts clients to the keys under a prefix.
+//! - `cluster`, `registration`: present proxies to clients as the cluster's members.
+//! - `request_router`: dispatches each request to one of the above.
 
 mod cluster;
 mod forwarder;
@@ -40,34 +40,35 @@ use netpipe_store::proto::etcdserverpb as pb;
 
 #[derive(Debug)]
 pub struct ProxyConfig {
-    /// The members, at first: others are found.
+    /// The client settings and initial endpoints; further members are discovered.
     pub access: KvClientConfig,
-    /// How often they are asked for the others.
+    /// How often the member list is refreshed.
     pub sync: Duration,
     pub listen: Vec<MemberUrl>,
-    /// For health and metrics alone.
+    /// The addresses that serve only health checks and metrics.
     pub monitors: Vec<MemberUrl>,
     /// The prefix of all keys that clients see.
     pub namespace: String,
-    /// The name of this proxy in lists of members.
+    /// The proxy's name in member lists.
     pub name: String,
     pub resolver: Option<ProxyRegistrar>,
-    /// What clients are told that ask for the members; none: the members.
+    /// The client URL under which the proxy lists itself as a member. With `None`, clients get the
+    /// real member list.
     pub advertise: Option<String>,
     pub tls: MemberTlsConfig,
     pub terms: TlsVersionsAndCiphers,
-    /// Where a certificate is kept that the proxy makes for itself.
+    /// The directory for the proxy's self-signed certificate.
     pub directory: PathBuf,
-    /// Listen beyond this host without TLS.
+    /// Whether the proxy may listen on non-loopback addresses without TLS.
     pub insecure: bool,
-    /// The most bytes of a request.
+    /// The maximum size of a request, in bytes.
     pub most: usize,
     pub max_streams: u32,
-    /// How often a silent client is pinged, and how long its answer may take; zero is never.
+    /// The interval of pings to an idle client, and their timeout; zero disables pings.
     pub keepalive: (Duration, Duration),
 }
 
-/// The addresses of a flag, separated by commas.
+/// Parses the comma-separated listen addresses of the flag `flag`.
 pub fn parse_listen_addresses(
     flag: &str,
     text: &str,
@@ -85,7 +86,7 @@ pub fn parse_listen_addresses(
 }
 
 impl ProxyConfig {
-    /// This proxy as a member, if clients are to take it for one.
+    /// Returns the member entry that represents this proxy, or `None` without an advertised URL.
     fn advertised_member(&self) -> Option<pb::Member> {
         let url = self.advertise.clone()?;
         Some(pb::Member {
@@ -95,10 +96,15 @@ impl ProxyConfig {
         })
     }
 
-    /// The listeners for clients, and those for health and metrics.
+    /// Binds and returns the listeners for clients, and the listeners for health checks and
+    /// metrics.
     async fn bind_listeners(&mut self) -> Result<[Vec<ConnectionListener>; 2]> {
-        let hosts = self.listen.iter().filter(|url| url.socket_path().is_none());
-        let hosts: Vec<_> = hosts.map(|url| url.host.clone()).collect();
+        let hosts: Vec<_> = self
+            .listen
+            .iter()
+            .filter(|url| url.socket_path().is_none())
+            .map(|url| url.host.clone())
+            .collect();
         let tls = tls::load_or_create_from_flags(
             TlsListenerKind::Client,
             &self.tls,
@@ -106,66 +112,74 @@ impl ProxyConfig {
             &self.directory,
             &hosts,
         )?;
+
         let insecure = self.insecure;
-        let clients =
+        let client_listeners =
             bind_listeners("--listen-addr", &mut self.listen, tls.clone(), insecure).await?;
-        let monitors = bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
+        let metrics_listeners =
+            bind_listeners("--metrics-addr", &mut self.monitors, tls, insecure).await?;
         Ok([
-            with_shared_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
-            with_shared_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
+            with_shared_connection_limit(client_listeners, fd_limit::raise_fd_limit_for_clients()?),
+            with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
         ])
     }
 
     fn build_grpc_server(&self) -> Server {
-        let (every, patience) = self.keepalive;
-        let pings = !every.is_zero() && !patience.is_zero();
+        let (interval, timeout) = self.keepalive;
+        let pings_enabled = !interval.is_zero() && !timeout.is_zero();
         Server::builder()
             .accept_http1(true)
             .max_concurrent_streams(self.max_streams.min(MAX_STREAMS))
-            .http2_keepalive_interval(pings.then_some(every))
-            .http2_keepalive_timeout(pings.then_some(patience))
+            .http2_keepalive_interval(pings_enabled.then_some(interval))
+            .http2_keepalive_timeout(pings_enabled.then_some(timeout))
     }
 
-    /// The proxy's own work at the members, which has no end.
+    /// Keeps the member list up to date, and the proxy registered. Never returns.
     async fn run_member_sync_and_register(&self, members: &UpstreamMemberPool) {
-        let registered = async {
-            if let (Some(resolver), Some(own)) = (&self.resolver, self.advertised_member()) {
-                resolver.keep_registered(members, &own).await;
+        let registration = async {
+            if let (Some(resolver), Some(own_member)) = (&self.resolver, self.advertised_member()) {
+                resolver.keep_registered(members, &own_member).await;
             }
         };
-        tokio::join!(members.run_member_sync(self.sync), registered);
+        tokio::join!(members.run_member_sync(self.sync), registration);
     }
 }
 
-/// Runs a proxy until it is told to end.
+/// Runs a proxy until it receives a shutdown signal.
 pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
-    let [clients, monitors] = config.bind_listeners().await?;
-    let told = install_shutdown_signals()?;
+    let [client_listeners, metrics_listeners] = config.bind_listeners().await?;
+    let shutdown = install_shutdown_signals()?;
     let members = UpstreamMemberPool::new(&config.access)?;
-    let front = ProxyServiceDispatcher::new(&members, &config)?;
-    let mut serving = JoinSet::new();
-    for (front, listeners) in [(front.clone_for_metrics_port(), monitors), (front, clients)] {
+    let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
+
+    let mut servers = JoinSet::new();
+    for (dispatcher, listeners) in [
+        (dispatcher.clone_for_metrics_port(), metrics_listeners),
+        (dispatcher, client_listeners),
+    ] {
         for listener in listeners {
             let server = config.build_grpc_server();
-            let front = front.clone();
+            let dispatcher = dispatcher.clone();
             let incoming = listener
                 .start_accepting()
-                .map(|one| one.map(WriteCoalescingStream::new));
-            serving.spawn(server.serve_with_incoming(front, incoming));
+                .map(|connection| connection.map(WriteCoalescingStream::new));
+            servers.spawn(server.serve_with_incoming(dispatcher, incoming));
         }
     }
+
     print_ready_message(&config);
     sd_notify::send_ready();
-    let ended = tokio::select! {
-        Some(ended) = serving.join_next() => ended,
+    let result = tokio::select! {
+        Some(ended) = servers.join_next() => ended,
         () = config.run_member_sync_and_register(&members) => Ok(Ok(())),
-        () = told => Ok(Ok(())),
+        () = shutdown => Ok(Ok(())),
     };
+
     sd_notify::send_stopping();
-    let failed = || Error::failed("cannot serve clients");
-    match ended {
-        Ok(ended) => ended.map_err(|cause| failed().with_cause(cause)),
-        Err(cause) => Err(failed().with_cause(cause)),
+    let serve_error = || Error::failed("cannot serve clients");
+    match result {
+        Ok(result) => result.map_err(|cause| serve_error().with_cause(cause)),
+        Err(cause) => Err(serve_error().with_cause(cause)),
     }
 }
 

@@ -1,6 +1,7 @@
-//! A proxy whose clients see only the keys behind a prefix (`--namespace`).
+//! Restricts a proxy's clients to the keys under a prefix (`--namespace`).
 //!
-//! etcd's messages name their keys alike, so one walk over a message's fields serves all calls.
+//! All of etcd's messages use the same field names for keys, so one reflective walk over a
+//! message's fields handles every call.
 
 use std::task::{Context, Poll};
 
@@ -18,7 +19,8 @@ use crate::EtcdError;
 use crate::service::{DynamicCodec, InProcessGrpcService, RouterHttpResponse};
 use netpipe_store::etcd::KeyNamespace;
 
-/// The calls that name keys. Permissions of roles are not among them, as with etcd's proxy.
+/// The calls whose messages contain keys. As in etcd's proxy, the keys in role permissions are not
+/// rewritten.
 const NAMESPACED_METHOD_PREFIXES: [&str; 5] = [
     "/etcdserverpb.KV/",
     "/etcdserverpb.Watch/",
@@ -30,10 +32,10 @@ const NAMESPACED_METHOD_PREFIXES: [&str; 5] = [
 pub fn is_namespaced_method(path: &str) -> bool {
     NAMESPACED_METHOD_PREFIXES
         .iter()
-        .any(|start| path.starts_with(start))
+        .any(|prefix| path.starts_with(prefix))
 }
 
-/// One call, on its way to a service that has all keys.
+/// A call whose keys are rewritten before it is passed to the inner service, which sees all keys.
 #[derive(Clone)]
 pub struct NamespacedCall<S> {
     pub namespace: KeyNamespace,
@@ -45,14 +47,16 @@ pub struct NamespacedCall<S> {
 type ResponseStream = Response<BoxStream<'static, Result<DynamicMessage, Status>>>;
 
 impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
-    /// On the wire, a call with one message is a stream of one.
+    /// Handles the call as a bidirectional stream. This also suits unary calls, which on the wire
+    /// are streams of one message.
     pub async fn handle_request(
         self,
         request: http::Request<Body>,
-        most: usize,
+        max_request_bytes: usize,
     ) -> RouterHttpResponse {
-        let reads = self.method.input();
-        let mut grpc = server::Grpc::new(DynamicCodec { reads }).max_decoding_message_size(most);
+        let input_type = self.method.input();
+        let mut grpc = server::Grpc::new(DynamicCodec { reads: input_type })
+            .max_decoding_message_size(max_request_bytes);
         grpc.streaming(self, request).await
     }
 
@@ -60,31 +64,35 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         self,
         request: Request<Streaming<DynamicMessage>>,
     ) -> Result<ResponseStream, Status> {
-        let (head, extensions, mut asked) = request.into_parts();
+        let (metadata, extensions, mut requests) = request.into_parts();
         let namespace = self.namespace.clone();
-        let entered =
+        let add_prefix =
             move |mut message| prefix_request_keys(&namespace, &mut message).map(|()| message);
-        // A request that cannot be read ends the call with that error.
-        let (refuse, refused) = mpsc::channel(1);
-        let asked = if self.method.is_client_streaming() {
-            let tell = move |status| drop(refuse.try_send(status));
-            let next = move |next: Result<_, _>| next.and_then(&entered).map_err(&tell).ok();
-            tokio_stream::StreamExt::map_while(asked, next).boxed()
+
+        // An invalid request in the stream ends the call with its error.
+        let (error_sender, errors) = mpsc::channel(1);
+        let requests = if self.method.is_client_streaming() {
+            let report_error = move |status| drop(error_sender.try_send(status));
+            let next =
+                move |next: Result<_, _>| next.and_then(&add_prefix).map_err(&report_error).ok();
+            tokio_stream::StreamExt::map_while(requests, next).boxed()
         } else {
-            let only = asked.message().await?.map(entered).transpose()?;
-            futures_util::stream::iter(only).boxed()
+            let message = requests.message().await?.map(add_prefix).transpose()?;
+            futures_util::stream::iter(message).boxed()
         };
-        let request = Request::from_parts(head, extensions, asked);
+
+        let request = Request::from_parts(metadata, extensions, requests);
         let mut grpc = client::Grpc::new(self.whole).max_decoding_message_size(usize::MAX);
-        let reads = self.method.output();
-        let answers = grpc.streaming(request, self.path, DynamicCodec { reads });
-        let answers = answers.await?.into_inner().map_ok(move |mut answer| {
-            strip_key_prefix(self.namespace.prefix(), &mut answer);
-            answer
+        let output_type = self.method.output();
+        let responses = grpc.streaming(request, self.path, DynamicCodec { reads: output_type });
+        let responses = responses.await?.into_inner().map_ok(move |mut response| {
+            strip_key_prefix(self.namespace.prefix(), &mut response);
+            response
         });
-        let refused = ReceiverStream::new(refused).map(Err);
+
+        let errors = ReceiverStream::new(errors).map(Err);
         Ok(Response::new(
-            futures_util::stream::select(answers, refused).boxed(),
+            futures_util::stream::select(responses, errors).boxed(),
         ))
     }
 }
@@ -105,42 +113,49 @@ impl<S: InProcessGrpcService + 'static> Service<Request<Streaming<DynamicMessage
     }
 }
 
-/// Puts the prefix before all keys of a request, and before the names of locks and elections.
+/// Adds the prefix to all keys in a request, and to the names of locks and elections.
 fn prefix_request_keys(
     namespace: &KeyNamespace,
     message: &mut DynamicMessage,
 ) -> Result<(), Status> {
-    let bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
-    let name = bytes("name");
-    let key = bytes("key");
-    let end = bytes("range_end");
+    let get_bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
+    let name = get_bytes("name");
+    let key = get_bytes("key");
+    let end = get_bytes("range_end");
     let is_watch = message.descriptor().name() == "WatchCreateRequest";
-    let mut set = |name, to: Vec<u8>| message.set_field_by_name(name, Value::Bytes(to.into()));
+    let mut set_bytes =
+        |name, value: Vec<u8>| message.set_field_by_name(name, Value::Bytes(value.into()));
+
     if let Some(name) = name {
-        set("name", namespace.prefixed_key(&name));
+        set_bytes("name", namespace.prefixed_key(&name));
     }
     if let Some(mut key) = key {
         if is_watch && key.is_empty() {
-            // A watch without a key begins at the lowest one.
+            // A watch with an empty key starts at the lowest key.
             key.push(0);
         }
         let mut end = end.unwrap_or_default();
-        let entered = namespace.add_prefix_to_range(&mut key, &mut end);
-        entered.map_err(EtcdError::from)?;
-        set("key", key);
+        namespace
+            .add_prefix_to_range(&mut key, &mut end)
+            .map_err(EtcdError::from)?;
+        set_bytes("key", key);
         if !end.is_empty() {
-            set("range_end", end);
+            set_bytes("range_end", end);
         }
     }
-    child_protobuf_messages_mut(message).try_for_each(|part| prefix_request_keys(namespace, part))
+    for child in child_protobuf_messages_mut(message) {
+        prefix_request_keys(namespace, child)?;
+    }
+    Ok(())
 }
 
-/// Takes the prefix off all keys of an answer. A lease may have other keys too, which are left out.
+/// Strips the prefix from all keys in a response. A lease's keys outside the prefix are omitted.
 fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
     let strip = |value: &mut Value| {
         let key = value.as_bytes_mut().filter(|key| key.starts_with(prefix));
         key.map(|key| *key = key.slice(prefix.len()..)).is_some()
     };
+
     for (field, value) in message.fields_mut() {
         match (field.name(), value) {
             ("keys", Value::List(keys)) => keys.retain_mut(strip),
@@ -148,16 +163,18 @@ fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
             _ => {}
         }
     }
-    child_protobuf_messages_mut(message).for_each(|part| strip_key_prefix(prefix, part));
+    for child in child_protobuf_messages_mut(message) {
+        strip_key_prefix(prefix, child);
+    }
 }
 
-/// The messages within a message.
+/// Returns the messages nested directly in `message`, including list elements.
 fn child_protobuf_messages_mut(
     message: &mut DynamicMessage,
 ) -> impl Iterator<Item = &mut DynamicMessage> {
     let values = message.fields_mut().flat_map(|(_, value)| match value {
-        Value::List(all) => all.as_mut_slice(),
-        one => std::slice::from_mut(one),
+        Value::List(elements) => elements.as_mut_slice(),
+        single => std::slice::from_mut(single),
     });
     values.filter_map(Value::as_message_mut)
 }

@@ -1,5 +1,6 @@
-//! Proxies that register in the store, so that a client of one learns of all (`--resolver-prefix`).
-//! Keys and values are those of etcd's `client/v3/naming/endpoints`: its proxies can be among them.
+//! Registers proxies in the store, so that a client of one proxy discovers all of them
+//! (`--resolver-prefix`). The keys and values follow etcd's `client/v3/naming/endpoints`, so etcd's
+//! proxies can take part.
 
 use std::time::Duration;
 
@@ -15,54 +16,57 @@ use netpipe_store::{LeaseId, prefix_range_end};
 
 #[derive(Debug, Clone)]
 pub struct ProxyRegistrar {
-    /// The start of the keys of all proxies, without the last slash.
+    /// The key prefix under which proxies register, without the trailing slash.
     pub prefix: String,
-    /// For how many seconds a proxy stays registered after its end.
+    /// How long a proxy stays registered after it stops, in seconds.
     pub ttl: u32,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct RegisteredEndpoint {
-    /// 0: added.
+    /// The operation; 0 means that the endpoint is added.
     op: u8,
     addr: String,
-    /// JSON within a string.
+    /// A string that contains JSON with the proxy's name.
     metadata: String,
 }
 
 impl ProxyRegistrar {
-    /// Keeps a proxy registered, also after the store was away for longer than the lease.
-    pub async fn keep_registered(&self, members: &UpstreamMemberPool, own: &pb::Member) {
-        let third = Duration::from_secs(self.ttl.into()) / 3;
+    /// Keeps the proxy registered, and registers it again if its lease expired while the store was
+    /// unreachable. Never returns.
+    pub async fn keep_registered(&self, members: &UpstreamMemberPool, own_member: &pb::Member) {
+        let renew_interval = Duration::from_secs(self.ttl.into()) / 3;
         let mut lease = 0;
         loop {
-            let kept = self.register(members, own, &mut lease).await;
-            if let Err(status) = &kept {
+            let result = self.register(members, own_member, &mut lease).await;
+            if let Err(status) = &result {
                 tracing::warn!("cannot register the proxy: {}", status.message());
             }
-            sleep(if kept.is_ok() {
-                third
+            sleep(if result.is_ok() {
+                renew_interval
             } else {
-                third.min(SLOW_MEMBER_TIMEOUT)
+                renew_interval.min(SLOW_MEMBER_TIMEOUT)
             })
             .await;
         }
     }
 
-    /// Renews the lease or gets another, and puts the key unless it is there: a client may delete it.
+    /// Renews the lease or grants a new lease, and writes the proxy's key if it is missing, because
+    /// a client may delete it.
     async fn register(
         &self,
         members: &UpstreamMemberPool,
-        own: &pb::Member,
+        own_member: &pb::Member,
         lease: &mut LeaseId,
     ) -> Result<(), Status> {
         let member = members.pick_internal_connection()?;
         *lease = self.renew_or_grant_lease(&member, *lease).await?;
+
         let endpoint = RegisteredEndpoint {
             op: 0,
-            addr: own.client_ur_ls.concat(),
-            metadata: json!({ "name": own.name }).to_string(),
+            addr: own_member.client_ur_ls.concat(),
+            metadata: json!({ "name": own_member.name }).to_string(),
         };
         let put = &pb::PutRequest {
             key: format!("{}/{}", self.prefix, endpoint.addr).into(),
@@ -70,12 +74,14 @@ impl ProxyRegistrar {
             lease: *lease,
             ..pb::PutRequest::default()
         };
-        let key = &pb::RangeRequest {
+        let get = &pb::RangeRequest {
             key: put.key.clone(),
             ..pb::RangeRequest::default()
         };
-        let found = member.call_with_reauth(|to| async move { to.kv().range(key.clone()).await });
-        if found
+
+        let existing = member
+            .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await });
+        if existing
             .await?
             .get_ref()
             .kvs
@@ -84,8 +90,10 @@ impl ProxyRegistrar {
         {
             return Ok(());
         }
-        let done = member.call_with_reauth(|to| async move { to.kv().put(put.clone()).await });
-        done.await.map(drop)
+
+        let put_call = member
+            .call_with_reauth(|connection| async move { connection.kv().put(put.clone()).await });
+        put_call.await.map(drop)
     }
 
     async fn renew_or_grant_lease(
@@ -93,33 +101,39 @@ impl ProxyRegistrar {
         member: &EtcdConnection,
         id: LeaseId,
     ) -> Result<LeaseId, Status> {
-        let renewed = member
-            .call_with_reauth(|to| async move { to.renew_lease(id, SLOW_MEMBER_TIMEOUT).await });
-        if id != 0 && renewed.await?.get_ref().ttl > 0 {
+        let renewal = member.call_with_reauth(|connection| async move {
+            connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
+        });
+        if id != 0 && renewal.await?.get_ref().ttl > 0 {
             return Ok(id);
         }
+
         let ttl = self.ttl.into();
         let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted =
-            member.call_with_reauth(|to| async move { to.lease().lease_grant(grant).await });
-        Ok(granted.await?.get_ref().id)
+        let grant_call = member.call_with_reauth(|connection| async move {
+            connection.lease().lease_grant(grant).await
+        });
+        Ok(grant_call.await?.get_ref().id)
     }
 
-    /// The registered proxies, as if they were members.
+    /// Returns the registered proxies, as entries for a member list.
     pub async fn list_registered_proxies(
         &self,
         members: &UpstreamMemberPool,
     ) -> Result<Vec<pb::Member>, Status> {
         let key = format!("{}/", self.prefix).into_bytes();
-        let all = &pb::RangeRequest {
+        let request = &pb::RangeRequest {
             range_end: prefix_range_end(&key),
             key,
             ..pb::RangeRequest::default()
         };
+
         let member = members.pick_internal_connection()?;
-        let found = member.call_with_reauth(|to| async move { to.kv().range(all.clone()).await });
-        let found = found.await?.into_inner().kvs;
-        Ok(found
+        let response = member.call_with_reauth(|connection| async move {
+            connection.kv().range(request.clone()).await
+        });
+        let kvs = response.await?.into_inner().kvs;
+        Ok(kvs
             .iter()
             .filter_map(|kv| parse_registered_proxy(&kv.value))
             .collect())
@@ -128,9 +142,9 @@ impl ProxyRegistrar {
 
 fn parse_registered_proxy(value: &[u8]) -> Option<pb::Member> {
     let endpoint: RegisteredEndpoint = serde_json::from_slice(value).ok()?;
-    let about: Value = serde_json::from_str(&endpoint.metadata).ok()?;
+    let metadata: Value = serde_json::from_str(&endpoint.metadata).ok()?;
     Some(pb::Member {
-        name: about["name"].as_str()?.to_owned(),
+        name: metadata["name"].as_str()?.to_owned(),
         client_ur_ls: vec![endpoint.addr],
         ..pb::Member::default()
     })

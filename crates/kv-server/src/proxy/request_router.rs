@@ -1,4 +1,5 @@
-//! Tells the requests at a proxy apart.
+//! Dispatches a proxy's requests: to the watch or cluster service, the forwarder, the JSON gateway,
+//! or health checks and metrics.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
 use pb::watch_server::WatchServer;
 
-/// The proxy as clients see it. Clones are of one.
+/// The proxy's top-level HTTP service. Clones share the underlying services.
 #[derive(Clone)]
 pub struct ProxyServiceDispatcher {
     parts: Arc<RouterServices>,
@@ -36,7 +37,7 @@ pub struct ProxyServiceDispatcher {
 enum ServingMode {
     All,
     Within(KeyNamespace),
-    /// Health and metrics alone.
+    /// Serves only health checks and metrics.
     Monitors,
 }
 
@@ -51,36 +52,46 @@ struct RouterServices {
 
 impl ProxyServiceDispatcher {
     pub fn new(members: &Arc<UpstreamMemberPool>, config: &ProxyConfig) -> Result<Self> {
-        let way = RequestForwarder::new(members, config.most);
-        let feeds = SharedUpstreamWatches::new(way.clone());
-        let watches = ProxyWatchService::new(&feeds, config.most);
-        let advertised = config.advertised_member().map(|own| ProxyClusterService {
-            way: way.clone(),
-            own,
-            resolver: config.resolver.clone(),
-        });
-        let parts = Arc::new(RouterServices {
-            way,
-            feeds,
-            watch: WatchServer::new(watches).max_decoding_message_size(config.most),
-            cluster: advertised.map(ClusterServer::new),
+        let forwarder = RequestForwarder::new(members, config.most);
+        let upstream_watches = SharedUpstreamWatches::new(forwarder.clone());
+        let watch_service = ProxyWatchService::new(&upstream_watches, config.most);
+        let cluster_service = config
+            .advertised_member()
+            .map(|own_member| ProxyClusterService {
+                way: forwarder.clone(),
+                own: own_member,
+                resolver: config.resolver.clone(),
+            });
+
+        let services = Arc::new(RouterServices {
+            way: forwarder,
+            feeds: upstream_watches,
+            watch: WatchServer::new(watch_service).max_decoding_message_size(config.most),
+            cluster: cluster_service.map(ClusterServer::new),
             gateway: JsonGateway::new()?,
             most: config.most,
         });
-        let serves = match config.namespace.as_str() {
+
+        let mode = match config.namespace.as_str() {
             "" => ServingMode::All,
             prefix => ServingMode::Within(KeyNamespace::new(prefix.into())),
         };
-        Ok(Self { parts, serves })
+        Ok(Self {
+            parts: services,
+            serves: mode,
+        })
     }
 
     pub fn clone_for_metrics_port(&self) -> Self {
         self.clone_with_mode(ServingMode::Monitors)
     }
 
-    fn clone_with_mode(&self, serves: ServingMode) -> Self {
-        let parts = Arc::clone(&self.parts);
-        Self { parts, serves }
+    fn clone_with_mode(&self, mode: ServingMode) -> Self {
+        let services = Arc::clone(&self.parts);
+        Self {
+            parts: services,
+            serves: mode,
+        }
     }
 
     async fn handle_namespaced_call(
@@ -90,18 +101,21 @@ impl ProxyServiceDispatcher {
     ) -> RouterHttpResponse {
         let method = self.parts.gateway.find_method(request.uri().path());
         let path = request.uri().path_and_query().cloned();
-        // A call that is not known here might name keys.
+        // Reject unknown methods: their keys could not be rewritten, and would escape the
+        // namespace.
         let Some((method, path)) = method.zip(path) else {
             return Status::unimplemented("unknown method").into_http();
         };
-        let mut whole = self.clone_with_mode(ServingMode::All);
+
+        let mut inner = self.clone_with_mode(ServingMode::All);
         if !is_namespaced_method(path.path()) {
-            let Ok(answer) = whole.call(request).await;
-            return answer;
+            let Ok(response) = inner.call(request).await;
+            return response;
         }
+
         let call = NamespacedCall {
             namespace,
-            whole,
+            whole: inner,
             method,
             path,
         };
@@ -110,11 +124,13 @@ impl ProxyServiceDispatcher {
 
     async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
         let path = request.uri().path();
-        // A page in a browser could reach this host's store in the name of its visitor.
-        let is_page = request.headers().contains_key(header::ORIGIN);
-        if is_page && request.method() != Method::GET {
+        // Reject writes from browsers: any web page could otherwise use this host's store on its
+        // visitor's behalf.
+        let is_from_browser = request.headers().contains_key(header::ORIGIN);
+        if is_from_browser && request.method() != Method::GET {
             return text_response(StatusCode::FORBIDDEN, "no page may use this store\n");
         }
+
         match path {
             "/health" | "/proxy/health" => self.handle_health_check().await,
             "/metrics" | "/proxy/metrics" => text_response(StatusCode::OK, self.format_metrics()),
@@ -129,13 +145,13 @@ impl ProxyServiceDispatcher {
     }
 
     async fn handle_health_check(&self) -> RouterHttpResponse {
-        let mut members = KvClient::new(self.parts.way.clone());
-        let question = pb::RangeRequest {
+        let mut client = KvClient::new(self.parts.way.clone());
+        let request = pb::RangeRequest {
             key: b"health".to_vec(),
             ..pb::RangeRequest::default()
         };
-        match members.range(question).await {
-            // A refusal is an answer of the cluster, too.
+        match client.range(request).await {
+            // Any other error, such as a denied permission, still shows that the cluster responds.
             Err(status) if netpipe_store::etcd::is_member_unavailable(&status) => text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 r#"{"health":"false","reason":"no member of the store answers"}"#,
@@ -146,7 +162,7 @@ impl ProxyServiceDispatcher {
 
     fn format_metrics(&self) -> String {
         let members = &self.parts.way.members;
-        let (feeds, watches) = self.parts.feeds.count_watches_and_subscribers();
+        let (upstream_watches, watches) = self.parts.feeds.count_watches_and_subscribers();
         let rows = [
             (
                 "members",
@@ -159,8 +175,13 @@ impl ProxyServiceDispatcher {
                 members.count_unreachable(),
             ),
             ("watches", "Watches of clients", watches),
-            ("feeds", "Watches at members, for all clients", feeds),
+            (
+                "feeds",
+                "Watches at members, for all clients",
+                upstream_watches,
+            ),
         ];
+
         let mut text = MetricsTextBuilder::default();
         for (name, help, value) in rows {
             text.write_gauge(&format!("netpipe_proxy_{name}"), help, value);
@@ -180,25 +201,27 @@ impl Service<http::Request<Body>> for ProxyServiceDispatcher {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         if !is_grpc_request(&request) || matches!(self.serves, ServingMode::Monitors) {
-            let front = self.clone();
-            return Box::pin(async move { Ok(front.handle_plain_http(request).await) });
+            let dispatcher = self.clone();
+            return Box::pin(async move { Ok(dispatcher.handle_plain_http(request).await) });
         }
+
         if let ServingMode::Within(namespace) = &self.serves
             && !request.uri().path().starts_with("/grpc.health.")
         {
-            let answer = self
+            let response = self
                 .clone()
                 .handle_namespaced_call(namespace.clone(), request);
-            return Box::pin(async move { Ok(answer.await) });
+            return Box::pin(async move { Ok(response.await) });
         }
-        let parts = &*self.parts;
+
+        let services = &*self.parts;
         let path = request.uri().path();
-        match &parts.cluster {
-            _ if path.starts_with("/etcdserverpb.Watch/") => parts.watch.clone().call(request),
+        match &services.cluster {
+            _ if path.starts_with("/etcdserverpb.Watch/") => services.watch.clone().call(request),
             Some(cluster) if path.starts_with("/etcdserverpb.Cluster/") => {
                 cluster.clone().call(request)
             }
-            _ => parts.way.clone().call(request),
+            _ => services.way.clone().call(request),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Watches at members, each for all clients that watch the same keys.
+//! The proxy's watches at members. Clients that watch the same keys share one upstream watch.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,27 +20,28 @@ use netpipe_store::proto::etcdserverpb as pb;
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 
-/// How many answers wait for a client. One that is further behind gets a feed of its own from there on.
+/// The number of updates queued for a subscriber. A subscriber that falls further behind is
+/// dropped, and subscribes again from its own revision.
 const MAX_QUEUED_UPDATES: usize = 16;
 
-/// For how long no member answers before clients are told that want to know it: about as long as a direct
-/// one waits for another leader.
+/// How long no member may respond before clients that require a leader get an error. A directly
+/// connected client waits about as long for a new leader.
 pub const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pauses before a feed goes on at another member.
+/// The initial delay before a lost watch resumes at another member; doubled after each failure.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Who asks, as the head of the call says it.
+/// The authentication headers of a client's call, which are passed on to the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct AuthHeaders(Vec<(&'static str, AsciiMetadataValue)>);
 
 impl AuthHeaders {
-    pub fn from_metadata(head: &MetadataMap) -> Self {
-        let names = ["token", "authorization"].into_iter();
+    pub fn from_metadata(metadata: &MetadataMap) -> Self {
         Self(
-            names
-                .filter_map(|name| Some((name, head.get(name)?.clone())))
+            ["token", "authorization"]
+                .into_iter()
+                .filter_map(|name| Some((name, metadata.get(name)?.clone())))
                 .collect(),
         )
     }
@@ -59,7 +60,7 @@ impl AuthHeaders {
     }
 }
 
-/// What is watched. Equal ones share a feed.
+/// The parameters of a watch. Clients with equal parameters can share an upstream watch.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub struct UpstreamWatchSpec {
     pub key: Vec<u8>,
@@ -69,23 +70,25 @@ pub struct UpstreamWatchSpec {
     pub who: AuthHeaders,
 }
 
-/// What a feed tells.
+/// An update that an upstream watch sends to its subscribers.
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
-    /// All events up to this revision were told; whether somebody asked.
+    /// All events up to the header's revision have been sent. The flag is set if this answers a
+    /// progress request.
     Progress(pb::ResponseHeader, bool),
-    /// The members refuse the watch, or do not have its past any more.
+    /// The member cancelled the watch: it was rejected, or its start revision has been compacted.
     Refused(Arc<pb::WatchResponse>),
-    /// No member has answered for a while.
+    /// No member has responded for `NO_LEADER_TIMEOUT`.
     Lost,
 }
 
 struct UpstreamWatch {
     number: u64,
-    /// The first revision that was not told.
+    /// The first revision that has not been sent to the subscribers.
     next: Revision,
-    /// Whether it tells what happens, and not the past.
+    /// Whether the watch has caught up with the current revision, and is no longer replaying
+    /// history.
     is_live: bool,
     followers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
     asked: Arc<Notify>,
@@ -98,7 +101,7 @@ pub struct SharedUpstreamWatches {
     last: AtomicU64,
 }
 
-/// A client's place at a feed.
+/// A client's subscription to an upstream watch. Dropping the last subscription ends that watch.
 pub struct WatchSubscription {
     feeds: Arc<SharedUpstreamWatches>,
     wish: Arc<UpstreamWatchSpec>,
@@ -107,45 +110,45 @@ pub struct WatchSubscription {
 }
 
 impl WatchSubscription {
-    /// What is told next; none if the client fell behind, and has to join again.
+    /// Returns the next update, or `None` if the client fell behind and must subscribe again.
     pub async fn next_update(&mut self) -> Option<UpstreamWatchUpdate> {
         self.items.recv().await
     }
 
-    /// Asks the member how far the feed is.
+    /// Asks the member for a progress notification on this subscription's upstream watch.
     pub fn request_progress(&self) {
-        let all = lock_ignoring_poison(&self.feeds.all);
-        let same = all.get(&self.wish).into_iter().flatten();
-        let is_own = |feed: &&UpstreamWatch| {
-            feed.followers
-                .iter()
-                .any(|(number, _)| *number == self.number)
-        };
-        same.filter(is_own).for_each(|feed| feed.asked.notify_one());
+        let watches_by_spec = lock_ignoring_poison(&self.feeds.all);
+        let watches = watches_by_spec.get(&self.wish).into_iter().flatten();
+        let is_own =
+            |watch: &&UpstreamWatch| watch.followers.iter().any(|(id, _)| *id == self.number);
+        for watch in watches.filter(is_own) {
+            watch.asked.notify_one();
+        }
     }
 }
 
 impl Drop for WatchSubscription {
     fn drop(&mut self) {
-        let mut all = lock_ignoring_poison(&self.feeds.all);
-        let Some(same) = all.get_mut(&self.wish) else {
+        let mut watches_by_spec = lock_ignoring_poison(&self.feeds.all);
+        let Some(watches) = watches_by_spec.get_mut(&self.wish) else {
             return;
         };
-        same.retain_mut(|feed| {
-            feed.followers.retain(|(number, _)| *number != self.number);
-            let is_wanted = !feed.followers.is_empty();
-            if !is_wanted {
-                feed.task.abort();
+
+        watches.retain_mut(|watch| {
+            watch.followers.retain(|(id, _)| *id != self.number);
+            let has_subscribers = !watch.followers.is_empty();
+            if !has_subscribers {
+                watch.task.abort();
             }
-            is_wanted
+            has_subscribers
         });
-        if same.is_empty() {
-            all.remove(&self.wish);
+        if watches.is_empty() {
+            watches_by_spec.remove(&self.wish);
         }
     }
 }
 
-/// The failures in a row.
+/// The consecutive failures of an upstream watch.
 #[derive(Default)]
 struct ConsecutiveFailures {
     times: usize,
@@ -153,16 +156,16 @@ struct ConsecutiveFailures {
 }
 
 enum WatchEndReason {
-    /// Nobody follows it any more.
+    /// The upstream watch has no subscribers left, or was merged into another watch.
     Unwanted,
     Refused(pb::WatchResponse),
     Lost(Status),
 }
 
 impl SharedUpstreamWatches {
-    pub fn new(way: RequestForwarder) -> Arc<Self> {
+    pub fn new(forwarder: RequestForwarder) -> Arc<Self> {
         Arc::new(Self {
-            way,
+            way: forwarder,
             all: Mutex::default(),
             last: AtomicU64::new(0),
         })
@@ -172,102 +175,115 @@ impl SharedUpstreamWatches {
         self.way.clone()
     }
 
-    /// How many feeds there are, and how many clients follow them.
+    /// Returns the number of upstream watches, and their total number of subscribers.
     pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
-        let all = lock_ignoring_poison(&self.all);
-        let feeds = all.values().flatten();
-        let followers = feeds.clone().map(|feed| feed.followers.len());
-        (feeds.clone().count(), followers.sum())
+        let watches_by_spec = lock_ignoring_poison(&self.all);
+        let upstream_watches = watches_by_spec.values().flatten();
+        let subscriber_counts = upstream_watches.clone().map(|watch| watch.followers.len());
+        (upstream_watches.clone().count(), subscriber_counts.sum())
     }
 
-    /// Joins a feed that has not told the revision `start` yet, or begins one; `is_live` is whether that is
-    /// still to come.
+    /// Subscribes to an upstream watch that has not passed the revision `start` yet, or starts a
+    /// new watch. `is_live` says whether `start` is still in the future.
     pub fn subscribe(
         self: &Arc<Self>,
-        wish: &Arc<UpstreamWatchSpec>,
+        spec: &Arc<UpstreamWatchSpec>,
         start: Revision,
         is_live: bool,
     ) -> WatchSubscription {
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
-        let (sender, items) = mpsc::channel(MAX_QUEUED_UPDATES);
-        let mut all = lock_ignoring_poison(&self.all);
-        let same = all.entry(Arc::clone(wish)).or_default();
-        let fits =
-            |feed: &&mut UpstreamWatch| feed.next == start || feed.is_live && feed.next <= start;
-        let latest = same.iter_mut().filter(fits).max_by_key(|feed| feed.next);
-        if let Some(feed) = latest {
-            feed.followers.push((number, sender));
+        let id = self.last.fetch_add(1, Ordering::Relaxed);
+        let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
+
+        let mut watches_by_spec = lock_ignoring_poison(&self.all);
+        let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
+        let can_join = |watch: &&mut UpstreamWatch| {
+            watch.next == start || watch.is_live && watch.next <= start
+        };
+        let latest = watches
+            .iter_mut()
+            .filter(can_join)
+            .max_by_key(|watch| watch.next);
+        if let Some(watch) = latest {
+            watch.followers.push((id, sender));
         } else {
-            let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(wish), number));
-            same.push(UpstreamWatch {
-                number,
+            let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(spec), id));
+            watches.push(UpstreamWatch {
+                number: id,
                 next: start,
                 is_live,
-                followers: vec![(number, sender)],
+                followers: vec![(id, sender)],
                 asked: Arc::default(),
                 task: task.abort_handle(),
             });
         }
+
         WatchSubscription {
             feeds: Arc::clone(self),
-            wish: Arc::clone(wish),
-            number,
-            items,
+            wish: Arc::clone(spec),
+            number: id,
+            items: updates,
         }
     }
 
-    /// Reads from one member after the other, each from where the last one ended.
-    async fn watch_with_failover(self: Arc<Self>, wish: Arc<UpstreamWatchSpec>, number: u64) {
-        let mut pause = MIN_RECONNECT_DELAY;
-        let mut lost = ConsecutiveFailures::default();
+    /// Runs an upstream watch. After a failure, resumes it at another member from the next unsent
+    /// revision.
+    async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, id: u64) {
+        let mut delay = MIN_RECONNECT_DELAY;
+        let mut failures = ConsecutiveFailures::default();
         loop {
-            let position = lock_ignoring_poison(&self.all).get(&wish).and_then(|same| {
-                let own = same.iter().find(|feed| feed.number == number)?;
-                Some((own.next, own.is_live, Arc::clone(&own.asked)))
-            });
+            let position = lock_ignoring_poison(&self.all)
+                .get(&spec)
+                .and_then(|watches| {
+                    let watch = watches.iter().find(|candidate| candidate.number == id)?;
+                    Some((watch.next, watch.is_live, Arc::clone(&watch.asked)))
+                });
             let Some(position) = position else {
                 return;
             };
+
             let status = match self
-                .watch_one_member(&wish, number, position, &mut lost)
+                .watch_one_member(&spec, id, position, &mut failures)
                 .await
             {
                 WatchEndReason::Unwanted => return,
-                WatchEndReason::Refused(answer) => {
+                WatchEndReason::Refused(response) => {
                     self.broadcast_and_coalesce(
-                        &wish,
-                        number,
-                        &UpstreamWatchUpdate::Refused(Arc::new(answer)),
+                        &spec,
+                        id,
+                        &UpstreamWatchUpdate::Refused(Arc::new(response)),
                         None,
                     );
                     return;
                 }
                 WatchEndReason::Lost(status) => status,
             };
+
             tracing::debug!("a watch is lost: {status}");
-            if lost.times == 0 {
-                pause = MIN_RECONNECT_DELAY;
+            if failures.times == 0 {
+                delay = MIN_RECONNECT_DELAY;
             }
-            lost.times += 1;
-            let since = lost.since.get_or_insert_with(Instant::now);
-            let is_long = since.elapsed() > NO_LEADER_TIMEOUT;
-            if is_long
-                && !self.broadcast_and_coalesce(&wish, number, &UpstreamWatchUpdate::Lost, None)
+            failures.times += 1;
+            let since = failures.since.get_or_insert_with(Instant::now);
+            let timed_out = since.elapsed() > NO_LEADER_TIMEOUT;
+
+            if timed_out
+                && !self.broadcast_and_coalesce(&spec, id, &UpstreamWatchUpdate::Lost, None)
             {
                 return;
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_RECONNECT_DELAY);
+
+            sleep(delay).await;
+            delay = (delay * 2).min(MAX_RECONNECT_DELAY);
         }
     }
 
-    /// Watches at one member until that ends.
+    /// Runs an upstream watch at one member, until it fails, is cancelled, or is no longer needed.
     async fn watch_one_member(
         &self,
-        wish: &UpstreamWatchSpec,
-        number: u64,
-        (next, is_live, asked): (Revision, bool, Arc<Notify>),
-        lost: &mut ConsecutiveFailures,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        (next_revision, is_live, progress_requested): (Revision, bool, Arc<Notify>),
+        failures: &mut ConsecutiveFailures,
     ) -> WatchEndReason {
         let Some(member) = self
             .way
@@ -276,51 +292,59 @@ impl SharedUpstreamWatches {
         else {
             return WatchEndReason::Lost(Status::unavailable("no member of the store is known"));
         };
-        let failed = |status| {
+        let member_failed = |status| {
             self.way.members.mark_unreachable(&member);
             WatchEndReason::Lost(status)
         };
-        // What begins with the next revision gets no progress until there is one.
-        let mut start = if is_live { 0 } else { next };
-        let (requests, mut answers, mut answer) = loop {
-            match timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(&member, wish, start)).await {
-                Ok(Ok((.., first))) if start == 0 && response_revision(&first) >= next => {
-                    start = next;
+
+        // A watch that starts at a future revision gets no progress notifications. So start a live
+        // watch at 0 ("now"), and reopen it at `next_revision` if that would skip events.
+        let mut start = if is_live { 0 } else { next_revision };
+        let (requests, mut responses, mut response) = loop {
+            match timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(&member, spec, start)).await {
+                Ok(Ok((.., first_response)))
+                    if start == 0 && response_revision(&first_response) >= next_revision =>
+                {
+                    start = next_revision;
                 }
-                Ok(Ok(opened)) => break opened,
-                Ok(Err(status)) => return failed(status),
-                Err(_) => return failed(Status::unavailable("the member does not answer")),
+                Ok(Ok(stream)) => break stream,
+                Ok(Err(status)) => return member_failed(status),
+                Err(_) => return member_failed(Status::unavailable("the member does not answer")),
             }
         };
-        if answer.canceled
-            && is_canceled_for_auth_token(&answer)
-            && lost.times < self.way.members.count()
+
+        if response.canceled
+            && is_canceled_for_auth_token(&response)
+            && failures.times < self.way.members.count()
         {
-            // It may not have heard yet of a token that another one gave.
-            return WatchEndReason::Lost(Status::unavailable(answer.cancel_reason));
+            // This member may not have replicated a token yet that another member issued, so try
+            // the other members.
+            return WatchEndReason::Lost(Status::unavailable(response.cancel_reason));
         }
-        if lost.times > 0 {
-            // A question may have been lost with the member.
-            asked.notify_one();
+
+        if failures.times > 0 {
+            // Repeat any progress request, which may have been lost with the previous member.
+            progress_requested.notify_one();
         }
-        *lost = ConsecutiveFailures::default();
+        *failures = ConsecutiveFailures::default();
+
         loop {
-            if answer.canceled {
-                return WatchEndReason::Refused(answer);
+            if response.canceled {
+                return WatchEndReason::Refused(response);
             }
-            if !answer.created && !self.broadcast_response(wish, number, answer) {
+            if !response.created && !self.broadcast_response(spec, id, response) {
                 return WatchEndReason::Unwanted;
             }
-            answer = loop {
+            response = loop {
                 tokio::select! {
-                    answer = answers.message() => match answer {
-                        Ok(Some(answer)) => break answer,
-                        Ok(None) => return failed(Status::unavailable("the member ended the watch")),
-                        Err(status) => return failed(status),
+                    response = responses.message() => match response {
+                        Ok(Some(response)) => break response,
+                        Ok(None) => return member_failed(Status::unavailable("the member ended the watch")),
+                        Err(status) => return member_failed(status),
                     },
-                    () = asked.notified() => {
-                        let question = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                        let _ = requests.send(wrap_oneof_in_watch_request(question)).await;
+                    () = progress_requested.notified() => {
+                        let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+                        let _ = requests.send(wrap_oneof_in_watch_request(request)).await;
                     }
                 }
             };
@@ -329,78 +353,92 @@ impl SharedUpstreamWatches {
 
     fn broadcast_response(
         &self,
-        wish: &UpstreamWatchSpec,
-        number: u64,
-        answer: pb::WatchResponse,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        response: pb::WatchResponse,
     ) -> bool {
-        let header = answer.header.unwrap_or_default();
-        let told = answer.events.iter().filter_map(|event| event.kv.as_ref());
-        let told = told.map(|kv| kv.mod_revision).max();
-        let (next, item) = match told {
-            Some(told) => (
-                Some((told + 1, told == header.revision)),
-                UpstreamWatchUpdate::Events(Arc::new(answer)),
+        let header = response.header.unwrap_or_default();
+        let last_revision = response
+            .events
+            .iter()
+            .filter_map(|event| event.kv.as_ref())
+            .map(|kv| kv.mod_revision)
+            .max();
+        let (position, update) = match last_revision {
+            Some(revision) => (
+                Some((revision + 1, revision == header.revision)),
+                UpstreamWatchUpdate::Events(Arc::new(response)),
             ),
-            // Some releases of etcd answer this question before they have told all events.
-            None if answer.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
+            // Do not advance on a requested progress notification: some etcd releases send it
+            // before all events.
+            None if response.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
             None => (
                 Some((header.revision + 1, true)),
                 UpstreamWatchUpdate::Progress(header, false),
             ),
         };
-        self.broadcast_and_coalesce(wish, number, &item, next)
+        self.broadcast_and_coalesce(spec, id, &update, position)
     }
 
-    /// Tells all who follow a feed, and notes how far it is: the next revision, and whether the past is
-    /// over. One that is as far as another one becomes part of it. Returns whether it goes on.
+    /// Sends `update` to a watch's subscribers, and records its next revision and whether it is
+    /// live. Merges the watch into another watch that has reached the same revision. Returns
+    /// whether the watch should continue.
     fn broadcast_and_coalesce(
         &self,
-        wish: &UpstreamWatchSpec,
-        number: u64,
-        item: &UpstreamWatchUpdate,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        update: &UpstreamWatchUpdate,
         next: Option<(Revision, bool)>,
     ) -> bool {
-        let mut all = lock_ignoring_poison(&self.all);
-        let Some(same) = all.get_mut(wish) else {
+        let mut watches_by_spec = lock_ignoring_poison(&self.all);
+        let Some(watches) = watches_by_spec.get_mut(spec) else {
             return false;
         };
-        let Some(own) = same.iter().position(|feed| feed.number == number) else {
+        let Some(index) = watches.iter().position(|watch| watch.number == id) else {
             return false;
         };
-        let mut feed = same.swap_remove(own);
-        // Who is behind, finds the end of its items, and joins again.
-        feed.followers
-            .retain(|(_, items)| items.try_send(item.clone()).is_ok());
-        let is_over = matches!(item, UpstreamWatchUpdate::Refused(_)) || feed.followers.is_empty();
+
+        let mut watch = watches.swap_remove(index);
+        // Drop a subscriber whose queue is full. It sees its channel close, and subscribes again.
+        watch
+            .followers
+            .retain(|(_, sender)| sender.try_send(update.clone()).is_ok());
+
+        let is_over =
+            matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.followers.is_empty();
         if let Some((next, is_live)) = next {
-            feed.next = feed.next.max(next);
-            feed.is_live |= is_live;
-            if let Some(twin) = same.iter_mut().find(|other| other.next == feed.next) {
-                twin.is_live |= feed.is_live;
-                twin.followers.append(&mut feed.followers);
-                twin.asked.notify_one();
+            watch.next = watch.next.max(next);
+            watch.is_live |= is_live;
+            if let Some(same_revision_watch) =
+                watches.iter_mut().find(|other| other.next == watch.next)
+            {
+                same_revision_watch.is_live |= watch.is_live;
+                same_revision_watch.followers.append(&mut watch.followers);
+                same_revision_watch.asked.notify_one();
                 return false;
             }
         }
+
         if !is_over {
-            same.push(feed);
-        } else if same.is_empty() {
-            all.remove(wish);
+            watches.push(watch);
+        } else if watches.is_empty() {
+            watches_by_spec.remove(spec);
         }
         !is_over
     }
 }
 
-fn response_revision(answer: &pb::WatchResponse) -> Revision {
-    answer.header.as_ref().map_or(0, |header| header.revision)
+fn response_revision(response: &pb::WatchResponse) -> Revision {
+    response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// Whether a watch was refused for its token: its client gets another one.
-pub fn is_canceled_for_auth_token(refused: &pb::WatchResponse) -> bool {
-    let words = ["invalid auth token", "revision of auth store is old"];
-    words
+/// Returns whether a watch was cancelled because of its token, in which case the client should
+/// authenticate again.
+pub fn is_canceled_for_auth_token(response: &pb::WatchResponse) -> bool {
+    let reasons = ["invalid auth token", "revision of auth store is old"];
+    reasons
         .iter()
-        .any(|word| refused.cancel_reason.contains(word))
+        .any(|reason| response.cancel_reason.contains(reason))
 }
 
 fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
@@ -409,36 +447,41 @@ fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// A watch at a member: the way for more requests, which it ends with, the answers, and the first one.
+/// An open watch stream: the request sender (dropping it ends the stream), the responses, and the
+/// first response.
 type OpenWatchStream = (
     mpsc::Sender<pb::WatchRequest>,
     Streaming<pb::WatchResponse>,
     pb::WatchResponse,
 );
 
-/// Begins a watch at a member, which ends if that has no leader.
+/// Opens a watch at a member, with `hasleader` set, so that the watch ends if the member loses its
+/// leader.
 async fn open_watch_stream(
     member: &UpstreamMember,
-    wish: &UpstreamWatchSpec,
+    spec: &UpstreamWatchSpec,
     start: Revision,
 ) -> Result<OpenWatchStream, Status> {
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
-        key: wish.key.clone(),
-        range_end: wish.range_end.clone(),
+        key: spec.key.clone(),
+        range_end: spec.range_end.clone(),
         start_revision: start,
         progress_notify: true,
-        filters: wish.filters.clone(),
-        prev_kv: wish.prev_kv,
+        filters: spec.filters.clone(),
+        prev_kv: spec.prev_kv,
         ..pb::WatchCreateRequest::default()
     });
+
     let (sender, requests) = new_channel_with_first_request(wrap_oneof_in_watch_request(create));
-    let mut request = wish.who.build_request(requests);
-    let yes = AsciiMetadataValue::from_static("true");
-    request.metadata_mut().insert("hasleader", yes);
+    let mut request = spec.who.build_request(requests);
+    let true_value = AsciiMetadataValue::from_static("true");
+    request.metadata_mut().insert("hasleader", true_value);
+
     let mut client =
         WatchClient::new(member.watch_transport()).max_decoding_message_size(usize::MAX);
-    let mut answers = client.watch(request).await?.into_inner();
-    let first = answers.message().await?;
-    let first = first.ok_or_else(|| Status::unavailable("the member refused the watch"))?;
-    Ok((sender, answers, first))
+    let mut responses = client.watch(request).await?.into_inner();
+    let first_response = responses.message().await?;
+    let first_response =
+        first_response.ok_or_else(|| Status::unavailable("the member refused the watch"))?;
+    Ok((sender, responses, first_response))
 }

@@ -1,4 +1,4 @@
-//! The service `Watch` of a proxy.
+//! The proxy's `Watch` service, which serves clients' watches from shared upstream watches.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
@@ -26,33 +26,36 @@ use pb::kv_client::KvClient;
 use pb::watch_request::RequestUnion;
 use pb::watch_server::Watch;
 
-/// How many answers of all its watches wait for a client to read them.
+/// The maximum number of responses queued for one client stream.
 const MAX_QUEUED_RESPONSES: usize = 16;
 
-/// The pause before the members are asked again for the newest revision.
+/// The delay before retrying to read the current revision.
 const REVISION_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The id of no watch (etcd: `clientv3.InvalidWatchID`).
+/// The watch id in responses that belong to no single watch (etcd: `clientv3.InvalidWatchID`).
 const INVALID_WATCH_ID: i64 = -1;
 
 type WatchResult = Result<pb::WatchResponse, Status>;
 
-/// Pieces of one answer go together: a client takes nothing else between them.
+/// Sends all fragments of a response as one item, because clients accept nothing between fragments.
 type ResponseSender = mpsc::Sender<Vec<WatchResult>>;
 
-/// The most watches of a client's stream.
+/// The maximum number of watches on one client stream.
 const MAX_WATCHES_PER_STREAM: usize = 1 << 16;
 
 pub struct ProxyWatchService {
     feeds: Arc<SharedUpstreamWatches>,
-    /// The most bytes of an answer to a client that takes it in pieces.
+    /// The maximum size in bytes of a response fragment, for clients that accept fragments.
     most: usize,
 }
 
 impl ProxyWatchService {
-    pub fn new(feeds: &Arc<SharedUpstreamWatches>, most: usize) -> Self {
-        let feeds = Arc::clone(feeds);
-        Self { feeds, most }
+    pub fn new(upstream_watches: &Arc<SharedUpstreamWatches>, max_fragment_bytes: usize) -> Self {
+        let upstream_watches = Arc::clone(upstream_watches);
+        Self {
+            feeds: upstream_watches,
+            most: max_fragment_bytes,
+        }
     }
 }
 
@@ -64,22 +67,24 @@ impl Watch for ProxyWatchService {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (out, answers) = mpsc::channel(MAX_QUEUED_RESPONSES);
-        let head = request.metadata();
+        let (sender, responses) = mpsc::channel(MAX_QUEUED_RESPONSES);
+        let metadata = request.metadata();
         let client = ClientWatchStream {
             feeds: Arc::clone(&self.feeds),
             most: self.most,
-            who: AuthHeaders::from_metadata(head),
-            needs_leader: head.get("hasleader").is_some_and(|value| value == "true"),
-            out,
+            who: AuthHeaders::from_metadata(metadata),
+            needs_leader: metadata
+                .get("hasleader")
+                .is_some_and(|value| value == "true"),
+            out: sender,
             watches: HashMap::new(),
             next_id: 0,
             tasks: JoinSet::new(),
             round: Arc::default(),
         };
         tokio::spawn(client.serve_requests(request.into_inner()));
-        let answers = ReceiverStream::new(answers).flat_map(stream::iter);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = ReceiverStream::new(responses).flat_map(stream::iter);
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -90,23 +95,25 @@ struct ClientWatchStream {
     who: AuthHeaders,
     needs_leader: bool,
     out: ResponseSender,
-    /// How to end each, and how to ask it for its progress.
+    /// By watch id: the handle that aborts the watch's task, and the signal that requests its
+    /// progress.
     watches: HashMap<i64, (AbortHandle, Arc<Notify>)>,
     next_id: i64,
     tasks: JoinSet<i64>,
     round: Arc<Mutex<PendingProgressRequest>>,
 }
 
-/// A question of the client how far all its watches are.
+/// A client's request for the progress of all watches on its stream.
 #[derive(Default)]
 struct PendingProgressRequest {
-    /// Those that have not answered yet.
+    /// The ids of the watches that have not reported their progress yet.
     left: BTreeSet<i64>,
     least: Option<pb::ResponseHeader>,
 }
 
 impl PendingProgressRequest {
-    /// Notes the answer of one, or its end; gives what is to be told once it was the last.
+    /// Records that a watch reported its progress, or ended (`None`). After the last watch, returns
+    /// the response with the lowest revision.
     fn record_watch_progress(
         &mut self,
         id: i64,
@@ -115,8 +122,8 @@ impl PendingProgressRequest {
         if !self.left.remove(&id) {
             return None;
         }
-        let both = self.least.take().into_iter().chain(header);
-        self.least = both.min_by_key(|header| header.revision);
+        let headers = self.least.take().into_iter().chain(header);
+        self.least = headers.min_by_key(|header| header.revision);
         let header = self.least.take_if(|_| self.left.is_empty())?;
         Some(pb::WatchResponse {
             header: Some(header),
@@ -127,36 +134,37 @@ impl PendingProgressRequest {
 }
 
 impl ClientWatchStream {
-    /// Works until the client is gone. After the last request, its watches go on.
+    /// Handles the client's requests until it disconnects. Its watches keep running after it closes
+    /// the request stream.
     async fn serve_requests(mut self, mut requests: Streaming<pb::WatchRequest>) {
-        let mut asks = true;
+        let mut requests_open = true;
         loop {
-            let out = self.out.clone();
-            let going_on = tokio::select! {
-                () = out.closed() => return,
-                request = requests.message(), if asks => match request {
+            let sender = self.out.clone();
+            let result = tokio::select! {
+                () = sender.closed() => return,
+                request = requests.message(), if requests_open => match request {
                     Ok(Some(request)) => tokio::select! {
-                        () = out.closed() => return,
-                        done = self.handle_request(request) => done,
+                        () = sender.closed() => return,
+                        result = self.handle_request(request) => result,
                     },
                     Ok(None) => {
-                        asks = false;
+                        requests_open = false;
                         Ok(())
                     }
                     Err(status) => Err(status),
                 },
                 Some(ended) = self.tasks.join_next_with_id() => {
-                    // A cancelled one may have a successor of the same id.
+                    // Compare task ids: a cancelled watch's id may have been reused by a new watch.
                     if let Ok((task, id)) = ended
-                        && self.watches.get(&id).is_some_and(|(own, _)| own.id() == task)
+                        && self.watches.get(&id).is_some_and(|(handle, _)| handle.id() == task)
                     {
                         self.remove_watch(id).await;
                     }
                     Ok(())
                 }
             };
-            if let Err(status) = going_on {
-                let _ = out.send(vec![Err(status)]).await;
+            if let Err(status) = result {
+                let _ = sender.send(vec![Err(status)]).await;
                 return;
             }
         }
@@ -183,8 +191,9 @@ impl ClientWatchStream {
                     left: self.watches.keys().copied().collect(),
                     least: None,
                 };
-                let all = self.watches.values();
-                all.for_each(|(_, asked)| asked.notify_one());
+                for (_, progress_requested) in self.watches.values() {
+                    progress_requested.notify_one();
+                }
             }
             None => {}
         }
@@ -193,13 +202,14 @@ impl ClientWatchStream {
 
     async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
-        let told = lock_ignoring_poison(&self.round).record_watch_progress(id, None);
-        if let Some(told) = told {
-            self.send_response(told).await;
+        let response = lock_ignoring_poison(&self.round).record_watch_progress(id, None);
+        if let Some(response) = response {
+            self.send_response(response).await;
         }
     }
 
-    /// Go's client takes it for granted that there is a header.
+    /// Sends a response, and adds an empty header if it has none, because etcd's Go client assumes
+    /// a header.
     async fn send_response(&self, mut response: pb::WatchResponse) {
         response.header.get_or_insert_default();
         let _ = self.out.send(vec![Ok(response)]).await;
@@ -222,26 +232,29 @@ impl ClientWatchStream {
                 .await;
             return Ok(());
         }
+
         let mut filters = create.filters.clone();
         filters.sort_unstable();
-        let wish = UpstreamWatchSpec {
+        let spec = UpstreamWatchSpec {
             key: create.key.clone(),
             range_end: create.range_end.clone(),
             filters,
             prev_kv: create.prev_kv,
             who: self.who.clone(),
         };
-        let now = match self.fetch_current_revision(&wish).await? {
-            Ok(now) => now,
-            Err(refused) => {
-                // Go's text of a status, as etcd sends it here.
-                let code = refused.code();
-                let text = refused.message();
+
+        let header = match self.fetch_current_revision(&spec).await? {
+            Ok(header) => header,
+            Err(status) => {
+                // etcd sends the status in Go's text format here.
+                let code = status.code();
+                let text = status.message();
                 self.send_create_rejection(format!("rpc error: code = {code:?} desc = {text}"))
                     .await;
                 return Ok(());
             }
         };
+
         if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -250,14 +263,15 @@ impl ClientWatchStream {
             self.send_create_rejection(reason.to_owned()).await;
             return Ok(());
         };
+
         self.send_response(pb::WatchResponse {
-            header: Some(now),
+            header: Some(header),
             watch_id: id,
             created: true,
             ..pb::WatchResponse::default()
         })
         .await;
-        self.spawn_watcher(id, &create, wish, now.revision);
+        self.spawn_watcher(id, &create, spec, header.revision);
         Ok(())
     }
 
@@ -265,41 +279,43 @@ impl ClientWatchStream {
         &mut self,
         id: i64,
         create: &pb::WatchCreateRequest,
-        wish: UpstreamWatchSpec,
-        now: Revision,
+        spec: UpstreamWatchSpec,
+        current_revision: Revision,
     ) {
-        let asked = Arc::new(Notify::new());
-        let next = match create.start_revision {
-            0 => now + 1,
+        let progress_requested = Arc::new(Notify::new());
+        let next_revision = match create.start_revision {
+            0 => current_revision + 1,
             start => start,
         };
         let watcher = ClientWatcher {
             feeds: Arc::clone(&self.feeds),
-            wish: Arc::new(wish),
+            wish: Arc::new(spec),
             id,
-            next,
+            next: next_revision,
             tells_progress: create.progress_notify,
             pieces: create.fragment.then_some(self.most),
             needs_leader: self.needs_leader,
-            is_live: next > now,
+            is_live: next_revision > current_revision,
             out: self.out.clone(),
-            asked: Arc::clone(&asked),
+            asked: Arc::clone(&progress_requested),
             round: Arc::clone(&self.round),
         };
+
         let task = self.tasks.spawn(watcher.forward_updates());
-        let mut round = lock_ignoring_poison(&self.round);
-        if !round.left.is_empty() {
-            round.left.insert(id);
-            asked.notify_one();
+        let mut pending_progress = lock_ignoring_poison(&self.round);
+        if !pending_progress.left.is_empty() {
+            pending_progress.left.insert(id);
+            progress_requested.notify_one();
         }
-        drop(round);
-        self.watches.insert(id, (task, asked));
+        drop(pending_progress);
+        self.watches.insert(id, (task, progress_requested));
     }
 
-    fn allocate_watch_id(&mut self, wanted: i64) -> Option<i64> {
-        if wanted != 0 {
-            return (!self.watches.contains_key(&wanted)).then_some(wanted);
+    fn allocate_watch_id(&mut self, requested_id: i64) -> Option<i64> {
+        if requested_id != 0 {
+            return (!self.watches.contains_key(&requested_id)).then_some(requested_id);
         }
+
         while self.watches.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -307,43 +323,43 @@ impl ClientWatchStream {
         Some(self.next_id - 1)
     }
 
-    /// The newest revision, for somebody who may read what is to be watched; or the members' refusal.
+    /// Returns a header with the current revision, by reading the watched range as the client. The
+    /// inner error is the member's rejection, such as a denied permission.
     ///
     /// # Errors
-    /// There is no leader, and the client wants to know.
+    ///
+    /// There is no leader, and the client requires one.
     async fn fetch_current_revision(
         &self,
-        wish: &UpstreamWatchSpec,
+        spec: &UpstreamWatchSpec,
     ) -> Result<Result<pb::ResponseHeader, Status>, Status> {
-        let first = |key: &[u8]| {
+        let first_key = |key: &[u8]| {
             if key.is_empty() {
                 vec![0]
             } else {
                 key.to_vec()
             }
         };
-        let question = pb::RangeRequest {
-            key: first(&wish.key),
-            // Where all may read, one key tells as much as all of them.
+        let request = pb::RangeRequest {
+            key: first_key(&spec.key),
+            // Without a token, access is all or nothing, so reading one key is enough.
             range_end: if self.who.is_anonymous() {
                 Vec::new()
             } else {
-                wish.range_end.clone()
+                spec.range_end.clone()
             },
             limit: 1,
             keys_only: true,
             ..pb::RangeRequest::default()
         };
-        let mut members = KvClient::new(self.feeds.forwarder());
-        let begin = Instant::now();
+
+        let mut client = KvClient::new(self.feeds.forwarder());
+        let start = Instant::now();
         loop {
-            match members
-                .range(self.who.build_request(question.clone()))
-                .await
-            {
-                Ok(answer) => return Ok(Ok(answer.into_inner().header.unwrap_or_default())),
+            match client.range(self.who.build_request(request.clone())).await {
+                Ok(response) => return Ok(Ok(response.into_inner().header.unwrap_or_default())),
                 Err(status) if !is_member_unavailable(&status) => return Ok(Err(status)),
-                Err(status) if self.needs_leader && begin.elapsed() > NO_LEADER_TIMEOUT => {
+                Err(status) if self.needs_leader && start.elapsed() > NO_LEADER_TIMEOUT => {
                     tracing::debug!("no leader: {status}");
                     return Err(EtcdError::NoLeader.into());
                 }
@@ -358,12 +374,12 @@ struct ClientWatcher {
     feeds: Arc<SharedUpstreamWatches>,
     wish: Arc<UpstreamWatchSpec>,
     id: i64,
-    /// The first revision whose events the client has not got.
+    /// The first revision whose events have not been sent to the client.
     next: Revision,
     tells_progress: bool,
     pieces: Option<usize>,
     needs_leader: bool,
-    /// Whether the client was told of all that had happened.
+    /// Whether the client has received all events up to the current revision.
     is_live: bool,
     out: ResponseSender,
     asked: Arc<Notify>,
@@ -371,37 +387,40 @@ struct ClientWatcher {
 }
 
 impl ClientWatcher {
-    /// Tells the client what happens until the watch is over; returns its id.
+    /// Forwards updates to the client until the watch ends, and returns the watch's id.
     async fn forward_updates(mut self) -> i64 {
-        let mut place = self.subscribe_upstream(false);
-        let mut is_asked = false;
+        let mut subscription = self.subscribe_upstream(false);
+        let mut progress_pending = false;
         loop {
-            let item = tokio::select! {
-                item = place.next_update() => item,
+            let update = tokio::select! {
+                update = subscription.next_update() => update,
                 () = self.asked.notified() => {
-                    is_asked = true;
-                    place.request_progress();
+                    progress_pending = true;
+                    subscription.request_progress();
                     continue;
                 }
             };
-            let Some(item) = item else {
-                place = self.subscribe_upstream(is_asked);
+
+            let Some(update) = update else {
+                subscription = self.subscribe_upstream(progress_pending);
                 continue;
             };
-            is_asked &= !matches!(item, UpstreamWatchUpdate::Progress(_, true));
-            let is_over = match &item {
-                // Another client of the same feed was behind; this one's past is there.
-                UpstreamWatchUpdate::Refused(refused)
-                    if (1..self.next).contains(&refused.compact_revision) =>
+            progress_pending &= !matches!(update, UpstreamWatchUpdate::Progress(_, true));
+            let is_over = match &update {
+                // The shared watch started at a compacted revision for another client. This
+                // client's revision still exists, so subscribe again.
+                UpstreamWatchUpdate::Refused(response)
+                    if (1..self.next).contains(&response.compact_revision) =>
                 {
-                    place = self.subscribe_upstream(is_asked);
+                    subscription = self.subscribe_upstream(progress_pending);
                     continue;
                 }
                 UpstreamWatchUpdate::Refused(_) => true,
                 _ => false,
             };
-            let answers = self.advance_and_build_responses(item);
-            if !answers.is_empty() && self.out.send(answers).await.is_err() {
+
+            let responses = self.advance_and_build_responses(update);
+            if !responses.is_empty() && self.out.send(responses).await.is_err() {
                 return self.id;
             }
             if is_over {
@@ -410,79 +429,89 @@ impl ClientWatcher {
         }
     }
 
-    fn subscribe_upstream(&self, is_asked: bool) -> WatchSubscription {
-        let place = self.feeds.subscribe(&self.wish, self.next, self.is_live);
-        if is_asked {
-            place.request_progress();
+    fn subscribe_upstream(&self, progress_pending: bool) -> WatchSubscription {
+        let subscription = self.feeds.subscribe(&self.wish, self.next, self.is_live);
+        if progress_pending {
+            subscription.request_progress();
         }
-        place
+        subscription
     }
 
-    /// What the client is told of an item, if anything.
-    fn advance_and_build_responses(&mut self, item: UpstreamWatchUpdate) -> Vec<WatchResult> {
-        let plain = pb::WatchResponse {
+    /// Advances this watch past `update`, and returns the responses for the client, if any.
+    fn advance_and_build_responses(&mut self, update: UpstreamWatchUpdate) -> Vec<WatchResult> {
+        let base_response = pb::WatchResponse {
             watch_id: self.id,
             ..pb::WatchResponse::default()
         };
-        let answer = match item {
-            UpstreamWatchUpdate::Events(all) => {
-                return self.take_unsent_events(&all).into_iter().map(Ok).collect();
+
+        let response = match update {
+            UpstreamWatchUpdate::Events(upstream) => {
+                return self
+                    .take_unsent_events(&upstream)
+                    .into_iter()
+                    .map(Ok)
+                    .collect();
             }
             UpstreamWatchUpdate::Progress(header, true) => {
                 lock_ignoring_poison(&self.round).record_watch_progress(self.id, Some(header))
             }
             UpstreamWatchUpdate::Progress(header, false) => {
-                // One that is to begin in the future has no progress.
+                // A watch that starts at a future revision gets no progress notifications yet.
                 let is_due = self.tells_progress && header.revision + 1 >= self.next;
                 self.next = self.next.max(header.revision + 1);
                 is_due.then_some(pb::WatchResponse {
                     header: Some(header),
-                    ..plain
+                    ..base_response
                 })
             }
-            // It begins anew then, with the next token.
-            UpstreamWatchUpdate::Refused(refused) if is_canceled_for_auth_token(&refused) => {
-                return vec![Err(Status::unavailable(refused.cancel_reason.clone()))];
+            // `Unavailable` makes the client open the watch again, with a new token.
+            UpstreamWatchUpdate::Refused(cancellation)
+                if is_canceled_for_auth_token(&cancellation) =>
+            {
+                return vec![Err(Status::unavailable(cancellation.cancel_reason.clone()))];
             }
-            UpstreamWatchUpdate::Refused(refused) => Some(pb::WatchResponse {
+            UpstreamWatchUpdate::Refused(cancellation) => Some(pb::WatchResponse {
                 watch_id: self.id,
                 created: false,
-                ..pb::WatchResponse::clone(&refused)
+                ..pb::WatchResponse::clone(&cancellation)
             }),
             UpstreamWatchUpdate::Lost if self.needs_leader => {
                 return vec![Err(EtcdError::NoLeader.into())];
             }
             UpstreamWatchUpdate::Lost => None,
         };
-        answer.into_iter().map(Ok).collect()
+        response.into_iter().map(Ok).collect()
     }
 
-    fn take_unsent_events(&mut self, all: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
-        let revision = |event: &netpipe_store::proto::mvccpb::Event| {
+    fn take_unsent_events(&mut self, upstream: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
+        let revision_of = |event: &netpipe_store::proto::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
         };
-        let events = all.events.iter();
-        let events: Vec<_> = events
-            .filter(|one| revision(one) >= self.next)
+        let events: Vec<_> = upstream
+            .events
+            .iter()
+            .filter(|event| revision_of(event) >= self.next)
             .cloned()
             .collect();
-        let Some(last) = events.iter().map(revision).max() else {
+        let Some(last_revision) = events.iter().map(revision_of).max() else {
             return Vec::new();
         };
-        self.next = last + 1;
-        self.is_live = all
+
+        self.next = last_revision + 1;
+        self.is_live = upstream
             .header
             .as_ref()
-            .is_some_and(|header| header.revision == last);
-        let answer = pb::WatchResponse {
-            header: all.header,
+            .is_some_and(|header| header.revision == last_revision);
+
+        let response = pb::WatchResponse {
+            header: upstream.header,
             watch_id: self.id,
             events,
             ..pb::WatchResponse::default()
         };
         match self.pieces {
-            Some(most) => split_into_fragments(answer, most).into(),
-            None => vec![answer],
+            Some(max_fragment_bytes) => split_into_fragments(response, max_fragment_bytes).into(),
+            None => vec![response],
         }
     }
 }

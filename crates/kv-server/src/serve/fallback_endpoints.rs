@@ -1,4 +1,5 @@
-//! What a member tells its host: how to reach the other members while its own is stopped.
+//! Saves the other members' client URLs, so that netpipe on this host can use them while the local
+//! member is stopped.
 
 use std::path::PathBuf;
 
@@ -7,15 +8,16 @@ use crate::{RaftMember, RaftNode};
 use netpipe_store::client_config::ClientTlsFiles;
 use netpipe_store::local_member;
 
-/// Keeps the note beside the host's socket equal to the cluster's members.
+/// Rewrites the endpoints file next to `socket` whenever the membership changes.
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
-    let note = || {
+    let save_endpoints = || {
         let mut members = node.members();
         if members.is_empty() {
             return;
         }
+
         members.retain(|(id, _)| *id != node.id());
         let urls = members
             .iter()
@@ -28,14 +30,16 @@ pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf)
             );
         }
     };
-    node.on_each_membership_change(note).await;
+
+    node.on_each_membership_change(save_endpoints).await;
 }
 
-/// The member's own certificate, as a client's. That for peers is certain to be allowed as one, but
-/// counts only if both sides trust the same CA.
+/// Chooses the certificate that netpipe on this host presents to other members. The peer
+/// certificate is preferred, because it certainly allows client authentication, but works only if
+/// clients and peers share a CA.
 fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -> ClientTlsFiles {
-    let is_same = client.ca == peer.ca && peer.cert.is_some();
-    let files = if is_same { peer } else { client };
+    let use_peer_cert = client.ca == peer.ca && peer.cert.is_some();
+    let files = if use_peer_cert { peer } else { client };
     match &client.ca {
         None => ClientTlsFiles::default(),
         Some(ca) => ClientTlsFiles {
@@ -47,18 +51,28 @@ fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -
     }
 }
 
-/// The URLs of another member that lead to it from here, and are as protected as this member's.
+/// Returns a member's client URLs that are reachable from this host, and that use TLS exactly if
+/// `tls` is configured.
 fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String> {
-    let parsed = |url: &String| url.parse::<MemberUrl>().ok();
-    let mut peers = member.peer_urls.iter().filter_map(parsed);
-    let is_here = peers.all(|url| url.is_loopback());
-    let urls = member.client_urls.iter().filter_map(parsed);
-    let is_any = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());
-    urls.filter(|url| {
-        url.tls == tls.is_configured() && !is_any(url) && (is_here || !url.is_loopback())
-    })
-    .map(|url| url.to_string())
-    .collect()
+    let parse_url = |url: &String| url.parse::<MemberUrl>().ok();
+    let is_wildcard = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());
+    let is_on_this_host = member
+        .peer_urls
+        .iter()
+        .filter_map(parse_url)
+        .all(|url| url.is_loopback());
+
+    member
+        .client_urls
+        .iter()
+        .filter_map(parse_url)
+        .filter(|url| {
+            url.tls == tls.is_configured()
+                && !is_wildcard(url)
+                && (is_on_this_host || !url.is_loopback())
+        })
+        .map(|url| url.to_string())
+        .collect()
 }
 
 #[cfg(test)]
@@ -82,6 +96,7 @@ mod tests {
             ca: Some("ca".into()),
             ..ClientTlsFiles::default()
         };
+
         assert_eq!(dialable_client_urls(&member, &tls), ["https://b:1"]);
         assert_eq!(
             dialable_client_urls(&member, &ClientTlsFiles::default()),

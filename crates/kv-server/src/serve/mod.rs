@@ -1,4 +1,5 @@
-//! A server from its start to its end.
+//! Runs a member as a server: binds its listeners, starts it, and shuts it down. Start reading at
+//! `run_member`.
 
 mod fallback_endpoints;
 
@@ -28,93 +29,108 @@ use super::{RaftNode, fd_limit, sd_notify};
 use netpipe_base::{Error, Result, ResultExt as _, since_epoch};
 use netpipe_store::local_member::{custom_data_dir_member_socket_path, host_store_socket_path};
 
-/// How many connections there may be to the port for health and metrics.
+/// The maximum number of connections to the health and metrics listeners.
 pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
 
-/// How long systemd's boot waits for the member to find a majority.
+/// How long to wait for a quorum before reporting readiness to systemd anyway, so that booting is
+/// not delayed.
 const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The kernel lowers it to `net.core.somaxconn` (listen(2)).
+/// The TCP listen backlog. The kernel caps it at `net.core.somaxconn` (listen(2)).
 const LISTEN_BACKLOG: u32 = 4096;
 
-/// Runs a member until it is told to end.
+/// Runs a member until it receives a shutdown signal, is removed from the cluster, or fails.
 pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     let client_tls = load_or_create_tls(&config, TlsListenerKind::Client)?;
     let peer_tls = load_or_create_tls(&config, TlsListenerKind::Peer)?;
-    let [clients, monitors, peers] =
+    let [client_listeners, metrics_listeners, peer_listeners] =
         bind_all_listeners(&mut config, client_tls, peer_tls.clone()).await?;
     config.fill_in_bound_ports();
-    let mut told = install_shutdown_signals()?;
-    let starting = async {
-        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peers).await?;
-        let of_host = bind_unix_socket_and_sync_members_file(&node)?;
+    let mut shutdown = install_shutdown_signals()?;
+
+    let startup = async {
+        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), peer_listeners).await?;
+        let host_socket = bind_unix_socket_and_sync_members_file(&node)?;
+
         let mut ready = pin!(node.publish_and_wait_ready());
-        let soon = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
-        // etcd's units wait for the majority.
-        let is_announced = soon.is_err() && !config.as_etcd;
-        if is_announced {
+        let early_result = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await;
+        // When running as etcd, keep systemd waiting for the quorum, as etcd's units expect.
+        let notified_early = early_result.is_err() && !config.as_etcd;
+        if notified_early {
             sd_notify::send_ready();
         }
-        let ready = match soon {
+        let ready = match early_result {
             Ok(ready) => ready,
             Err(_) => ready.await,
         };
-        Ok::<_, Error>((node.clone(), of_host, ready, is_announced))
+        Ok::<_, Error>((node.clone(), host_socket, ready, notified_early))
     };
-    let (node, of_host, ready, is_announced) = tokio::select! {
-        started = starting => started?,
-        () = &mut told => return Ok(()),
+
+    let (node, host_socket, ready, notified_early) = tokio::select! {
+        started = startup => started?,
+        () = &mut shutdown => return Ok(()),
     };
-    if let Err(ending) = ready {
-        return print_removal_or_fail(&config, &ending);
+    if let Err(reason) = ready {
+        return print_removal_or_fail(&config, &reason);
     }
+
     let threads = ConnectionThreads::start()?;
-    let mut serving = spawn_client_servers(&node, clients, monitors, of_host, &threads);
+    let mut servers = spawn_client_servers(
+        &node,
+        client_listeners,
+        metrics_listeners,
+        host_socket,
+        &threads,
+    );
     print_ready_message(&config, &node);
-    if !is_announced {
+    if !notified_early {
         sd_notify::send_ready();
     }
-    let ended = tokio::select! {
-        Some(ended) = serving.join_next() => ShutdownCause::Listener(ended),
-        ending = node.wait_until_stopped() => ShutdownCause::Within(ending),
-        () = told => ShutdownCause::Told,
+
+    let cause = tokio::select! {
+        Some(result) = servers.join_next() => ShutdownCause::Listener(result),
+                reason = node.wait_until_stopped() => ShutdownCause::Within(reason),
+        () = shutdown => ShutdownCause::Told,
     };
+
     sd_notify::send_stopping();
     node.stop().await;
-    match ended {
+    match cause {
         ShutdownCause::Told => Ok(()),
-        ShutdownCause::Listener(Ok(ended)) => ended,
-        ShutdownCause::Listener(Err(cause)) => {
-            Err(Error::failed("cannot serve clients").with_cause(cause))
+        ShutdownCause::Listener(Ok(result)) => result,
+        ShutdownCause::Listener(Err(error)) => {
+            Err(Error::failed("cannot serve clients").with_cause(error))
         }
-        ShutdownCause::Within(ending) => print_removal_or_fail(&config, &ending),
+        ShutdownCause::Within(reason) => print_removal_or_fail(&config, &reason),
     }
 }
 
-/// Serves clients, who monitors the member, and the netpipe of this host, each at its listeners.
+/// Spawns a server for each listener: for clients, for health checks and metrics, and for netpipe
+/// on this host.
 fn spawn_client_servers(
     node: &RaftNode,
-    clients: Vec<ConnectionListener>,
-    monitors: Vec<ConnectionListener>,
-    of_host: Option<ConnectionListener>,
+    client_listeners: Vec<ConnectionListener>,
+    metrics_listeners: Vec<ConnectionListener>,
+    host_socket: Option<ConnectionListener>,
     threads: &ConnectionThreads,
 ) -> JoinSet<Result<()>> {
-    let mut serving = JoinSet::new();
+    let mut servers = JoinSet::new();
     let services = EtcdServices::new(node.clone());
-    for listener in clients {
-        serving.spawn(services.clone().serve_clients(listener, threads.runtimes()));
+    for listener in client_listeners {
+        servers.spawn(services.clone().serve_clients(listener, threads.runtimes()));
     }
-    for listener in monitors {
-        serving.spawn(services.clone().serve_metrics(listener));
+    for listener in metrics_listeners {
+        servers.spawn(services.clone().serve_metrics(listener));
     }
-    if let Some(listener) = of_host {
-        serving.spawn(services.serve_clients(listener, vec![Handle::current()]));
+    if let Some(listener) = host_socket {
+        servers.spawn(services.serve_clients(listener, vec![Handle::current()]));
     }
-    serving
+    servers
 }
 
-/// The socket for the netpipe of this host. A member with its data elsewhere has one only if the
-/// state directory is there, and no other such member was first.
+/// Binds the Unix socket for netpipe on this host, and keeps the list of fallback endpoints next to
+/// it updated. A member with a custom data directory gets a socket only if the state directory
+/// exists and no other such member has bound it.
 fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let (path, listener) = match (&node.config().local, &node.config().state_dir) {
         (Some(state_dir), _) => (
@@ -129,6 +145,7 @@ fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<Conn
         }
         (None, None) => return Ok(None),
     };
+
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
         node.clone(),
         path,
@@ -136,15 +153,15 @@ fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<Conn
     Ok(Some(listener))
 }
 
-/// The result of a member that ends by itself: a removed one has succeeded, so that it is not
-/// started again.
-fn print_removal_or_fail(config: &MemberConfig, ending: &NodeStopReason) -> Result<()> {
-    match ending {
+/// Returns the exit result of a member that stopped by itself. Removal counts as success, so that
+/// systemd does not restart the member.
+fn print_removal_or_fail(config: &MemberConfig, reason: &NodeStopReason) -> Result<()> {
+    match reason {
         NodeStopReason::Removed => {
-            print_plain_or_etcd_log_line(config, &ending.to_string());
+            print_plain_or_etcd_log_line(config, &reason.to_string());
             Ok(())
         }
-        NodeStopReason::Failed(_) => Err(Error::failed(format!("the member stopped: {ending}"))),
+        NodeStopReason::Failed(_) => Err(Error::failed(format!("the member stopped: {reason}"))),
     }
 }
 
@@ -154,42 +171,47 @@ enum ShutdownCause {
     Within(NodeStopReason),
 }
 
-/// The TLS of one side, if there is any. A certificate that the member makes for itself is where
-/// etcd has it.
+/// Loads the TLS configuration for client or peer listeners; `None` without TLS. A self-signed
+/// certificate is stored under `fixtures/`, as in etcd.
 fn load_or_create_tls(
     config: &MemberConfig,
-    side: TlsListenerKind,
+    kind: TlsListenerKind,
 ) -> Result<Option<Arc<ReloadingTls>>> {
-    let (flags, name, urls) = match side {
+    let (tls_config, name, urls) = match kind {
         TlsListenerKind::Client => (&config.client_tls, "client", &config.listen_client),
         TlsListenerKind::Peer => (&config.peer_tls, "peer", &config.listen_peer),
     };
     let directory = config.data_dir.join("fixtures").join(name);
-    let hosts = urls.iter().filter(|url| url.socket_path().is_none());
-    let hosts: Vec<_> = hosts.map(|url| url.host.clone()).collect();
-    tls::load_or_create_from_flags(side, flags, &config.tls_terms, &directory, &hosts)
+    let hosts: Vec<_> = urls
+        .iter()
+        .filter(|url| url.socket_path().is_none())
+        .map(|url| url.host.clone())
+        .collect();
+    tls::load_or_create_from_flags(kind, tls_config, &config.tls_terms, &directory, &hosts)
 }
 
-/// A socket that root alone can reach, in the place of one at which nobody listens any more.
+/// Binds a Unix socket with mode 0600, replacing a stale socket file that no process listens on.
 fn bind_unix_socket(path: &Path) -> Result<ConnectionListener> {
     let bind = || {
-        let is_socket = |found: std::fs::Metadata| found.file_type().is_socket();
-        let refused =
-            UnixStream::connect(path).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
-        if std::fs::symlink_metadata(path).is_ok_and(is_socket) && refused {
+        let is_socket = |metadata: std::fs::Metadata| metadata.file_type().is_socket();
+        let is_stale = UnixStream::connect(path)
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
+        if std::fs::symlink_metadata(path).is_ok_and(is_socket) && is_stale {
             std::fs::remove_file(path)?;
         }
+
         let listener = UnixListener::bind(path)?;
         std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
         std::io::Result::Ok(listener)
     };
-    let bound = bind().or_fail_with(|| format!("cannot listen on {}", path.display()));
-    bound.map(ConnectionListener::from_unix_socket)
+    bind()
+        .or_fail_with(|| format!("cannot listen on {}", path.display()))
+        .map(ConnectionListener::from_unix_socket)
 }
 
-/// Binds to all that a member listens on: for clients, for who monitors it, and for members. Each
-/// of the first two has so many places, so that neither takes what the member itself needs, and a
-/// check of its health gets in where no client does.
+/// Binds and returns the client, metrics and peer listeners. Clients and metrics have separate
+/// connection limits, so that neither uses up the member's file descriptors, and health checks
+/// still work when clients are at their limit.
 async fn bind_all_listeners(
     config: &mut MemberConfig,
     client_tls: Option<Arc<ReloadingTls>>,
@@ -197,35 +219,40 @@ async fn bind_all_listeners(
 ) -> Result<[Vec<ConnectionListener>; 3]> {
     let insecure = config.insecure;
     let urls = &mut config.listen_client;
-    let clients = bind_listeners("--listen-client", urls, client_tls.clone(), insecure).await?;
+    let client_listeners =
+        bind_listeners("--listen-client", urls, client_tls.clone(), insecure).await?;
     let urls = &mut config.listen_metrics;
-    let monitors = bind_listeners("--listen-metrics", urls, client_tls, insecure).await?;
+    let metrics_listeners = bind_listeners("--listen-metrics", urls, client_tls, insecure).await?;
     let urls = &mut config.listen_peer;
-    let peers = bind_listeners("--listen-peer", urls, peer_tls, insecure).await?;
-    for listener in clients.iter().chain(&peers) {
-        let limited = listener.set_tcp_mss(config.max_segment);
-        limited.or_fail_with(|| "cannot apply --max-segment-size".into())?;
+    let peer_listeners = bind_listeners("--listen-peer", urls, peer_tls, insecure).await?;
+
+    for listener in client_listeners.iter().chain(&peer_listeners) {
+        listener
+            .set_tcp_mss(config.max_segment)
+            .or_fail_with(|| "cannot apply --max-segment-size".into())?;
     }
+
     Ok([
-        with_shared_connection_limit(clients, fd_limit::raise_fd_limit_for_clients()?),
-        with_shared_connection_limit(monitors, MAX_METRICS_CONNECTIONS),
-        peers,
+        with_shared_connection_limit(client_listeners, fd_limit::raise_fd_limit_for_clients()?),
+        with_shared_connection_limit(metrics_listeners, MAX_METRICS_CONNECTIONS),
+        peer_listeners,
     ])
 }
 
-/// Has listeners share so many places for connections.
+/// Limits `listeners` to `max_connections` connections in total.
 pub(super) fn with_shared_connection_limit(
     listeners: Vec<ConnectionListener>,
-    places: usize,
+    max_connections: usize,
 ) -> Vec<ConnectionListener> {
-    let places = Arc::new(Semaphore::new(places));
-    let bounded = listeners.into_iter();
-    bounded
-        .map(|listener| listener.with_connection_limit(&places))
+    let permits = Arc::new(Semaphore::new(max_connections));
+    listeners
+        .into_iter()
+        .map(|listener| listener.with_connection_limit(&permits))
         .collect()
 }
 
-/// Binds to what the URLs name, and notes the ports that the kernel chose.
+/// Binds a listener for each URL, and replaces port 0 in the URL with the port that the kernel
+/// chose.
 pub(super) async fn bind_listeners(
     flag: &str,
     urls: &mut [MemberUrl],
@@ -238,19 +265,23 @@ pub(super) async fn bind_listeners(
             listeners.push(bind_unix_socket(path)?);
             continue;
         }
-        let failed = || format!("cannot listen on {url}");
-        let tcp = bind_tcp_listener(url).await.or_fail_with(failed);
-        let tcp =
-            tcp.map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
-        let address = tcp.local_addr().or_fail_with(failed)?;
+
+        let error_message = || format!("cannot listen on {url}");
+        let tcp = bind_tcp_listener(url)
+            .await
+            .or_fail_with(error_message)
+            .map_err(|error| error.with_hint(format!("set {flag} to another address or port")))?;
+        let address = tcp.local_addr().or_fail_with(error_message)?;
         let tls =
             tls::require_https_cert_or_loopback(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();
-        // Clients resolve this name to either address, and a host may have no IPv6.
+
+        // Clients may resolve `localhost` to `::1`, so bind that too. Failure is fine: the host may
+        // have no IPv6.
         if url.host == LOCALHOST
-            && let Ok(second) = TcpListener::bind((Ipv6Addr::LOCALHOST, url.port)).await
+            && let Ok(ipv6_listener) = TcpListener::bind((Ipv6Addr::LOCALHOST, url.port)).await
         {
-            listeners.push(ConnectionListener::new(second, tls.clone()));
+            listeners.push(ConnectionListener::new(ipv6_listener, tls.clone()));
         }
         listeners.push(ConnectionListener::new(tcp, tls));
     }
@@ -259,37 +290,39 @@ pub(super) async fn bind_listeners(
 
 const LOCALHOST: &str = "localhost";
 
-/// Binds to a URL's address. Under systemd the host may get that only later, as from DHCP; by hand,
-/// an address that it lacks is more likely a mistake.
+/// Binds to a URL's address. Under systemd, binds even if the host lacks the address, which may
+/// arrive later by DHCP. When run by hand, a missing address is more likely a mistake, and fails.
 async fn bind_tcp_listener(url: &MemberUrl) -> std::io::Result<TcpListener> {
     if url.host == LOCALHOST {
         return TcpListener::bind((Ipv4Addr::LOCALHOST, url.port)).await;
     }
-    let bound = TcpListener::bind(url.authority()).await;
-    match (bound, url.authority().parse::<SocketAddr>()) {
+    let result = TcpListener::bind(url.authority()).await;
+    match (result, url.authority().parse::<SocketAddr>()) {
         (Err(error), Ok(address))
             if error.kind() == ErrorKind::AddrNotAvailable && sd_notify::has_notify_socket() =>
         {
             tracing::warn!("cannot serve {url} until this host has that address");
+
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
                 SocketAddr::V6(_) => TcpSocket::new_v6()?,
             };
             socket.set_reuseaddr(true)?;
-            // It counts for IPv6 too (Linux: `ipv6_can_nonlocal_bind`).
+            // `IP_FREEBIND` also applies to IPv6 sockets (Linux: `ipv6_can_nonlocal_bind`).
             setsockopt(&socket, sockopt::IpFreebind, &true)?;
             socket.bind(address)?;
             socket.listen(LISTEN_BACKLOG)
         }
-        (bound, _) => bound,
+        (result, _) => result,
     }
 }
 
-/// Returns when a signal says to end; the next one after that ends the process at once.
+/// Returns a future that completes on SIGTERM or SIGINT. A second signal then exits the process
+/// immediately.
 pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = ()>>>> {
-    let signals = || "cannot handle signals".into();
-    let mut terminate = signal(SignalKind::terminate()).or_fail_with(signals)?;
-    let mut interrupt = signal(SignalKind::interrupt()).or_fail_with(signals)?;
+    let error_message = || "cannot handle signals".into();
+    let mut terminate = signal(SignalKind::terminate()).or_fail_with(error_message)?;
+    let mut interrupt = signal(SignalKind::interrupt()).or_fail_with(error_message)?;
     Ok(Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -305,14 +338,14 @@ pub(super) fn install_shutdown_signals() -> Result<Pin<Box<dyn Future<Output = (
     }))
 }
 
-/// Says on stderr that clients are served, and where.
+/// Prints to stderr that the member is ready, and its client URLs.
 fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     if config.as_etcd {
-        // Scripts and tests wait for these lines.
+        // Scripts and tests written for etcd wait for these exact log lines.
         let id = format!("{:x}", node.id());
         let cluster = format!("{:x}", node.cluster_id());
-        let own = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
-        print_etcd_log_line("published local member to cluster through raft", &own);
+        let id_fields = [("local-member-id", id.as_str()), ("cluster-id", &cluster)];
+        print_etcd_log_line("published local member to cluster through raft", &id_fields);
         print_plain_or_etcd_log_line(config, "ready to serve client requests");
         let version = CLUSTER_VERSION.trim_end_matches(".0");
         print_etcd_log_line(
@@ -320,15 +353,16 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
             &[("cluster-version", version)],
         );
     }
+
     for url in &config.listen_client {
         if config.as_etcd {
-            let how = if url.tls {
+            let message = if url.tls {
                 "serving client traffic securely"
             } else {
                 "serving client traffic insecurely; this is strongly discouraged!"
             };
-            let more = [("traffic", "grpc+http"), ("address", &url.authority())];
-            print_etcd_log_line(how, &more);
+            let fields = [("traffic", "grpc+http"), ("address", &url.authority())];
+            print_etcd_log_line(message, &fields);
         } else {
             let name = &config.name;
             let id = node.id();
@@ -341,7 +375,7 @@ fn print_ready_message(config: &MemberConfig, node: &RaftNode) {
     }
 }
 
-/// Says something on stderr, as the one who called expects it.
+/// Prints `text` to stderr: as a JSON log line when running as etcd, and otherwise as plain text.
 #[allow(clippy::print_stderr)]
 fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
     if config.as_etcd {
@@ -351,20 +385,21 @@ fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
     }
 }
 
-/// A line as etcd's log has it (zap's JSON), with the time in UTC.
+/// Prints a log line in etcd's format (zap's JSON), with the time in UTC.
 #[allow(clippy::print_stderr)]
-fn print_etcd_log_line(message: &str, more: &[(&str, &str)]) {
+fn print_etcd_log_line(message: &str, fields: &[(&str, &str)]) {
     let now = rcgen::date_time_ymd(1970, 1, 1) + since_epoch();
     let date = now.date();
     let hour = now.hour();
     let minute = now.minute();
     let second = now.second();
     let micros = now.microsecond();
+
     let mut line = format!(
         "{{\"level\":\"info\",\"ts\":\"{date}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z\",\"msg\":{}",
         serde_json::Value::from(message)
     );
-    for (name, value) in more {
+    for (name, value) in fields {
         line += &format!(",\"{name}\":{}", serde_json::Value::from(*value));
     }
     eprintln!("{line}}}");

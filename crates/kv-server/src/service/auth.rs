@@ -18,11 +18,11 @@ use crate::{
 };
 use netpipe_store::proto::etcdserverpb as pb;
 
-/// How often a password is checked anew because users and roles changed meanwhile.
+/// How many times `Authenticate` checks a password, if users or roles keep changing meanwhile.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 16;
 
 impl EtcdServices {
-    /// Finds out who asks: by the token of the request, or by the certificate of its connection.
+    /// Identifies a request's user, by its token or by its connection's client certificate.
     pub(super) async fn identify_user<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
         if !self.auth().enabled() {
             return Ok(UserIdentity::anonymous());
@@ -42,7 +42,8 @@ impl EtcdServices {
         self.node.state_machine().auth()
     }
 
-    /// Has a change made; returns the header for the answer, and what it returned.
+    /// Proposes an auth command as the request's user. Returns the response header and the
+    /// command's result.
     async fn propose_auth_command<T: prost::Message>(
         &self,
         request: &Request<T>,
@@ -50,6 +51,7 @@ impl EtcdServices {
     ) -> Result<(Option<pb::ResponseHeader>, ApplyResponse), Status> {
         self.check_request_size(request.get_ref().encoded_len())?;
         let identity = self.identify_user(request).await?;
+
         let ApplyOutcome { revision, result } = self
             .node
             .propose(RaftCommand {
@@ -60,28 +62,32 @@ impl EtcdServices {
         Ok((self.response_header(revision), result?))
     }
 
-    /// Reads users and roles, with all changes that were acknowledged before.
+    /// Runs `read` on the users and roles, after a linearizable read. Returns the response header
+    /// and the result.
     async fn read_auth_state<T, R>(
         &self,
         request: &Request<T>,
-        work: impl FnOnce(&AuthState, &UserIdentity) -> EtcdResult<R>,
+        read: impl FnOnce(&AuthState, &UserIdentity) -> EtcdResult<R>,
     ) -> Result<(Option<pb::ResponseHeader>, R), Status> {
         let identity = self.identify_user(request).await?;
         let machine = self.node.wait_for_linearizable_state().await?;
-        let found = work(&machine.auth().state(), &identity)?;
+        let result = read(&machine.auth().state(), &identity)?;
         let revision = machine
             .with_reader(|reader| Ok(reader.revision()))
             .map_err(EtcdError::from)?;
-        Ok((self.response_header(revision), found))
+        Ok((self.response_header(revision), result))
     }
 
-    /// Refuses all but administrators, where more is looked at before the log is asked.
+    /// Fails unless the user is an administrator. For handlers that do more work before they
+    /// propose a command.
     async fn require_admin_linearized<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let checked = self.read_auth_state(request, |state, who| state.check_admin(who));
-        checked.await.map(drop)
+        self.read_auth_state(request, |state, identity| state.check_admin(identity))
+            .await
+            .map(drop)
     }
 
-    /// Hashes a password for an administrator: the others are refused before it costs a hash.
+    /// Hashes a password, after checking that the user is an administrator, so that other users
+    /// cannot cause bcrypt work.
     async fn hash_password_for_admin<T>(
         &self,
         request: &Request<T>,
@@ -92,29 +98,29 @@ impl EtcdServices {
     }
 }
 
-/// An answer that is a header and nothing else.
+/// Proposes an auth command, and returns a response that has only a header.
 macro_rules! propose_and_respond {
-    ($self:ident, $request:ident, $answer:ident, $command:expr) => {{
+    ($self:ident, $request:ident, $response:ident, $command:expr) => {{
         let (header, _) = $self.propose_auth_command(&$request, $command).await?;
-        Ok(Response::new(pb::$answer { header }))
+        Ok(Response::new(pb::$response { header }))
     }};
 }
 
-/// Calls that do no more than have a change made: `name(Request { fields }) -> Answer: change;`. They
-/// are written out as `async_trait` does it, which does not see what a macro makes.
+/// Defines RPCs that only propose a command: `name(Request { fields }) -> Response: command;`. They
+/// are expanded by hand as `async_trait` would, because it cannot see macro output.
 macro_rules! define_auth_change_rpcs {
-    ($($name:ident($asked:ident { $($field:ident),* }) -> $answer:ident: $command:expr;)*) => {$(
+    ($($name:ident($request_type:ident { $($field:ident),* }) -> $response:ident: $command:expr;)*) => {$(
         fn $name<'life0, 'async_trait>(
             &'life0 self,
-            request: Request<pb::$asked>,
-        ) -> Pin<Box<dyn Future<Output = GrpcResult<pb::$answer>> + Send + 'async_trait>>
+            request: Request<pb::$request_type>,
+        ) -> Pin<Box<dyn Future<Output = GrpcResult<pb::$response>> + Send + 'async_trait>>
         where
             'life0: 'async_trait,
             Self: 'async_trait,
         {
             Box::pin(async move {
-                let pb::$asked { $($field),* } = request.get_ref().clone();
-                propose_and_respond!(self, request, $answer, $command)
+                let pb::$request_type { $($field),* } = request.get_ref().clone();
+                propose_and_respond!(self, request, $response, $command)
             })
         }
     )*};
@@ -145,8 +151,8 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthStatusRequest>,
     ) -> GrpcResult<pb::AuthStatusResponse> {
         let (header, (enabled, auth_revision)) = self
-            .read_auth_state(&request, |state, who| {
-                state.check_admin(who)?;
+            .read_auth_state(&request, |state, identity| {
+                state.check_admin(identity)?;
                 Ok((state.enabled(), state.revision()))
             })
             .await?;
@@ -157,25 +163,28 @@ impl pb::auth_server::Auth for EtcdServices {
         }))
     }
 
-    /// The password is checked here, and the token made known to all members by the log, unless it
-    /// is signed. If users and roles changed between the two, the password may have too.
+    /// Checks the password locally, then signs a JWT or replicates a simple token through the log.
+    /// Retries if users or roles changed in between, because the password may have changed too.
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let machine = self.node.wait_for_linearizable_state().await?;
+
         if let Some(signer) = self.auth().signer() {
-            let checked = self.auth().check_password(&name, password).await?;
-            let token = signer.sign(&name, checked)?;
+            let auth_revision = self.auth().check_password(&name, password).await?;
+            let token = signer.sign(&name, auth_revision)?;
             let revision = machine.with_reader(|reader| Ok(reader.revision()));
             return Ok(Response::new(pb::AuthenticateResponse {
                 header: self.response_header(revision.map_err(EtcdError::from)?),
                 token,
             }));
         }
+
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
-            let checked = self.auth().check_password(&name, password.clone()).await?;
+            let auth_revision = self.auth().check_password(&name, password.clone()).await?;
+
             let prefix = generate_token_prefix().map_err(EtcdError::from)?;
             let user = name.clone();
             let change = StateMachineOperation::Auth(AuthCommand::Authenticate { user, prefix });
@@ -186,7 +195,8 @@ impl pb::auth_server::Auth for EtcdServices {
             let ApplyResponse::Token(token) = outcome.result? else {
                 return Err(EtcdError::internal("no token was assigned").into());
             };
-            if self.auth().state().revision() == checked {
+
+            if self.auth().state().revision() == auth_revision {
                 return Ok(Response::new(pb::AuthenticateResponse {
                     header: self.response_header(outcome.revision),
                     token,
@@ -200,15 +210,16 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> GrpcResult<pb::AuthUserAddResponse> {
-        let asked = request.get_ref().clone();
-        let hash = match asked.options {
+        let message = request.get_ref().clone();
+        let hash = match message.options {
             Some(options) if options.no_password => None,
             _ => Some(
-                self.hash_password_for_admin(&request, asked.password)
+                self.hash_password_for_admin(&request, message.password)
                     .await?,
             ),
         };
-        let name = asked.name;
+
+        let name = message.name;
         propose_and_respond!(
             self,
             request,
@@ -223,7 +234,7 @@ impl pb::auth_server::Auth for EtcdServices {
     ) -> GrpcResult<pb::AuthUserGetResponse> {
         let name = &request.get_ref().name;
         let (header, roles) = self
-            .read_auth_state(&request, |state, who| state.user_get(who, name))
+            .read_auth_state(&request, |state, identity| state.user_get(identity, name))
             .await?;
         Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
     }
@@ -233,7 +244,7 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthUserListRequest>,
     ) -> GrpcResult<pb::AuthUserListResponse> {
         let (header, users) = self
-            .read_auth_state(&request, |state, who| state.user_list(who))
+            .read_auth_state(&request, |state, identity| state.user_list(identity))
             .await?;
         Ok(Response::new(pb::AuthUserListResponse { header, users }))
     }
@@ -242,18 +253,20 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
-        let asked = request.get_ref().clone();
-        let hash = if asked.password.is_empty() {
+        let message = request.get_ref().clone();
+        let hash = if message.password.is_empty() {
             self.require_admin_linearized(&request).await?;
-            // As etcd: a hash that the client made, or none, which no password matches.
+            // As in etcd, use the client's precomputed hash. If that is empty too, no password will
+            // match.
             STANDARD
-                .decode(asked.hashed_password)
+                .decode(message.hashed_password)
                 .map_err(|_| no_password_user_error())?
         } else {
-            self.hash_password_for_admin(&request, asked.password)
+            self.hash_password_for_admin(&request, message.password)
                 .await?
         };
-        let name = asked.name;
+
+        let name = message.name;
         propose_and_respond!(
             self,
             request,
@@ -268,7 +281,7 @@ impl pb::auth_server::Auth for EtcdServices {
     ) -> GrpcResult<pb::AuthRoleGetResponse> {
         let name = &request.get_ref().role;
         let (header, permissions) = self
-            .read_auth_state(&request, |state, who| state.role_get(who, name))
+            .read_auth_state(&request, |state, identity| state.role_get(identity, name))
             .await?;
         let perm = permissions.into_iter().map(Into::into).collect();
         Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
@@ -279,7 +292,7 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthRoleListRequest>,
     ) -> GrpcResult<pb::AuthRoleListResponse> {
         let (header, roles) = self
-            .read_auth_state(&request, |state, who| state.role_list(who))
+            .read_auth_state(&request, |state, identity| state.role_list(identity))
             .await?;
         Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
     }
@@ -288,8 +301,8 @@ impl pb::auth_server::Auth for EtcdServices {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
-        let asked = request.get_ref().clone();
-        let Some(permission) = asked.perm else {
+        let message = request.get_ref().clone();
+        let Some(permission) = message.perm else {
             self.require_admin_linearized(&request).await?;
             return Err(EtcdError::PermissionNotGiven.into());
         };
@@ -297,7 +310,8 @@ impl pb::auth_server::Auth for EtcdServices {
             self.require_admin_linearized(&request).await?;
             return Err(EtcdError::InvalidAuthMgmt.into());
         };
-        let role = asked.name;
+
+        let role = message.name;
         propose_and_respond!(
             self,
             request,

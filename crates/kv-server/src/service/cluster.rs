@@ -1,4 +1,4 @@
-//! The service `Cluster`. Its headers have no revision, as etcd's.
+//! The `Cluster` service. As in etcd, its response headers have no revision.
 
 use tonic::{Request, Response};
 
@@ -21,12 +21,14 @@ impl pb::cluster_server::Cluster for EtcdServices {
         if peer_ur_ls.is_empty() {
             return Err(EtcdError::MemberBadUrls.into());
         }
+
         let change = MemberChange::Add {
             peer_urls: peer_ur_ls,
             learner: is_learner,
         };
         let (id, members) = self.node.request_membership_change(change).await?;
-        let added = members.iter().find(|(member, _)| *member == id);
+        let added = members.iter().find(|(member_id, _)| *member_id == id);
+
         Ok(Response::new(pb::MemberAddResponse {
             header: self.response_header(0),
             member: added.cloned().map(member_to_proto),
@@ -53,10 +55,16 @@ impl pb::cluster_server::Cluster for EtcdServices {
     ) -> GrpcResult<pb::MemberUpdateResponse> {
         self.require_admin(&request).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        // Check the member first, and then the change.
-        if !self.node.members().iter().any(|(member, _)| *member == id) {
+        // Report an unknown member before invalid URLs.
+        if !self
+            .node
+            .members()
+            .iter()
+            .any(|(member_id, _)| *member_id == id)
+        {
             return Err(EtcdError::MemberNotFound.into());
         }
+
         let peer_urls = peer_ur_ls;
         let change = MemberChange::Update { id, peer_urls };
         let (_, members) = self.node.request_membership_change(change).await?;
@@ -73,8 +81,9 @@ impl pb::cluster_server::Cluster for EtcdServices {
         if request.get_ref().linearizable {
             self.node.wait_for_linearizable_state().await?;
         }
-        let who = self.identify_user(&request).await?;
-        self.auth().state().check_authenticated(&who)?;
+
+        let identity = self.identify_user(&request).await?;
+        self.auth().state().check_authenticated(&identity)?;
         Ok(Response::new(pb::MemberListResponse {
             header: self.response_header(0),
             members: members_to_proto(self.node.members()),

@@ -1,5 +1,5 @@
-//! The basis of locks and elections: each candidate has a key with a lease, and the oldest key wins
-//! (etcd: `client/v3/concurrency`).
+//! The shared basis of locks and elections: each candidate creates a key with a lease, and the
+//! oldest key wins (etcd: `client/v3/concurrency`).
 
 use futures_util::StreamExt as _;
 use tonic::Status;
@@ -14,21 +14,22 @@ use netpipe_store::{
     Txn, TxnResponse,
 };
 
-/// How long a lease lives that is granted for a request without one, in seconds.
+/// The TTL in seconds of the lease that is granted when a request names no lease.
 const DEFAULT_SESSION_TTL_SECS: i64 = 60;
 
-/// An error as it comes out of these services: etcd's ask as a client does, and what that
-/// answers has lost its code.
+/// Converts an error to the gRPC code `Unknown`. etcd's lock and election services use a client
+/// internally, which drops the error's code.
 pub fn error_to_unknown_status(error: &EtcdError) -> Status {
     Status::unknown(error.text())
 }
 
-/// As [`error_to_unknown_status`], of an error that is a status already.
+/// Replaces a status's code with `Unknown`, like [`error_to_unknown_status`].
 fn status_to_unknown_status(status: &Status) -> Status {
     Status::unknown(status.message())
 }
 
-/// A key that waits for its turn. If who asked goes away before, so does the key.
+/// A candidate's key in a lock or election. Dropping the guard deletes the key, so that a cancelled
+/// request leaves no key behind.
 pub struct CandidateKeyGuard {
     services: EtcdServices,
     pub key: Vec<u8>,
@@ -46,7 +47,7 @@ impl CandidateKeyGuard {
         }
     }
 
-    /// The key stays.
+    /// Consumes the guard without deleting the key, and returns the key.
     pub fn disarm(mut self) -> Vec<u8> {
         self.kept = true;
         std::mem::take(&mut self.key)
@@ -58,20 +59,21 @@ impl Drop for CandidateKeyGuard {
         if self.kept {
             return;
         }
+
         let services = self.services.clone();
         let key = std::mem::take(&mut self.key);
         let revision = self.revision;
         tokio::spawn(async move {
-            let own = Compare::create_revision_equals(key.clone(), revision);
-            let delete = Txn::when([own]).then([Op::delete(key)]);
-            // It is the member's to do: who asked may not be known any more. If it fails, the key
-            // goes with its lease.
+            let is_same_key = Compare::create_revision_equals(key.clone(), revision);
+            let delete = Txn::when([is_same_key]).then([Op::delete(key)]);
+            // Delete as the server, because the user may no longer exist. If this fails, the key
+            // expires with its lease.
             let _ = services.propose_txn(UserIdentity::internal(), delete).await;
         });
     }
 }
 
-/// The keys below a name, by when they were created: the first or the last one.
+/// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `name/`.
 pub fn oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let prefix = [name, b"/"].concat();
     RangeRequest::for_prefix(prefix)
@@ -80,35 +82,35 @@ pub fn oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeReque
 }
 
 impl EtcdServices {
-    /// Finds out who asks: each time anew, for users and roles may change while somebody waits.
+    /// Identifies the user. Called for every step, because users and roles may change while a
+    /// candidate waits.
     async fn identify_candidate(
         &self,
         credentials: &RequestCredentials,
     ) -> Result<UserIdentity, Status> {
-        let known = self.auth().identify_user(credentials).await;
-        known.map_err(|error| error_to_unknown_status(&error))
+        self.auth()
+            .identify_user(credentials)
+            .await
+            .map_err(|error| error_to_unknown_status(&error))
     }
 
-    /// The lease to use: the one that was given, which is renewed, or a new one.
+    /// Renews and returns `lease`, or grants a new lease if `lease` is 0.
     pub(super) async fn renew_or_grant_session_lease(
         &self,
         credentials: &RequestCredentials,
         lease: LeaseId,
     ) -> Result<LeaseId, Status> {
         if lease != 0 {
-            // A lease that is not there, or another's, shows when it is used.
+            // Ignore errors: a missing or forbidden lease fails when it is used.
             let _ = self.renew_lease(credentials, lease).await;
             return Ok(lease);
         }
-        let granted = self
-            .grant_lease(
-                self.identify_candidate(credentials).await?,
-                DEFAULT_SESSION_TTL_SECS,
-                0,
-            )
-            .await;
-        let (_, granted) = granted.map_err(|status| status_to_unknown_status(&status))?;
-        Ok(granted.id)
+        let identity = self.identify_candidate(credentials).await?;
+        let (_, grant) = self
+            .grant_lease(identity, DEFAULT_SESSION_TTL_SECS, 0)
+            .await
+            .map_err(|status| status_to_unknown_status(&status))?;
+        Ok(grant.id)
     }
 
     pub(super) async fn read_range_as_user(
@@ -116,57 +118,65 @@ impl EtcdServices {
         credentials: &RequestCredentials,
         range: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
-        let found = self
-            .read_range(&self.identify_candidate(credentials).await?, range)
-            .await;
-        found.map_err(|error| error_to_unknown_status(&error))
+        let identity = self.identify_candidate(credentials).await?;
+        self.read_range(&identity, range)
+            .await
+            .map_err(|error| error_to_unknown_status(&error))
     }
 
-    /// Makes a transaction for a lock or an election; returns its revision, too.
+    /// Proposes a lock's or election's transaction as the user. Returns its revision and response.
     pub(super) async fn propose_txn_as_user(
         &self,
         credentials: &RequestCredentials,
         txn: Txn,
     ) -> Result<(Revision, TxnResponse), Status> {
-        let done = self
-            .propose_txn(self.identify_candidate(credentials).await?, txn)
-            .await;
-        done.map_err(|status| status_to_unknown_status(&status))
+        let identity = self.identify_candidate(credentials).await?;
+        self.propose_txn(identity, txn)
+            .await
+            .map_err(|status| status_to_unknown_status(&status))
     }
 
-    /// Waits until all keys below a name are gone that were created before a revision.
+    /// Waits until all keys under `name/` that were created before `revision` have been deleted.
     pub(super) async fn wait_for_older_keys_deleted(
         &self,
         credentials: &RequestCredentials,
         name: &[u8],
         revision: Revision,
     ) -> Result<(), Status> {
-        let last = RangeRequest {
+        let newest_older_key = RangeRequest {
             max_create_revision: revision - 1,
             ..oldest_or_newest_key_request(name, SortOrder::Descend)
         };
+
         loop {
-            let found = self.read_range_as_user(credentials, &last).await?;
-            let Some(kv) = found.kvs.into_iter().next() else {
+            let response = self
+                .read_range_as_user(credentials, &newest_older_key)
+                .await?;
+            let Some(kv) = response.kvs.into_iter().next() else {
                 return Ok(());
             };
-            self.wait_for_key_deleted(kv, found.revision).await?;
+            self.wait_for_key_deleted(kv, response.revision).await?;
         }
     }
 
-    async fn wait_for_key_deleted(&self, kv: KeyValue, from: Revision) -> Result<(), Status> {
-        let mut events = WatchResponseStream::watch_key(self, kv.key, from)?;
+    async fn wait_for_key_deleted(
+        &self,
+        kv: KeyValue,
+        start_revision: Revision,
+    ) -> Result<(), Status> {
+        let mut events = WatchResponseStream::watch_key(self, kv.key, start_revision)?;
         while let Some(response) = events.next().await {
             let response = response?;
             if response.compact_revision != 0 {
                 return Err(error_to_unknown_status(&EtcdError::Compacted));
             }
-            let ended =
+            let is_delete =
                 |event: &netpipe_store::proto::mvccpb::Event| event.r#type() == EventType::Delete;
-            if response.events.iter().any(ended) {
+            if response.events.iter().any(is_delete) {
                 return Ok(());
             }
         }
+
         Err(Status::unknown("lost watcher waiting for delete"))
     }
 }

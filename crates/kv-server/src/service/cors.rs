@@ -1,5 +1,6 @@
-//! The restrictions for browsers: a page could reach this member in the name of its visitor (etcd:
-//! `accessController` in `server/embed/serve.go`). They apply to all requests except gRPC.
+//! Restricts HTTP requests from browsers, where any web page could otherwise use this member on its
+//! visitor's behalf (etcd: `accessController` in `server/embed/serve.go`). Applies to all requests
+//! except gRPC.
 
 use std::ops::ControlFlow;
 
@@ -11,7 +12,7 @@ use super::gateway::text_response;
 use super::request_router::RouterHttpResponse;
 use crate::tls::RemoteAddrAndTlsInfo;
 
-/// The headers that allow a page to read an answer.
+/// The CORS headers added to a response for an allowed origin.
 const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
     (
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -23,11 +24,12 @@ const CORS_HEADERS: [(header::HeaderName, &str); 2] = [
     ),
 ];
 
-/// The origin whose pages may read the answer.
+/// The value for `Access-Control-Allow-Origin`; `None` if the request's origin is not allowed.
 pub struct AllowedCorsOrigin(Option<HeaderValue>);
 
 impl EtcdServices {
-    /// Decides who may read the answer to a request, or what is answered instead.
+    /// Checks a request's `Host` and `Origin`. Continues with the allowed origin, or breaks with a
+    /// rejection or the response to a preflight request.
     pub(super) fn check_host_and_origin(
         &self,
         request: &Request<Body>,
@@ -47,17 +49,19 @@ impl EtcdServices {
             && request.uri().path().starts_with("/v3/")
             && peer.is_some_and(|peer| peer.common_name.is_some())
         {
-            let ignored = "CommonName of client sending a request against gateway will be ignored \
+            let message = "CommonName of client sending a request against gateway will be ignored \
                            and not used as expected\n";
-            return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, ignored));
+            return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, message));
         }
-        let page = request.headers().contains_key(header::ORIGIN);
-        if page && config.origins.is_empty() && request.method() != Method::GET {
-            // Refuse the request, because it would have an effect even if the page may not read the
-            // answer.
-            let refused = "no page may use this store: name those that may with --cors\n";
-            return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, refused));
+
+        let is_from_browser = request.headers().contains_key(header::ORIGIN);
+        if is_from_browser && config.origins.is_empty() && request.method() != Method::GET {
+            // Reject the request: omitting the CORS headers would hide the response, but not
+            // prevent the write.
+            let message = "no page may use this store: name those that may with --cors\n";
+            return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, message));
         }
+
         let origin = AllowedCorsOrigin::from_request(request, &config.origins);
         if request.method() == Method::OPTIONS {
             return ControlFlow::Break(
@@ -69,44 +73,47 @@ impl EtcdServices {
 }
 
 impl AllowedCorsOrigin {
-    /// The origin of a request, if it is one of `allowed`.
+    /// Returns `*` if `allowed` has it, or else the request's origin if that is in `allowed`.
     fn from_request(request: &Request<Body>, allowed: &[String]) -> Self {
         if is_in_allowlist(allowed, "*") {
             return Self(Some(HeaderValue::from_static("*")));
         }
         let origin = request.headers().get(header::ORIGIN);
-        let known = |origin: &&HeaderValue| {
-            let origin = origin.to_str();
-            origin.is_ok_and(|origin| is_in_allowlist(allowed, origin))
+        let is_allowed = |origin: &&HeaderValue| {
+            origin
+                .to_str()
+                .is_ok_and(|origin| is_in_allowlist(allowed, origin))
         };
-        Self(origin.filter(known).cloned())
+        Self(origin.filter(is_allowed).cloned())
     }
 
-    pub(super) fn add_cors_headers(self, mut answer: RouterHttpResponse) -> RouterHttpResponse {
+    pub(super) fn add_cors_headers(self, mut response: RouterHttpResponse) -> RouterHttpResponse {
         if let Some(origin) = self.0 {
-            let headers = answer.headers_mut();
+            let headers = response.headers_mut();
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             headers
                 .extend(CORS_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
         }
-        answer
+        response
     }
 }
 
-/// Whether it is in a list, in which `*` is everything.
-fn is_in_allowlist(list: &[String], what: &str) -> bool {
-    list.iter().any(|one| one == "*" || one == what)
+/// Returns whether `list` contains `value` or `*`.
+fn is_in_allowlist(list: &[String], value: &str) -> bool {
+    list.iter().any(|entry| entry == "*" || entry == value)
 }
 
 fn extract_host_name(request: &Request<Body>) -> String {
-    let named = request.headers().get(header::HOST);
-    let named = named.and_then(|host| host.to_str().ok()?.parse().ok());
-    let host = request.uri().authority().cloned().or(named);
+    let host_header = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok()?.parse().ok());
+    let host = request.uri().authority().cloned().or(host_header);
     let host = host.as_ref().map_or("", |host| host.host());
     host.trim_matches(['[', ']']).to_owned()
 }
 
-/// etcd's words (`errCVE20185702`).
+/// Returns etcd's message for a `Host` header that is not whitelisted (`errCVE20185702`).
 fn format_unknown_host_error(host: &str) -> String {
     format!(
         "

@@ -24,33 +24,41 @@ impl pb::election_server::Election for EtcdServices {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> GrpcResult<pb::CampaignResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self.renew_or_grant_session_lease(&claim, lease).await?;
+        let lease = self
+            .renew_or_grant_session_lease(&credentials, lease)
+            .await?;
+
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let enter = Txn::when([Compare::key_missing(key.clone())])
+        let create_key = Txn::when([Compare::key_missing(key.clone())])
             .then([Op::put_leased(key.clone(), value.clone(), lease)])
             .otherwise([Op::get(key.clone())]);
-        let (revision, done) = self.propose_txn_as_user(&claim, enter).await?;
-        let own = match done.responses.into_iter().next() {
-            Some(OpResponse::Range(found)) => found.kvs.into_iter().next(),
+        let (revision, response) = self.propose_txn_as_user(&credentials, create_key).await?;
+        let existing = match response.responses.into_iter().next() {
+            Some(OpResponse::Range(range)) => range.kvs.into_iter().next(),
             _ => None,
         };
-        let created = own.as_ref().map_or(revision, |own| own.create_revision);
-        let entry = CandidateKeyGuard::new(self, key.clone(), created);
-        if own.is_some_and(|own| own.value != value) {
-            self.put_leader_value(&claim, &key, created, value, lease)
+
+        let create_revision = existing
+            .as_ref()
+            .map_or(revision, |existing| existing.create_revision);
+        let key_guard = CandidateKeyGuard::new(self, key.clone(), create_revision);
+        if existing.is_some_and(|existing| existing.value != value) {
+            self.put_leader_value(&credentials, &key, create_revision, value, lease)
                 .await?;
         }
-        self.wait_for_older_keys_deleted(&claim, &name, created)
+
+        self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
-        entry.disarm();
+        key_guard.disarm();
+
         Ok(Response::new(pb::CampaignResponse {
             header: self.response_header(revision),
             leader: Some(pb::LeaderKey {
                 name,
                 key,
-                rev: created,
+                rev: create_revision,
                 lease,
             }),
         }))
@@ -60,16 +68,17 @@ impl pb::election_server::Election for EtcdServices {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> GrpcResult<pb::ProclaimResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(missing_leader_field_error)?;
         let lease = self
-            .renew_or_grant_session_lease(&claim, leader.lease)
+            .renew_or_grant_session_lease(&credentials, leader.lease)
             .await?;
+
         let key = &leader.key;
-        let created = leader.rev;
+        let create_revision = leader.rev;
         let revision = self
-            .put_leader_value(&claim, key, created, value, lease)
+            .put_leader_value(&credentials, key, create_revision, value, lease)
             .await?;
         Ok(Response::new(pb::ProclaimResponse {
             header: self.response_header(revision),
@@ -77,15 +86,16 @@ impl pb::election_server::Election for EtcdServices {
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> GrpcResult<pb::LeaderResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let name = request.into_inner().name;
-        let first = oldest_or_newest_key_request(&name, SortOrder::Ascend);
-        let found = self.read_range_as_user(&claim, &first).await?;
-        let Some(kv) = found.kvs.into_iter().next() else {
+        let oldest_key = oldest_or_newest_key_request(&name, SortOrder::Ascend);
+        let response = self.read_range_as_user(&credentials, &oldest_key).await?;
+
+        let Some(kv) = response.kvs.into_iter().next() else {
             return Err(Status::unknown("election: no leader"));
         };
         Ok(Response::new(pb::LeaderResponse {
-            header: self.response_header(found.revision),
+            header: self.response_header(response.revision),
             kv: Some(kv.into()),
         }))
     }
@@ -94,31 +104,33 @@ impl pb::election_server::Election for EtcdServices {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> GrpcResult<Self::ObserveStream> {
-        let watch = ElectionObserver {
+        let observer = ElectionObserver {
             claim: self.extract_credentials(&request),
             services: self.clone(),
             name: request.into_inner().name,
             leader: None,
             told: VecDeque::new(),
         };
-        let stream = unfold(watch, |mut watch| async {
-            let next = watch.next_leader_update().await;
-            next.map(|told| (Ok(told), watch))
+
+        let stream = unfold(observer, |mut observer| async {
+            let next = observer.next_leader_update().await;
+            next.map(|update| (Ok(update), observer))
         });
         Ok(Response::new(Box::pin(stream)))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> GrpcResult<pb::ResignResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let leader = request
             .into_inner()
             .leader
             .ok_or_else(missing_leader_field_error)?;
-        self.renew_or_grant_session_lease(&claim, leader.lease)
+        self.renew_or_grant_session_lease(&credentials, leader.lease)
             .await?;
-        let own = Compare::create_revision_equals(leader.key.clone(), leader.rev);
-        let resign = Txn::when([own]).then([Op::delete(leader.key)]);
-        let (revision, _) = self.propose_txn_as_user(&claim, resign).await?;
+
+        let is_same_key = Compare::create_revision_equals(leader.key.clone(), leader.rev);
+        let resign = Txn::when([is_same_key]).then([Op::delete(leader.key)]);
+        let (revision, _) = self.propose_txn_as_user(&credentials, resign).await?;
         Ok(Response::new(pb::ResignResponse {
             header: self.response_header(revision),
         }))
@@ -130,29 +142,31 @@ fn missing_leader_field_error() -> Status {
 }
 
 impl EtcdServices {
-    /// Gives the leader's key another value; returns the revision that did.
+    /// Changes the value of the leader's key, and returns the revision of that change.
     async fn put_leader_value(
         &self,
         credentials: &RequestCredentials,
         key: &[u8],
-        created: Revision,
+        create_revision: Revision,
         value: Vec<u8>,
         lease: i64,
     ) -> Result<Revision, Status> {
         if key.is_empty() {
             return Err(Status::unknown("etcdserver: key is not provided"));
         }
-        let own = Compare::create_revision_equals(key, created);
-        let put = Txn::when([own]).then([Op::put_leased(key, value, lease)]);
-        let (revision, done) = self.propose_txn_as_user(credentials, put).await?;
-        if !done.succeeded {
+
+        let is_same_key = Compare::create_revision_equals(key, create_revision);
+        let put = Txn::when([is_same_key]).then([Op::put_leased(key, value, lease)]);
+        let (revision, response) = self.propose_txn_as_user(credentials, put).await?;
+        if !response.succeeded {
             return Err(Status::unknown("election: not leader"));
         }
         Ok(revision)
     }
 }
 
-/// The messages to an election's observer: each leader, and each value that a leader proclaims.
+/// The state of an `Observe` stream, which reports each new leader and each value that a leader
+/// proclaims.
 struct ElectionObserver {
     services: EtcdServices,
     claim: RequestCredentials,
@@ -162,15 +176,17 @@ struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    /// `None` when there is no more to be learned, as after an error.
+    /// Returns the next leader or proclaimed value, or `None` once the stream ends, for example
+    /// after an error.
     async fn next_leader_update(&mut self) -> Option<pb::LeaderResponse> {
         loop {
-            if let Some(told) = self.told.pop_front() {
-                return Some(told);
+            if let Some(update) = self.told.pop_front() {
+                return Some(update);
             }
             let Some(leader) = &mut self.leader else {
                 return self.find_and_watch_leader().await;
             };
+
             let response = watch_response_if_active(leader.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
@@ -184,20 +200,22 @@ impl ElectionObserver {
         }
     }
 
-    /// The leader that there is, or the first to come.
+    /// Returns the current leader, waiting for a candidate if there is none, and starts watching
+    /// the leader's key.
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
-        let first = oldest_or_newest_key_request(&self.name, SortOrder::Ascend);
-        let found = self
+        let oldest_key = oldest_or_newest_key_request(&self.name, SortOrder::Ascend);
+        let response = self
             .services
-            .read_range_as_user(&self.claim, &first)
+            .read_range_as_user(&self.claim, &oldest_key)
             .await
             .ok()?;
-        let (revision, kv) = match found.kvs.into_iter().next() {
-            Some(kv) => (found.revision, kv.into()),
-            None => self.wait_for_first_candidate(found.revision).await?,
+        let (revision, kv) = match response.kvs.into_iter().next() {
+            Some(kv) => (response.revision, kv.into()),
+            None => self.wait_for_first_candidate(response.revision).await?,
         };
-        let watched = WatchResponseStream::watch_key(&self.services, kv.key.clone(), revision + 1);
-        self.leader = Some(watched.ok()?);
+
+        let watch = WatchResponseStream::watch_key(&self.services, kv.key.clone(), revision + 1);
+        self.leader = Some(watch.ok()?);
         Some(pb::LeaderResponse {
             header: self.services.response_header(revision),
             kv: Some(kv),
@@ -206,10 +224,11 @@ impl ElectionObserver {
 
     async fn wait_for_first_candidate(
         &self,
-        from: Revision,
+        start_revision: Revision,
     ) -> Option<(Revision, netpipe_store::proto::mvccpb::KeyValue)> {
         let prefix = [&self.name[..], b"/"].concat();
-        let mut events = WatchResponseStream::watch_prefix(&self.services, prefix, from).ok()?;
+        let mut events =
+            WatchResponseStream::watch_prefix(&self.services, prefix, start_revision).ok()?;
         loop {
             let response = watch_response_if_active(events.next().await)?;
             let put = response
@@ -223,7 +242,7 @@ impl ElectionObserver {
     }
 }
 
-/// The result of a watch that has not ended.
+/// Returns a watch's response, or `None` if the watch has ended, failed or been cancelled.
 fn watch_response_if_active(next: Option<Result<WatchResponse, Status>>) -> Option<WatchResponse> {
     next?.ok().filter(|response| !response.canceled)
 }

@@ -1,4 +1,5 @@
-//! Plain HTTP: health, metrics and the version (etcd: `server/etcdserver/api/etcdhttp`).
+//! The plain HTTP endpoints: health checks, metrics and the version (etcd:
+//! `server/etcdserver/api/etcdhttp`).
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -21,14 +22,16 @@ pub async fn handle_monitoring_request(
     let path = request.uri.path();
     let query = HealthQueryParams::from_request(request);
     let check = path.split('/').nth(2);
+
     match path {
         "/health" | "/version" | "/metrics" | "/livez" | "/readyz"
             if request.method != Method::GET =>
         {
-            let mut answer = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+            let mut response =
+                text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
             let get = header::HeaderValue::from_static("GET");
-            answer.headers_mut().insert(header::ALLOW, get);
-            answer
+            response.headers_mut().insert(header::ALLOW, get);
+            response
         }
         "/health" => handle_health_request(services, &query).await,
         "/version" => version_response(services),
@@ -47,7 +50,8 @@ pub async fn handle_monitoring_request(
     }
 }
 
-/// A port for health and metrics alone (etcd: `--listen-metrics-urls`).
+/// The service for a port that serves only health checks and metrics (etcd:
+/// `--listen-metrics-urls`).
 #[derive(Clone)]
 pub struct MetricsPortService(pub EtcdServices);
 
@@ -98,9 +102,12 @@ impl<'a> HealthQueryParams<'a> {
             .split('&')
             .map(|field| field.split_once('=').unwrap_or((field, "")))
             .collect();
+
         let values = |name: &'static str| {
-            let of = fields.iter().filter(move |(field, _)| *field == name);
-            of.map(|(_, value)| *value)
+            fields
+                .iter()
+                .filter(move |(field, _)| *field == name)
+                .map(|(_, value)| *value)
         };
         Self {
             excluded: values("exclude").collect(),
@@ -135,6 +142,7 @@ async fn check_alarms_and_readability(
             return Err(format!("ALARM {name}"));
         }
     }
+
     if !query.serializable && services.node.leader().is_none() {
         return Err("RAFT NO LEADER".into());
     }
@@ -144,10 +152,14 @@ async fn check_alarms_and_readability(
 }
 
 async fn check_store_readable(services: &EtcdServices, serializable: bool) -> Result<(), String> {
-    let machine = services.state_machine_for_read(serializable).await;
-    let machine = machine.map_err(|error| error.text().to_owned())?;
-    let read = machine.with_reader(|reader| Ok(reader.revision()));
-    read.map(drop).map_err(|error| error.to_string())
+    let machine = services
+        .state_machine_for_read(serializable)
+        .await
+        .map_err(|error| error.text().to_owned())?;
+    machine
+        .with_reader(|reader| Ok(reader.revision()))
+        .map(drop)
+        .map_err(|error| error.to_string())
 }
 
 pub fn alarm_name(kind: AlarmKind) -> &'static str {
@@ -162,24 +174,25 @@ async fn handle_livez_or_readyz(
     names: &[&str],
     query: &HealthQueryParams<'_>,
 ) -> RouterHttpResponse {
-    let mut reason = String::new();
+    let mut report = String::new();
     let mut failed = false;
     for name in names.iter().filter(|name| !query.excluded.contains(name)) {
         match run_named_health_check(services, name).await {
-            Ok(()) => reason.push_str(&format!("[+]{name} ok\n")),
+            Ok(()) => report.push_str(&format!("[+]{name} ok\n")),
             Err(error) => {
                 failed = true;
-                reason.push_str(&format!("[-]{name} failed: {error}\n"));
+                report.push_str(&format!("[-]{name} failed: {error}\n"));
             }
         }
     }
+
     if failed {
-        return text_response(StatusCode::SERVICE_UNAVAILABLE, reason + "\n");
+        return text_response(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
     }
     if !query.verbose {
-        reason.clear();
+        report.clear();
     }
-    text_response(StatusCode::OK, reason + "ok\n")
+    text_response(StatusCode::OK, report + "ok\n")
 }
 
 async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(), String> {
@@ -201,8 +214,8 @@ async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(
 }
 
 fn version_response(services: &EtcdServices) -> RouterHttpResponse {
-    let decided = services.node.leader().is_some();
-    let cluster = if decided {
+    let has_leader = services.node.leader().is_some();
+    let cluster = if has_leader {
         CLUSTER_VERSION
     } else {
         "not_decided"

@@ -17,10 +17,12 @@ use netpipe_store::{
     DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Txn, TxnResponse,
 };
 
-/// The overhead of a request in the log: at most that of etcd's `InternalRaftRequest`.
+/// The bytes added to a request's size for its log entry; no more than etcd's `InternalRaftRequest`
+/// adds.
 const RAFT_REQUEST_OVERHEAD_BYTES: usize = 24;
 
-/// The overhead of a key besides itself and its value (etcd: `kvOverhead`).
+/// The bytes counted against the quota for each write, besides its key and value (etcd:
+/// `kvOverhead`).
 const KV_OVERHEAD_BYTES: usize = 256;
 
 #[tonic::async_trait]
@@ -29,16 +31,18 @@ impl pb::kv_server::Kv for EtcdServices {
         if request.get_ref().key.is_empty() {
             return Err(EtcdError::EmptyKey.into());
         }
-        let who = self.identify_user(&request).await?;
+
+        let identity = self.identify_user(&request).await?;
         let range = RangeRequest::try_from(request.into_inner()).map_err(EtcdError::from)?;
         if !range.serializable && self.is_learner() {
             return Err(EtcdError::NotSupportedForLearner.into());
         }
-        let found = self.read_range(&who, &range).await?;
-        let header = self.response_header(found.revision);
+
+        let response = self.read_range(&identity, &range).await?;
+        let header = self.response_header(response.revision);
         Ok(Response::new(pb::RangeResponse {
             header,
-            ..found.into()
+            ..response.into()
         }))
     }
 
@@ -48,15 +52,17 @@ impl pb::kv_server::Kv for EtcdServices {
         self.check_request_size(bytes)?;
         self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + bytes)
             .await?;
-        let who = self.identify_user(&request).await?;
+
+        let identity = self.identify_user(&request).await?;
         let put = PutRequest::from(request.into_inner());
-        let (revision, done) = self.propose_single_op(who, Op::Put(put)).await?;
-        let OpResponse::Put(done) = done else {
+        let (revision, response) = self.propose_single_op(identity, Op::Put(put)).await?;
+        let OpResponse::Put(response) = response else {
             return Err(wrong_apply_response_error());
         };
+
         Ok(Response::new(pb::PutResponse {
             header: self.response_header(revision),
-            prev_kv: done.prev_kv.map(Into::into),
+            prev_kv: response.prev_kv.map(Into::into),
         }))
     }
 
@@ -68,45 +74,51 @@ impl pb::kv_server::Kv for EtcdServices {
             return Err(EtcdError::EmptyKey.into());
         }
         self.check_request_size(request.get_ref().encoded_len())?;
-        let who = self.identify_user(&request).await?;
+
+        let identity = self.identify_user(&request).await?;
         let delete = DeleteRequest::from(request.into_inner());
-        let (revision, done) = self.propose_single_op(who, Op::DeleteRange(delete)).await?;
-        let OpResponse::Delete(done) = done else {
+        let (revision, response) = self
+            .propose_single_op(identity, Op::DeleteRange(delete))
+            .await?;
+        let OpResponse::Delete(response) = response else {
             return Err(wrong_apply_response_error());
         };
+
         let header = self.response_header(revision);
         Ok(Response::new(pb::DeleteRangeResponse {
             header,
-            ..done.into()
+            ..response.into()
         }))
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
         validate_txn_request(request.get_ref(), self.node.config().max_txn_ops)?;
-        let who = self.identify_user(&request).await?;
+        let identity = self.identify_user(&request).await?;
         let size = request.get_ref().encoded_len();
-        let reads = TxnReadMode::from_txn(request.get_ref());
-        let puts = txn_request_has_put(request.get_ref());
+        let read_mode = TxnReadMode::from_txn(request.get_ref());
+        let has_put = txn_request_has_put(request.get_ref());
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
-        let (revision, done) = match reads {
+
+        let (revision, response) = match read_mode {
             TxnReadMode::Not => {
                 self.check_request_size(size)?;
-                if puts {
+                if has_put {
                     self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
                         .await?;
                 }
                 check_txn_is_well_formed(&txn).map_err(EtcdError::from)?;
-                self.propose_txn(who, txn).await?
+                self.propose_txn(identity, txn).await?
             }
-            reads => {
-                self.run_read_only_txn(who, txn, reads == TxnReadMode::Serializable)
+            read_mode => {
+                self.run_read_only_txn(identity, txn, read_mode == TxnReadMode::Serializable)
                     .await?
             }
         };
+
         let header = self.response_header(revision);
         Ok(Response::new(pb::TxnResponse {
             header,
-            ..done.into()
+            ..response.into()
         }))
     }
 
@@ -114,15 +126,19 @@ impl pb::kv_server::Kv for EtcdServices {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> GrpcResult<pb::CompactionResponse> {
-        let who = self.require_admin(&request).await?;
+        let identity = self.require_admin(&request).await?;
         let compact = request.into_inner();
         let outcome = self
-            .propose(who, StateMachineOperation::Compact(compact.revision))
+            .propose(identity, StateMachineOperation::Compact(compact.revision))
             .await?;
         outcome.result?;
+
         if compact.physical {
-            let swept = self.node.state_machine().delete_compacted_rows().await;
-            swept.map_err(EtcdError::internal)?;
+            self.node
+                .state_machine()
+                .delete_compacted_rows()
+                .await
+                .map_err(EtcdError::internal)?;
         }
         Ok(Response::new(pb::CompactionResponse {
             header: self.response_header(outcome.revision),
@@ -131,7 +147,8 @@ impl pb::kv_server::Kv for EtcdServices {
 }
 
 impl EtcdServices {
-    /// The state to read: this member's own, or one that has all that was acknowledged.
+    /// Returns the state machine for a read: at once if `serializable`, and otherwise once it has
+    /// all acknowledged changes.
     pub(super) async fn state_machine_for_read(
         &self,
         serializable: bool,
@@ -154,20 +171,21 @@ impl EtcdServices {
         if !auth.enabled() {
             return Ok(machine.read_range(range).await?);
         }
+
         let key = &range.key;
         let end = &range.range_end;
         auth.state()
             .check_range(identity, key, end, PermissionType::Read)?;
-        let found = machine.read_range(range).await?;
+        let response = machine.read_range(range).await?;
         auth.state().check_auth_revision(identity)?;
-        Ok(found)
+        Ok(response)
     }
 
-    /// Finds out who asks for what only administrators may do, and refuses others.
+    /// Identifies the request's user, and fails unless the user is an administrator.
     pub(super) async fn require_admin<T>(&self, request: &Request<T>) -> EtcdResult<UserIdentity> {
-        let who = self.identify_user(request).await?;
-        self.auth().state().check_admin(&who)?;
-        Ok(who)
+        let identity = self.identify_user(request).await?;
+        self.auth().state().check_admin(&identity)?;
+        Ok(identity)
     }
 
     pub(super) async fn propose(
@@ -186,14 +204,15 @@ impl EtcdServices {
         Ok(())
     }
 
-    /// Refuses what is to be stored if there is no room for it, and tells all members (etcd:
-    /// `quotaAlarmer`).
+    /// Checks that another `bytes` fit into the quota, compacting first if needed. Otherwise raises
+    /// the `NoSpace` alarm and fails (etcd: `quotaAlarmer`).
     pub(super) async fn ensure_quota_or_raise_alarm(&self, bytes: usize) -> EtcdResult {
         self.node.compact_if_over_quota(bytes).await;
         if self.node.state_machine().fits_quota(bytes) {
             return Ok(());
         }
-        // The request is refused, whether the alarm reaches the other members or not.
+
+        // Reject the request even if raising the alarm fails.
         let _ = self.node.raise_no_space_alarm().await;
         Err(EtcdError::NoSpace)
     }
@@ -203,9 +222,12 @@ impl EtcdServices {
         identity: UserIdentity,
         op: Op,
     ) -> Result<(i64, OpResponse), Status> {
-        let (revision, done) = self.propose_txn(identity, Txn::unconditional([op])).await?;
-        let first = done.responses.into_iter().next();
-        Ok((revision, first.ok_or_else(wrong_apply_response_error)?))
+        let (revision, response) = self.propose_txn(identity, Txn::unconditional([op])).await?;
+        let op_response = response.responses.into_iter().next();
+        Ok((
+            revision,
+            op_response.ok_or_else(wrong_apply_response_error)?,
+        ))
     }
 
     pub(super) async fn propose_txn(
@@ -217,12 +239,12 @@ impl EtcdServices {
             .propose(identity, StateMachineOperation::Txn(txn))
             .await?;
         match outcome.result? {
-            ApplyResponse::Txn(done) => Ok((outcome.revision, done)),
+            ApplyResponse::Txn(response) => Ok((outcome.revision, response)),
             _ => Err(wrong_apply_response_error()),
         }
     }
 
-    /// Answers a transaction that changes nothing; it enters no log.
+    /// Runs a read-only transaction locally, without a log entry.
     async fn run_read_only_txn(
         &self,
         identity: UserIdentity,
@@ -235,18 +257,19 @@ impl EtcdServices {
             auth.state()
                 .check_txn(&identity, &txn, &|_| Ok(Vec::new()))?;
         }
-        let done = machine
+
+        let response = machine
             .run_read_only_txn(&txn)
             .await
             .map_err(EtcdError::from)?;
         if auth.enabled() {
             auth.state().check_auth_revision(&identity)?;
         }
-        Ok((done.revision, done))
+        Ok((response.revision, response))
     }
 }
 
-/// The state machine's answer is not to what was asked.
+/// Returns the error for a state machine response that does not match the request's type.
 pub(super) fn wrong_apply_response_error() -> Status {
     Status::internal("etcdserver: the answer does not fit the request")
 }
@@ -264,66 +287,74 @@ fn validate_put_request(put: &pb::PutRequest) -> EtcdResult {
     Ok(())
 }
 
-/// Whether a transaction stores anything, in either branch.
+/// Returns whether a transaction has a put in either branch, including nested transactions.
 fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
-    let mut ops = txn.success.iter().chain(&txn.failure);
-    ops.any(|op| match &op.request {
-        Some(OpRequest::RequestPut(_)) => true,
-        Some(OpRequest::RequestTxn(nested)) => txn_request_has_put(nested),
-        _ => false,
-    })
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|op| match &op.request {
+            Some(OpRequest::RequestPut(_)) => true,
+            Some(OpRequest::RequestTxn(nested)) => txn_request_has_put(nested),
+            _ => false,
+        })
 }
 
-/// Whether a transaction reads alone, and how.
+/// Whether a transaction is read-only, and if so, how fresh its reads must be.
 #[derive(PartialEq, Eq, Clone, Copy)]
 enum TxnReadMode {
-    /// It may change something.
+    /// The transaction may write.
     Not,
-    /// It is to see all that was acknowledged.
+    /// Read-only, and must see all acknowledged changes.
     Linearizable,
-    /// It may be behind.
+    /// Read-only, and may return stale data.
     Serializable,
 }
 
 impl TxnReadMode {
-    /// As etcd's `isTxnReadonly` and `isTxnSerializable`: a nested transaction counts as a change.
+    /// Classifies a transaction like etcd's `isTxnReadonly` and `isTxnSerializable`: a nested
+    /// transaction counts as a write.
     fn from_txn(txn: &pb::TxnRequest) -> Self {
-        let mut reads = Self::Serializable;
+        let mut mode = Self::Serializable;
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(OpRequest::RequestRange(range)) if range.serializable => {}
-                Some(OpRequest::RequestRange(_)) => reads = Self::Linearizable,
+                Some(OpRequest::RequestRange(_)) => mode = Self::Linearizable,
                 _ => return Self::Not,
             }
         }
-        reads
+        mode
     }
 }
 
-/// Checks in etcd's order (`checkTxnRequest`), for the first fault is the one that is told.
+/// Validates a transaction in etcd's order (`checkTxnRequest`), because the client sees only the
+/// first error.
 fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
-    let longest = txn
+    let op_count = txn
         .compare
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
-    let left = max_ops.checked_sub(longest).ok_or(EtcdError::TooManyOps)?;
+    let remaining_ops = max_ops.checked_sub(op_count).ok_or(EtcdError::TooManyOps)?;
+
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
     }
-    let empty = |key: &[u8]| {
+
+    let require_key = |key: &[u8]| {
         if key.is_empty() {
             Err(EtcdError::EmptyKey)
         } else {
             Ok(())
         }
     };
-    let mut ops = txn.success.iter().chain(&txn.failure);
-    ops.try_for_each(|op| match &op.request {
-        Some(OpRequest::RequestRange(range)) => empty(&range.key),
-        Some(OpRequest::RequestPut(put)) => validate_put_request(put),
-        Some(OpRequest::RequestDeleteRange(delete)) => empty(&delete.key),
-        Some(OpRequest::RequestTxn(nested)) => validate_txn_request(nested, left),
-        None => Err(EtcdError::KeyNotFound),
-    })
+    for op in txn.success.iter().chain(&txn.failure) {
+        match &op.request {
+            Some(OpRequest::RequestRange(range)) => require_key(&range.key)?,
+            Some(OpRequest::RequestPut(put)) => validate_put_request(put)?,
+            Some(OpRequest::RequestDeleteRange(delete)) => require_key(&delete.key)?,
+            Some(OpRequest::RequestTxn(nested)) => validate_txn_request(nested, remaining_ops)?,
+            None => return Err(EtcdError::KeyNotFound),
+        }
+    }
+    Ok(())
 }

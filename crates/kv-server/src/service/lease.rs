@@ -17,7 +17,7 @@ use netpipe_store::LeaseId;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::state::MAX_LEASE_TTL_SECS;
 
-/// About how much room a lease takes (etcd: `leaseOverhead`).
+/// The approximate size of a lease in bytes, counted against the quota (etcd: `leaseOverhead`).
 const LEASE_OVERHEAD_BYTES: usize = 64;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -30,13 +30,13 @@ impl pb::lease_server::Lease for EtcdServices {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> GrpcResult<pb::LeaseGrantResponse> {
-        let who = self.identify_user(&request).await?;
+        let identity = self.identify_user(&request).await?;
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
-        let (revision, granted) = self.grant_lease(who, ttl, id).await?;
+        let (revision, grant) = self.grant_lease(identity, ttl, id).await?;
         Ok(Response::new(pb::LeaseGrantResponse {
             header: self.response_header(revision),
-            id: granted.id,
-            ttl: granted.ttl,
+            id: grant.id,
+            ttl: grant.ttl,
             error: String::new(),
         }))
     }
@@ -45,9 +45,9 @@ impl pb::lease_server::Lease for EtcdServices {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> GrpcResult<pb::LeaseRevokeResponse> {
-        let who = self.identify_user(&request).await?;
+        let identity = self.identify_user(&request).await?;
         let change = StateMachineOperation::LeaseRevoke(request.into_inner().id);
-        let outcome = self.propose(who, change).await?;
+        let outcome = self.propose(identity, change).await?;
         outcome.result?;
         Ok(Response::new(pb::LeaseRevokeResponse {
             header: self.response_header(outcome.revision),
@@ -58,17 +58,20 @@ impl pb::lease_server::Lease for EtcdServices {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<Self::LeaseKeepAliveStream> {
-        let claim = self.extract_credentials(&request);
-        let state = (self.clone(), claim, request.into_inner());
+        let credentials = self.extract_credentials(&request);
+        let state = (self.clone(), credentials, request.into_inner());
         Ok(Response::new(Box::pin(try_unfold(
             state,
-            |(services, claim, mut requests)| async move {
-                let asked = requests.message().await;
-                let asked = asked
+            |(services, credentials, mut requests)| async move {
+                let message = requests
+                    .message()
+                    .await
                     .map_err(|status| too_large_error_to_grpc_go(&status).unwrap_or(status))?;
-                let Some(asked) = asked else { return Ok(None) };
-                let answer = services.renew_lease(&claim, asked.id).await?;
-                Ok(Some((answer, (services, claim, requests))))
+                let Some(message) = message else {
+                    return Ok(None);
+                };
+                let response = services.renew_lease(&credentials, message.id).await?;
+                Ok(Some((response, (services, credentials, requests))))
             },
         ))))
     }
@@ -77,22 +80,24 @@ impl pb::lease_server::Lease for EtcdServices {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
-        let who = self.identify_user(&request).await?;
+        let identity = self.identify_user(&request).await?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let left = self.node.lease_time_to_live(id, keys).await?;
+        let lease = self.node.lease_time_to_live(id, keys).await?;
+
         let auth = self.auth();
         if auth.enabled() {
             let auth = auth.state();
-            auth.check_authenticated(&who)?;
+            auth.check_authenticated(&identity)?;
             if keys {
-                auth.check_lease_read(&who, &left.keys)?;
-                auth.check_auth_revision(&who)?;
+                auth.check_lease_read(&identity, &lease.keys)?;
+                auth.check_auth_revision(&identity)?;
             }
         }
+
         let header = self.response_header(self.node.state_machine().revision());
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header,
-            ..left.into()
+            ..lease.into()
         }))
     }
 
@@ -100,9 +105,10 @@ impl pb::lease_server::Lease for EtcdServices {
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> GrpcResult<pb::LeaseLeasesResponse> {
-        let who = self.identify_user(&request).await?;
+        let identity = self.identify_user(&request).await?;
         let machine = self.node.state_machine();
         let leases = machine.lease_ids();
+
         if self.auth().enabled() {
             let mut keys = Vec::new();
             for id in &leases {
@@ -112,9 +118,10 @@ impl pb::lease_server::Lease for EtcdServices {
                 keys.extend(lease.keys);
             }
             let auth = self.auth().state();
-            auth.check_authenticated(&who)?;
-            auth.check_lease_read(&who, &keys)?;
+            auth.check_authenticated(&identity)?;
+            auth.check_lease_read(&identity, &keys)?;
         }
+
         Ok(Response::new(pb::LeaseLeasesResponse {
             header: self.response_header(machine.revision()),
             leases: leases
@@ -126,7 +133,7 @@ impl pb::lease_server::Lease for EtcdServices {
 }
 
 impl EtcdServices {
-    /// Grants a lease; an id of 0 is chosen here.
+    /// Grants a lease, with a random id if `id` is 0. Returns the revision and the grant.
     pub(super) async fn grant_lease(
         &self,
         identity: UserIdentity,
@@ -136,35 +143,41 @@ impl EtcdServices {
         if ttl > MAX_LEASE_TTL_SECS {
             return Err(EtcdError::LeaseTtlTooLarge.into());
         }
+
         let ttl = ttl.max(self.min_ttl_secs());
         self.ensure_quota_or_raise_alarm(LEASE_OVERHEAD_BYTES)
             .await?;
-        let chosen = id != 0;
+
+        let id_is_requested = id != 0;
         loop {
-            let id = if chosen { id } else { generate_lease_id()? };
+            let id = if id_is_requested {
+                id
+            } else {
+                generate_lease_id()?
+            };
             let change = StateMachineOperation::LeaseGrant { id, ttl };
             let outcome = self.propose(identity.clone(), change).await?;
             match outcome.result {
-                Ok(ApplyResponse::Lease(granted)) => return Ok((outcome.revision, granted)),
+                Ok(ApplyResponse::Lease(grant)) => return Ok((outcome.revision, grant)),
                 Ok(_) => return Err(wrong_apply_response_error()),
-                Err(EtcdError::LeaseExists) if !chosen => {}
-                Err(refused) => return Err(refused.into()),
+                Err(EtcdError::LeaseExists) if !id_is_requested => {}
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
-    /// How many seconds a lease lives at the least: an election must not end it (etcd:
-    /// `NewServer`, `minTTL`).
+    /// Returns the minimum lease TTL in seconds, 1.5 election timeouts, so that a lease outlasts an
+    /// election (etcd: `NewServer`, `minTTL`).
     fn min_ttl_secs(&self) -> i64 {
         let config = self.node.config();
-        let beat = config.heartbeat.as_millis().max(1);
-        let ticks = config.election.as_millis() / beat;
-        let least = (3 * ticks / 2 * beat).div_ceil(1000);
-        i64::try_from(least).unwrap_or(MAX_LEASE_TTL_SECS)
+        let heartbeat = config.heartbeat.as_millis().max(1);
+        let ticks = config.election.as_millis() / heartbeat;
+        let min_ttl = (3 * ticks / 2 * heartbeat).div_ceil(1000);
+        i64::try_from(min_ttl).unwrap_or(MAX_LEASE_TTL_SECS)
     }
 
-    /// Renews a lease. The header is older than the renewal: so nobody sees a lease renewed at a
-    /// revision at which it was gone.
+    /// Renews a lease. The header's revision is read before the renewal, so that no client sees a
+    /// lease renewed at a revision at which it was already revoked.
     pub(super) async fn renew_lease(
         &self,
         credentials: &RequestCredentials,
@@ -172,22 +185,24 @@ impl EtcdServices {
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let machine = self.node.state_machine();
         let header = self.response_header(machine.revision());
+
         let auth = self.auth();
         if auth.enabled() {
-            let who = auth.identify_user(credentials).await?;
+            let identity = auth.identify_user(credentials).await?;
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;
             let auth = auth.state();
-            auth.check_authenticated(&who)?;
-            auth.check_lease_write(&who, &lease.keys)?;
+            auth.check_authenticated(&identity)?;
+            auth.check_lease_write(&identity, &lease.keys)?;
         }
+
         let ttl = self.node.lease_keepalive(id).await?;
         Ok(pb::LeaseKeepAliveResponse { header, id, ttl })
     }
 }
 
-/// An id that nobody has chosen: 63 bits of the kernel's random numbers, not 0.
+/// Generates a random lease id: 63 bits, and never 0.
 fn generate_lease_id() -> EtcdResult<LeaseId> {
     let mut bytes = [0; 8];
     SystemRandom::new()

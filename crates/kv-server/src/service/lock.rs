@@ -14,56 +14,64 @@ use netpipe_store::{Compare, KeyValue, Op, OpResponse, RangeRequest, SortOrder, 
 #[tonic::async_trait]
 impl pb::lock_server::Lock for EtcdServices {
     async fn lock(&self, request: Request<pb::LockRequest>) -> GrpcResult<pb::LockResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
-        let lease = self.renew_or_grant_session_lease(&claim, lease).await?;
+        let lease = self
+            .renew_or_grant_session_lease(&credentials, lease)
+            .await?;
+
         let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let owner = || Op::Range(oldest_or_newest_key_request(&name, SortOrder::Ascend));
-        let enter = Txn::when([Compare::key_missing(key.clone())])
-            .then([Op::put_leased(key.clone(), "", lease), owner()])
-            .otherwise([Op::get(key.clone()), owner()]);
-        let (revision, done) = self.propose_txn_as_user(&claim, enter).await?;
-        let mut responses = done.responses.into_iter();
-        let created = match responses.next() {
+        let get_owner = || Op::Range(oldest_or_newest_key_request(&name, SortOrder::Ascend));
+        let create_key = Txn::when([Compare::key_missing(key.clone())])
+            .then([Op::put_leased(key.clone(), "", lease), get_owner()])
+            .otherwise([Op::get(key.clone()), get_owner()]);
+        let (revision, response) = self.propose_txn_as_user(&credentials, create_key).await?;
+
+        let mut responses = response.responses.into_iter();
+        let create_revision = match responses.next() {
             Some(OpResponse::Put(_)) => revision,
-            Some(own) => {
-                first_kv_of_range(own)
+            Some(own_range) => {
+                first_kv_of_range(own_range)
                     .ok_or_else(wrong_apply_response_error)?
                     .create_revision
             }
             None => return Err(wrong_apply_response_error()),
         };
-        let entry = CandidateKeyGuard::new(self, key, created);
+        let key_guard = CandidateKeyGuard::new(self, key, create_revision);
+
         let owner = responses.next().and_then(first_kv_of_range);
-        if owner.is_none_or(|owner| owner.create_revision == created) {
+        if owner.is_none_or(|owner| owner.create_revision == create_revision) {
             let header = self.response_header(revision);
-            let key = entry.disarm();
+            let key = key_guard.disarm();
             return Ok(Response::new(pb::LockResponse { header, key }));
         }
-        self.wait_for_older_keys_deleted(&claim, &name, created)
+
+        self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
-        // The lease may have ended while it waited.
-        let own = self
-            .read_range_as_user(&claim, &RangeRequest::for_key(entry.key.clone()))
+        // The lease may have expired during the wait, which deletes the key.
+        let own_key = self
+            .read_range_as_user(&credentials, &RangeRequest::for_key(key_guard.key.clone()))
             .await?;
-        if own.kvs.is_empty() {
-            entry.disarm();
+        if own_key.kvs.is_empty() {
+            key_guard.disarm();
             return Err(Status::unknown("mutex: session is expired"));
         }
+
         Ok(Response::new(pb::LockResponse {
-            header: self.response_header(own.revision),
-            key: entry.disarm(),
+            header: self.response_header(own_key.revision),
+            key: key_guard.disarm(),
         }))
     }
 
     async fn unlock(&self, request: Request<pb::UnlockRequest>) -> GrpcResult<pb::UnlockResponse> {
-        let claim = self.extract_credentials(&request);
+        let credentials = self.extract_credentials(&request);
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(error_to_unknown_status(&EtcdError::EmptyKey));
         }
+
         let (revision, _) = self
-            .propose_txn_as_user(&claim, Txn::unconditional([Op::delete(key)]))
+            .propose_txn_as_user(&credentials, Txn::unconditional([Op::delete(key)]))
             .await?;
         Ok(Response::new(pb::UnlockResponse {
             header: self.response_header(revision),
@@ -73,7 +81,7 @@ impl pb::lock_server::Lock for EtcdServices {
 
 fn first_kv_of_range(response: OpResponse) -> Option<KeyValue> {
     match response {
-        OpResponse::Range(found) => found.kvs.into_iter().next(),
+        OpResponse::Range(range) => range.kvs.into_iter().next(),
         _ => None,
     }
 }

@@ -16,7 +16,7 @@ use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::alarm_request::AlarmAction;
 use netpipe_store::proto::etcdserverpb::downgrade_request::DowngradeAction;
 
-/// The one version that a cluster of [`CLUSTER_VERSION`] could go back to.
+/// The only version to which a cluster at [`CLUSTER_VERSION`] could be downgraded.
 const DOWNGRADE_TARGET_VERSION: (u64, u64) = (3, 4);
 
 #[tonic::async_trait]
@@ -24,28 +24,31 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
-        let get = request.get_ref().action() == AlarmAction::Get;
-        let who = if get {
-            let who = self.identify_user(&request).await?;
-            self.auth().state().check_authenticated(&who)?;
-            who
+        let is_get = request.get_ref().action() == AlarmAction::Get;
+        let identity = if is_get {
+            let identity = self.identify_user(&request).await?;
+            self.auth().state().check_authenticated(&identity)?;
+            identity
         } else {
             self.require_admin(&request).await?
         };
-        let asked = request.into_inner();
-        let kind = alarm_type_to_kind(asked.alarm())?;
+
+        let message = request.into_inner();
+        let kind = alarm_type_to_kind(message.alarm())?;
         let alarm = |kind| MemberAlarm {
             kind,
-            member: asked.member_id,
+            member: message.member_id,
         };
-        let change = match (asked.action(), kind) {
+        let change = match (message.action(), kind) {
             (AlarmAction::Get, kind) => AlarmRequest::Get(kind),
             (AlarmAction::Activate, Some(kind)) => AlarmRequest::Raise(alarm(kind)),
             (AlarmAction::Deactivate, Some(kind)) => AlarmRequest::End(alarm(kind)),
-            // etcd notes an alarm of no kind, which means nothing.
+            // etcd records an alarm without a kind, which has no effect. Treat the request as a
+            // read.
             _ => AlarmRequest::Get(Some(AlarmKind::NoSpace)),
         };
-        let (revision, alarms) = self.propose_alarm_request(who, change).await?;
+
+        let (revision, alarms) = self.propose_alarm_request(identity, change).await?;
         Ok(Response::new(pb::AlarmResponse {
             header: self.response_header(revision),
             alarms: alarms.into_iter().map(Into::into).collect(),
@@ -56,6 +59,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         self.require_admin(&request).await?;
         let machine = self.node.state_machine();
         let leader = self.node.leader();
+
         let mut errors = Vec::new();
         if leader.is_none() {
             errors.push(EtcdError::NoLeader.text().to_owned());
@@ -63,11 +67,12 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         for alarm in machine.alarms() {
             let member = alarm.member;
             let name = alarm_name(alarm.kind);
-            // Go's text of the message.
+            // etcd prints the alarm in Go's protobuf text format.
             errors.push(format!("memberID:{member} alarm:{name} "));
         }
+
         let raft_status = self.node.raft_status();
-        let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let to_i64 = |size| i64::try_from(size).unwrap_or(i64::MAX);
         Ok(Response::new(pb::StatusResponse {
             header: self.response_header(machine.revision()),
             version: ETCD_VERSION.to_owned(),
@@ -75,8 +80,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             raft_index: raft_status.committed,
             raft_applied_index: raft_status.applied,
             raft_term: self.node.term(),
-            db_size: bytes(machine.db_size()),
-            db_size_in_use: bytes(machine.db_size_in_use()),
+            db_size: to_i64(machine.db_size()),
+            db_size_in_use: to_i64(machine.db_size_in_use()),
             is_learner: raft_status.learner,
             errors,
             ..pb::StatusResponse::default()
@@ -88,8 +93,11 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         request: Request<pb::DefragmentRequest>,
     ) -> GrpcResult<pb::DefragmentResponse> {
         self.require_maintenance_admin(&request).await?;
-        let done = self.node.state_machine().defragment().await;
-        done.map_err(EtcdError::internal)?;
+        self.node
+            .state_machine()
+            .defragment()
+            .await
+            .map_err(EtcdError::internal)?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -119,22 +127,30 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         request: Request<pb::SnapshotRequest>,
     ) -> GrpcResult<Self::SnapshotStream> {
         self.require_maintenance_admin(&request).await?;
-        let saved = self.node.state_machine().save_etcd_snapshot().await;
-        let saved = saved.map_err(EtcdError::internal)?;
-        // The sum behind the data does not count.
-        let data = saved.length;
-        let pieces = try_unfold((saved, data), |(mut saved, left)| async move {
-            let piece = saved.read_chunk().await.map_err(EtcdError::internal)?;
-            let Some(blob) = piece else { return Ok(None) };
-            let left = left.saturating_sub(blob.len() as u64);
-            let response = pb::SnapshotResponse {
-                remaining_bytes: left,
-                blob,
-                ..pb::SnapshotResponse::default()
-            };
-            Ok(Some((response, (saved, left))))
-        });
-        Ok(Response::new(Box::pin(pieces)))
+        let snapshot = self
+            .node
+            .state_machine()
+            .save_etcd_snapshot()
+            .await
+            .map_err(EtcdError::internal)?;
+
+        // `remaining_bytes` does not count the SHA-256 that follows the data.
+        let data_bytes = snapshot.length;
+        let responses = try_unfold(
+            (snapshot, data_bytes),
+            |(mut snapshot, remaining)| async move {
+                let chunk = snapshot.read_chunk().await.map_err(EtcdError::internal)?;
+                let Some(blob) = chunk else { return Ok(None) };
+                let remaining = remaining.saturating_sub(blob.len() as u64);
+                let response = pb::SnapshotResponse {
+                    remaining_bytes: remaining,
+                    blob,
+                    ..pb::SnapshotResponse::default()
+                };
+                Ok(Some((response, (snapshot, remaining))))
+            },
+        );
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn move_leader(
@@ -151,27 +167,28 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
     }
 
-    /// All members have one version, so there is nothing to go back to: that it was asked for is
-    /// noted, as etcd notes it, until somebody cancels it.
+    /// Handles a downgrade request. All members have one version, so nothing is downgraded: as in
+    /// etcd, the request is only recorded until it is cancelled.
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> GrpcResult<pb::DowngradeResponse> {
-        let who = self.require_admin(&request).await?;
-        let asked = request.into_inner();
-        let action = DowngradeAction::try_from(asked.action)
+        let identity = self.require_admin(&request).await?;
+        let message = request.into_inner();
+        let action = DowngradeAction::try_from(message.action)
             .map_err(|_| Status::unknown("etcdserver: unknown method"))?;
         let target = match action {
             DowngradeAction::Cancel => None,
-            _ => Some(parse_major_minor_version(&asked.version)?),
+            _ => Some(parse_major_minor_version(&message.version)?),
         };
-        let under_way = self
+
+        let in_progress = self
             .node
             .wait_for_linearizable_state()
             .await?
-            .is_downgrading();
-        let under_way = under_way.map_err(EtcdError::from)?;
-        match (target, under_way) {
+            .is_downgrading()
+            .map_err(EtcdError::from)?;
+        match (target, in_progress) {
             (Some(target), _) if target != DOWNGRADE_TARGET_VERSION => {
                 return Err(EtcdError::InvalidDowngradeTargetVersion.into());
             }
@@ -179,9 +196,10 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             (None, false) => return Err(EtcdError::NoInflightDowngrade.into()),
             _ => {}
         }
+
         if action != DowngradeAction::Validate {
             let change = StateMachineOperation::Downgrade(target.is_some());
-            self.propose(who, change).await?.result?;
+            self.propose(identity, change).await?.result?;
         }
         Ok(Response::new(pb::DowngradeResponse {
             header: self.response_header(self.node.state_machine().revision()),
@@ -191,24 +209,26 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
 }
 
 impl EtcdServices {
-    /// As [`EtcdServices::require_admin`], for the calls whose refusals etcd hands on as its users' store has
-    /// them (`authMaintenanceServer`).
+    /// Like [`EtcdServices::require_admin`], but fails with `Unknown` and an `auth:` message, as
+    /// etcd's maintenance calls do (`authMaintenanceServer`).
     async fn require_maintenance_admin<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let admin = self.require_admin(request).await;
-        admin.map(drop).map_err(|refused| {
-            let text = refused.text();
-            let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
-            Status::unknown(format!("auth: {text}"))
-        })
+        self.require_admin(request)
+            .await
+            .map(drop)
+            .map_err(|error| {
+                let text = error.text();
+                let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
+                Status::unknown(format!("auth: {text}"))
+            })
     }
 
     async fn propose_alarm_request(
         &self,
         identity: UserIdentity,
-        asked: AlarmRequest,
+        alarm_request: AlarmRequest,
     ) -> Result<(i64, Vec<MemberAlarm>), Status> {
         let outcome = self
-            .propose(identity, StateMachineOperation::Alarm(asked))
+            .propose(identity, StateMachineOperation::Alarm(alarm_request))
             .await?;
         match outcome.result? {
             ApplyResponse::Alarms(alarms) => Ok((outcome.revision, alarms)),
@@ -225,7 +245,7 @@ fn alarm_type_to_kind(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status>
     })
 }
 
-/// The major and minor version that a text names (etcd: `convertToClusterVersion`).
+/// Parses the major and minor version from `X.Y` or `X.Y.Z` (etcd: `convertToClusterVersion`).
 fn parse_major_minor_version(text: &str) -> EtcdResult<(u64, u64)> {
     let mut parts = text.split('.').map(str::parse);
     match (parts.next(), parts.next(), parts.next(), parts.next()) {

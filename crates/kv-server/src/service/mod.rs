@@ -1,11 +1,12 @@
-//! etcd's services, a file each: what is asked is checked, made a command or a read, and answered
-//! with etcd's words and codes.
+//! etcd's gRPC services, one per file. Each validates a request, turns it into a Raft command or a
+//! read, and responds with etcd's messages and codes.
 //!
-//! - `request_router`: one port for gRPC and plain HTTP, which tells them apart; `require_leader`: streams
-//!   that end without a leader.
+//! - `request_router`: separates gRPC from plain HTTP on one port.
+//! - `require_leader`: ends streams when the member has no leader.
 //! - `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`: the services.
-//! - `gateway`: the same calls in JSON; `http`: health, metrics and the version; `cors`: what of
-//!   both a page in a browser gets.
+//! - `gateway`: the gRPC calls as JSON over HTTP.
+//! - `http`: health checks, metrics and the version.
+//! - `cors`: the restrictions on HTTP requests from browsers.
 
 mod auth;
 mod cluster;
@@ -51,19 +52,20 @@ use netpipe_store::proto::etcdserverpb::ResponseHeader;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
 
-/// The overhead of a message besides the largest request (etcd: `grpcOverheadBytes`).
+/// The bytes by which a gRPC message may exceed `--max-request-bytes` (etcd: `grpcOverheadBytes`).
 const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// The most streams of a connection, if the configuration has no bound: each takes memory.
+/// The upper limit on concurrent streams per connection, whatever is configured, because each
+/// stream takes memory.
 pub(crate) const MAX_STREAMS: u32 = 16_384;
 
-/// Which etcd's answers these are.
+/// The etcd version that the server reports, and whose behaviour it follows.
 const ETCD_VERSION: &str = "3.5.30";
 
-/// The version that all members of the cluster can speak.
+/// The cluster version that the server reports: the protocol version that all members support.
 pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
 
-/// The services of one member. Clones are of one.
+/// The gRPC services of one member. Clones share their state.
 #[derive(Clone)]
 pub struct EtcdServices(Arc<EtcdServicesInner>);
 
@@ -83,46 +85,49 @@ impl Deref for EtcdServices {
 }
 
 impl EtcdServices {
-    /// The services of `node`. There is one set of them a node, for it is the one observer of
-    /// what happens.
+    /// Creates the services of `node`. Call this once per node, because the state machine has only
+    /// one observer.
     pub fn new(node: RaftNode) -> Self {
-        let hub = Arc::new(WatchDispatcher::default());
+        let watch_dispatcher = Arc::new(WatchDispatcher::default());
         node.state_machine()
-            .set_observer(Arc::clone(&hub) as Arc<_>);
-        let calls = GrpcCallCounters::new();
-        let counts = HealthCheckCounters::default();
+            .set_observer(Arc::clone(&watch_dispatcher) as Arc<_>);
+        let call_counters = GrpcCallCounters::new();
+        let health_counters = HealthCheckCounters::default();
+
         Self(Arc::new(EtcdServicesInner {
             node,
-            hub,
-            calls,
-            counts,
+            hub: watch_dispatcher,
+            calls: call_counters,
+            counts: health_counters,
         }))
     }
 
-    /// Serves clients until the listener fails, in these runtimes.
+    /// Serves clients on `runtimes` until the listener fails.
     pub async fn serve_clients(
         self,
         listener: ConnectionListener,
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
-        let is_user = move |client: &super::tls::CertNameAndRevokingAuthRole| {
+        let is_known_user = move |client: &super::tls::CertNameAndRevokingAuthRole| {
             node.state_machine()
                 .auth()
                 .state()
                 .has_unrevoked_user(&client.name, &client.revocation)
         };
-        let only_users = self.node.config().known_users_only;
-        let listener = listener
-            .with_client_filter(only_users.then(|| ClientAllowedPredicate(Arc::new(is_user))));
+
+        let known_users_only = self.node.config().known_users_only;
+        let listener = listener.with_client_filter(
+            known_users_only.then(|| ClientAllowedPredicate(Arc::new(is_known_user))),
+        );
         self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
             .await
     }
 
-    /// Serves health and metrics, and nothing else, until the listener fails.
+    /// Serves only health checks and metrics, until the listener fails.
     pub async fn serve_metrics(self, listener: ConnectionListener) -> netpipe_base::Result<()> {
-        let here = [Handle::current()];
-        self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &here)
+        let runtimes = [Handle::current()];
+        self.serve_on_runtimes(&MetricsPortService(self.clone()), listener, &runtimes)
             .await
     }
 
@@ -140,26 +145,28 @@ impl EtcdServices {
         S::Future: Send,
     {
         let config = self.node.config();
-        let keepalive = Some(config.keepalive).filter(|time| !time.is_zero());
+        let keepalive = Some(config.keepalive).filter(|interval| !interval.is_zero());
         let server = Server::builder()
             .accept_http1(true)
             .max_concurrent_streams(config.max_streams.min(MAX_STREAMS))
             .http2_keepalive_interval(keepalive)
             .http2_keepalive_timeout(Some(config.keepalive_timeout));
-        let mut serving = JoinSet::new();
+
+        let mut servers = JoinSet::new();
         for (runtime, connections) in runtimes
             .iter()
             .zip(listener.start_accepting_on_runtimes(runtimes))
         {
-            let served = server
+            let server_task = server
                 .clone()
                 .serve_with_incoming(service.clone(), connections);
-            serving.spawn_on(served, runtime);
+            servers.spawn_on(server_task, runtime);
         }
-        let failed = || Error::failed("cannot serve clients");
-        match serving.join_next().await {
-            Some(Ok(ended)) => ended.map_err(|cause| failed().with_cause(cause)),
-            Some(Err(cause)) => Err(failed().with_cause(cause)),
+
+        let serve_error = || Error::failed("cannot serve clients");
+        match servers.join_next().await {
+            Some(Ok(result)) => result.map_err(|cause| serve_error().with_cause(cause)),
+            Some(Err(cause)) => Err(serve_error().with_cause(cause)),
             None => Ok(()),
         }
     }

@@ -1,5 +1,5 @@
-//! One port for everything: gRPC and plain HTTP, over HTTP/2 and HTTP/1.1, told apart by the
-//! request's content type and path.
+//! Serves gRPC and plain HTTP on one port, over HTTP/2 and HTTP/1.1, and routes each request by its
+//! content type and path.
 
 use std::convert::Infallible;
 use std::future::{Future, ready};
@@ -24,7 +24,7 @@ use netpipe_store::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 
 pub type RouterHttpResponse = http::Response<Body>;
 
-/// All services of a member behind one address. Clones are of one.
+/// The top-level HTTP service for a member's client port. Clones share the underlying services.
 #[derive(Clone)]
 pub struct MemberRequestRouter(Arc<RouterServices>);
 
@@ -39,7 +39,8 @@ struct RouterServices {
     maintenance: pb::maintenance_server::MaintenanceServer<EtcdServices>,
     lock: v3lockpb::lock_server::LockServer<EtcdServices>,
     election: v3electionpb::election_server::ElectionServer<EtcdServices>,
-    /// Any answer proves that the member serves.
+    /// The standard gRPC health service. It needs no state: any response shows that the member is
+    /// serving.
     health: HealthServer<HealthService>,
 }
 
@@ -77,34 +78,37 @@ impl MemberRequestRouter {
     }
 
     pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
-        let parts = &*self.0;
-        let calls = &parts.services.calls;
+        let routes = &*self.0;
+        let call_counters = &routes.services.calls;
         let path = request.uri().path();
-        let method = calls.find_method(path);
+        let method = call_counters.find_method(path);
         let service = path.get(1..).unwrap_or_default().split('/').next();
-        let streams = method.as_ref().is_some_and(|method| method.streams);
-        let led = streams && has_require_leader_header(request.headers());
-        if let Err(refused) = parts
+        let is_streaming = method.as_ref().is_some_and(|method| method.streams);
+        let requires_leader = is_streaming && has_require_leader_header(request.headers());
+
+        if let Err(error) = routes
             .services
             .check_leader_and_learner(path, request.headers())
         {
-            let answer = Status::from(refused).into_http();
-            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(answer))), method);
+            let response = Status::from(error).into_http();
+            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(response))), method);
         }
+
         let inner: BoxFuture<RouterHttpResponse, Infallible> = match service {
-            Some("etcdserverpb.KV") => parts.kv.clone().call(request),
-            Some("etcdserverpb.Watch") => parts.watch.clone().call(request),
-            Some("etcdserverpb.Auth") => parts.auth.clone().call(request),
-            Some("etcdserverpb.Lease") => parts.lease.clone().call(request),
-            Some("etcdserverpb.Cluster") => parts.cluster.clone().call(request),
-            Some("etcdserverpb.Maintenance") => parts.maintenance.clone().call(request),
-            Some("v3lockpb.Lock") => parts.lock.clone().call(request),
-            Some("v3electionpb.Election") => parts.election.clone().call(request),
-            Some("grpc.health.v1.Health") => parts.health.clone().call(request),
+            Some("etcdserverpb.KV") => routes.kv.clone().call(request),
+            Some("etcdserverpb.Watch") => routes.watch.clone().call(request),
+            Some("etcdserverpb.Auth") => routes.auth.clone().call(request),
+            Some("etcdserverpb.Lease") => routes.lease.clone().call(request),
+            Some("etcdserverpb.Cluster") => routes.cluster.clone().call(request),
+            Some("etcdserverpb.Maintenance") => routes.maintenance.clone().call(request),
+            Some("v3lockpb.Lock") => routes.lock.clone().call(request),
+            Some("v3electionpb.Election") => routes.election.clone().call(request),
+            Some("grpc.health.v1.Health") => routes.health.clone().call(request),
             _ => Box::pin(ready(Ok(unknown_service_error(path).into_http()))),
         };
-        if led {
-            let services = parts.services.clone();
+
+        if requires_leader {
+            let services = routes.services.clone();
             return StatusCountingGrpcCall::new(
                 Box::pin(async move { services.end_stream_on_leader_loss(inner).await }),
                 method,
@@ -115,10 +119,10 @@ impl MemberRequestRouter {
 }
 
 impl EtcdServices {
-    /// Refuses a call that demands a leader while there is none, and what a learner does not
-    /// answer (etcd: `newUnaryInterceptor`, `newStreamInterceptor`).
-    fn check_leader_and_learner(&self, path: &str, head: &http::HeaderMap) -> EtcdResult {
-        if has_require_leader_header(head) && self.node.leader().is_none() {
+    /// Rejects a call that requires a leader while there is none, and a call that a learner does
+    /// not serve (etcd: `newUnaryInterceptor`, `newStreamInterceptor`).
+    fn check_leader_and_learner(&self, path: &str, headers: &http::HeaderMap) -> EtcdResult {
+        if has_require_leader_header(headers) && self.node.leader().is_none() {
             return Err(EtcdError::NoLeader);
         }
         if self.is_learner() && !LEARNER_ALLOWED_METHODS.contains(&path) {
@@ -128,14 +132,14 @@ impl EtcdServices {
     }
 }
 
-/// The calls that a learner answers; of range requests, only those that need not be up to date.
+/// The calls that a learner serves. `Range` is further limited to serializable reads.
 const LEARNER_ALLOWED_METHODS: [&str; 3] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
 ];
 
-/// grpc-go's answer for an unknown service.
+/// Returns grpc-go's error for an unknown service.
 fn unknown_service_error(path: &str) -> Status {
     let service = path.trim_start_matches('/').split('/').next();
     Status::unimplemented(format!("unknown service {}", service.unwrap_or_default()))
@@ -154,34 +158,37 @@ impl Service<http::Request<Body>> for MemberRequestRouter {
         if is_grpc_request(&request) {
             return RouterResponseFuture::Grpc(self.dispatch_grpc(request));
         }
-        let front = self.clone();
+
+        let router = self.clone();
         RouterResponseFuture::Plain(Box::pin(async move {
-            let parts = &*front.0;
-            let origin = match parts.services.check_host_and_origin(&request) {
+            let routes = &*router.0;
+            let origin = match routes.services.check_host_and_origin(&request) {
                 ControlFlow::Continue(origin) => origin,
-                ControlFlow::Break(answer) => return answer,
+                ControlFlow::Break(response) => return response,
             };
             let path = request.uri().path();
             origin.add_cors_headers(
                 if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
-                    parts
+                    routes
                         .gateway
-                        .handle_request(&front, front.max_message_bytes(), request)
+                        .handle_request(&router, router.max_message_bytes(), request)
                         .await
                 } else {
                     let (head, _) = request.into_parts();
-                    plain_http::handle_monitoring_request(&parts.services, &head).await
+                    plain_http::handle_monitoring_request(&routes.services, &head).await
                 },
             )
         }))
     }
 }
 
-/// gRPC is HTTP/2 alone: a page in a browser that says so in HTTP/1.1 is none.
+/// Returns whether a request is gRPC. HTTP/2 is required, so that a browser cannot bypass the CORS
+/// checks with a gRPC content type over HTTP/1.1.
 pub fn is_grpc_request(request: &http::Request<Body>) -> bool {
-    let kind = request.headers().get(http::header::CONTENT_TYPE);
+    let content_type = request.headers().get(http::header::CONTENT_TYPE);
     request.version() == http::Version::HTTP_2
-        && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        && content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 pub enum RouterResponseFuture {
@@ -194,13 +201,14 @@ impl Future for RouterResponseFuture {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
-            Self::Grpc(counted) => Pin::new(counted).poll(cx),
-            Self::Plain(answer) => answer.as_mut().poll(cx).map(Ok),
+            Self::Grpc(call) => Pin::new(call).poll(cx),
+            Self::Plain(response) => response.as_mut().poll(cx).map(Ok),
         }
     }
 }
 
-/// A call whose end is counted, and whose errors are in the words of etcd's gRPC library.
+/// A gRPC call that counts its final status code, and rewrites tonic's "too large" error to
+/// grpc-go's.
 pub struct StatusCountingGrpcCall {
     inner: BoxFuture<RouterHttpResponse, Infallible>,
     method: Option<Arc<GrpcMethodCounters>>,
@@ -223,16 +231,17 @@ impl Future for StatusCountingGrpcCall {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let Poll::Ready(Ok(mut answer)) = this.inner.as_mut().poll(cx) else {
+        let Poll::Ready(Ok(mut response)) = this.inner.as_mut().poll(cx) else {
             return Poll::Pending;
         };
-        let code = if answer.headers().contains_key(Status::GRPC_STATUS) {
-            let status = Status::from_header_map(answer.headers());
+
+        let code = if response.headers().contains_key(Status::GRPC_STATUS) {
+            let status = Status::from_header_map(response.headers());
             status.map_or(Code::Unknown, |status| {
                 let code = status.code();
-                let worded = too_large_error_to_grpc_go(&status);
-                if let Some(worded) = worded {
-                    answer = worded.into_http();
+                let rewritten = too_large_error_to_grpc_go(&status);
+                if let Some(rewritten) = rewritten {
+                    response = rewritten.into_http();
                     return Code::ResourceExhausted;
                 }
                 code
@@ -240,26 +249,28 @@ impl Future for StatusCountingGrpcCall {
         } else {
             Code::Ok
         };
+
         match this.method.take() {
             Some(method) if code == Code::Ok && method.streams => {
-                answer = answer
+                response = response
                     .map(|body| Body::new(GrpcCallCounters::wrap_in_metered_body(body, method)));
             }
             Some(method) => method.record_handled(code),
             None => {}
         }
-        Poll::Ready(Ok(answer))
+        Poll::Ready(Ok(response))
     }
 }
 
-/// A message that is too long: grpc-go has another code and text for it than tonic.
+/// Converts tonic's error for an oversized message to grpc-go's code and text. Returns `None` for
+/// other errors.
 pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
     let text = status
         .message()
         .strip_prefix("Error, decoded message length too large: found ")?;
-    let (found, most) = text.split_once(" bytes, the limit is: ")?;
-    let most = most.split(' ').next()?;
+    let (size, limit) = text.split_once(" bytes, the limit is: ")?;
+    let limit = limit.split(' ').next()?;
     Some(Status::resource_exhausted(format!(
-        "grpc: received message larger than max ({found} vs. {most})"
+        "grpc: received message larger than max ({size} vs. {limit})"
     )))
 }

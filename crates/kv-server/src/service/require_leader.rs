@@ -1,5 +1,5 @@
-//! Streams of clients that want to know that there is no leader, so that they go to a member that
-//! has one.
+//! Ends streams that require a leader when the member has none, so that their clients switch to
+//! another member.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,43 +13,47 @@ use super::EtcdServices;
 use super::request_router::RouterHttpResponse;
 use crate::EtcdError;
 
-/// For how many election time-outs there is no leader when they end (etcd: `maxNoLeaderCnt`).
+/// The number of election timeouts without a leader after which streams that require one end (etcd:
+/// `maxNoLeaderCnt`).
 const MAX_NO_LEADER_ELECTION_TIMEOUTS: u32 = 3;
 
-/// Whether a call is refused without a leader.
-pub fn has_require_leader_header(head: &http::HeaderMap) -> bool {
-    head.get("hasleader").is_some_and(|value| value == "true")
+/// Returns whether the call has `hasleader: true`, and so must fail when there is no leader.
+pub fn has_require_leader_header(headers: &http::HeaderMap) -> bool {
+    headers
+        .get("hasleader")
+        .is_some_and(|value| value == "true")
 }
 
 impl EtcdServices {
-    /// The answer of a stream, which ends when there is no leader for long.
+    /// Wraps a streaming response, so that it ends with `NoLeader` once the member has been without
+    /// a leader for too long.
     pub(super) async fn end_stream_on_leader_loss<E>(
         &self,
-        answer: BoxFuture<RouterHttpResponse, E>,
+        response: BoxFuture<RouterHttpResponse, E>,
     ) -> Result<RouterHttpResponse, E> {
-        let time = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election;
-        let lost = Box::pin(self.node.wait_until_leaderless(time));
-        let led = |body| {
+        let timeout = MAX_NO_LEADER_ELECTION_TIMEOUTS * self.node.config().election;
+        let leader_lost = Box::pin(self.node.wait_until_leaderless(timeout));
+        let wrap_body = |body| {
             Body::new(RequireLeaderBody {
                 body,
-                lost: Some(lost),
+                lost: Some(leader_lost),
             })
         };
-        Ok(answer.await?.map(led))
+        Ok(response.await?.map(wrap_body))
     }
 }
 
-/// The end of a call that fails after it has begun to answer.
+/// Encodes `status` as the trailers that end a call whose response has already started.
 pub fn status_to_trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = http::HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
 }
 
-/// The body of such a stream.
+/// A streaming response body that ends with `NoLeader` when the leader is lost.
 struct RequireLeaderBody<F> {
     body: Body,
-    /// Returns when it is to end; none once it has.
+    /// Completes when the leader has been lost for too long; `None` once the stream has been ended.
     lost: Option<Pin<Box<F>>>,
 }
 
@@ -61,12 +65,13 @@ impl<F: Future<Output = ()>> http_body::Body for RequireLeaderBody<F> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(lost) = &mut self.lost else {
+        let Some(leader_lost) = &mut self.lost else {
             return Poll::Ready(None);
         };
-        if lost.as_mut().poll(cx).is_pending() {
+        if leader_lost.as_mut().poll(cx).is_pending() {
             return Pin::new(&mut self.body).poll_frame(cx);
         }
+
         self.lost = None;
         self.body = Body::empty();
         Poll::Ready(Some(status_to_trailers(&EtcdError::NoLeader.into())))

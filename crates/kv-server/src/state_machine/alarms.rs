@@ -1,4 +1,4 @@
-//! Alarms: what a member has found out that all must heed.
+//! Alarms: replicated flags with which a member makes the whole cluster reject writes.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use netpipe_store::{KvError, KvResult, Op, Txn};
 /// The reason of an alarm (etcd: `AlarmType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
-    /// A member's store has grown to its quota: nothing more is stored.
+    /// A member's database has reached its quota. Puts and lease grants are rejected.
     NoSpace,
-    /// A member's state is not that of the others: nothing is answered.
+    /// A member's data differs from the leader's. All changes to keys and leases are rejected.
     Corrupt,
 }
 
@@ -25,10 +25,11 @@ pub struct MemberAlarm {
     pub member: MemberId,
 }
 
-/// A request about the alarms (etcd: `AlarmRequest`). The answer has the alarms concerned.
+/// A request to list, raise or disarm alarms (etcd: `AlarmRequest`). The response lists the
+/// affected alarms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AlarmRequest {
-    /// Tell those of a kind; of `None` all.
+    /// Lists the alarms of one kind, or all alarms for `None`.
     Get(Option<AlarmKind>),
     Raise(MemberAlarm),
     End(MemberAlarm),
@@ -43,7 +44,7 @@ pub(super) fn encode_alarm_set(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
 }
 
 impl MemberAlarm {
-    /// Reads etcd's message; `None` if it is of a kind that means nothing.
+    /// Converts etcd's message. Returns `None` for the alarm type `NONE`.
     pub(super) fn from_proto(message: &pb::AlarmMember) -> Option<Self> {
         let kind = match message.alarm() {
             pb::AlarmType::None => return None,
@@ -70,17 +71,17 @@ impl From<MemberAlarm> for pb::AlarmMember {
     }
 }
 
-/// Answers, and changes the alarms; returns whether they did.
+/// Applies an alarm request. Returns the alarms for the response, and whether the set changed.
 pub(super) fn apply_alarm_request(
     alarms: &mut AlarmSet,
     request: AlarmRequest,
 ) -> (Vec<MemberAlarm>, bool) {
     match request {
         AlarmRequest::Get(kind) => {
-            let asked = alarms
+            let matching = alarms
                 .iter()
-                .filter(|alarm| kind.is_none_or(|k| k == alarm.kind));
-            (asked.copied().collect(), false)
+                .filter(|alarm| kind.is_none_or(|kind_filter| kind_filter == alarm.kind));
+            (matching.copied().collect(), false)
         }
         AlarmRequest::Raise(alarm) => (vec![alarm], alarms.insert(alarm)),
         AlarmRequest::End(alarm) if alarms.remove(&alarm) => (vec![alarm], true),
@@ -88,7 +89,7 @@ pub(super) fn apply_alarm_request(
     }
 }
 
-/// Refuses a change that the alarms do not allow (etcd: `applierV3Capped`, `applierV3Corrupt`).
+/// Rejects a change that an active alarm blocks (etcd: `applierV3Capped`, `applierV3Corrupt`).
 pub(super) fn reject_write_blocked_by_alarm(
     alarms: &AlarmSet,
     change: &StateMachineOperation,
@@ -96,22 +97,25 @@ pub(super) fn reject_write_blocked_by_alarm(
     if alarms.is_empty() {
         return Ok(());
     }
-    let on = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
+
+    let is_raised = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
     match change {
         StateMachineOperation::Txn(_)
         | StateMachineOperation::Compact(_)
         | StateMachineOperation::LeaseGrant { .. }
         | StateMachineOperation::LeaseRevoke(_)
-            if on(AlarmKind::Corrupt) =>
+            if is_raised(AlarmKind::Corrupt) =>
         {
             Err(EtcdError::Corrupt)
         }
-        change if needs_storage_space(change) && on(AlarmKind::NoSpace) => Err(EtcdError::NoSpace),
+        change if needs_storage_space(change) && is_raised(AlarmKind::NoSpace) => {
+            Err(EtcdError::NoSpace)
+        }
         _ => Ok(()),
     }
 }
 
-/// Whether a change adds something that takes room.
+/// Returns whether a change may add data: a put, or a lease grant.
 pub fn needs_storage_space(change: &StateMachineOperation) -> bool {
     match change {
         StateMachineOperation::Txn(txn) => txn_contains_put(txn),

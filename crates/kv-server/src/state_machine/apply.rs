@@ -1,7 +1,7 @@
-//! Applies commands.
+//! Applies Raft commands to the state.
 //!
-//! A command is refused or done, and the result is the same on every member. An error of the disk
-//! is different: then this member must stop, or it would have another state than the others.
+//! A command succeeds or is rejected identically on every member. A disk error is local, so it
+//! stops this member, whose state would otherwise diverge.
 
 use std::cell::Cell;
 use std::io;
@@ -23,11 +23,12 @@ impl AppliedStoreData {
         let result = match self.try_apply(index, command) {
             Ok(result) => result,
             Err(error) => {
-                let why = error.to_string();
-                self.broken = Some(why.clone());
-                return Err(io::Error::other(why));
+                let reason = error.to_string();
+                self.broken = Some(reason.clone());
+                return Err(io::Error::other(reason));
             }
         };
+
         if self.auth.enabled() {
             self.auth.set_applied_index(index);
         }
@@ -38,76 +39,79 @@ impl AppliedStoreData {
     }
 
     fn try_apply(&mut self, index: u64, command: &RaftCommand) -> KvResult<ApplyResult> {
-        if let Err(refused) = self.check_permissions_and_alarms(command)? {
-            return Ok(Err(refused));
+        if let Err(error) = self.check_permissions_and_alarms(command)? {
+            return Ok(Err(error));
         }
+
         match &*command.change {
             StateMachineOperation::Auth(change) => {
-                let applied = match self.auth.apply(index, &command.identity, change) {
-                    Ok(applied) => applied,
-                    Err(refused) => return Ok(Err(refused)),
+                let updates = match self.auth.apply(index, &command.identity, change) {
+                    Ok(updates) => updates,
+                    Err(error) => return Ok(Err(error)),
                 };
-                for (key, row) in &applied.rows {
+                for (key, row) in &updates.rows {
                     self.tables
                         .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
                 }
-                Ok(Ok(applied
+                Ok(Ok(updates
                     .token
                     .map_or(ApplyResponse::Done, ApplyResponse::Token)))
             }
             StateMachineOperation::Alarm(request) => {
-                let (told, changed) = alarms::apply_alarm_request(&mut self.alarms, *request);
+                let (affected, changed) = alarms::apply_alarm_request(&mut self.alarms, *request);
                 if changed {
                     let row = alarms::encode_alarm_set(&self.alarms)?;
                     self.tables.set_system_row(ALARMS_KEY, Some(&row));
                 }
-                Ok(Ok(ApplyResponse::Alarms(told)))
+                Ok(Ok(ApplyResponse::Alarms(affected)))
             }
-            StateMachineOperation::Downgrade(on) => {
+            StateMachineOperation::Downgrade(enabled) => {
                 self.tables
-                    .set_system_row(DOWNGRADE_KEY, on.then_some(&[1]));
+                    .set_system_row(DOWNGRADE_KEY, enabled.then_some(&[1]));
                 Ok(Ok(ApplyResponse::Done))
             }
             change => match self.apply_kv_change(change) {
-                Ok(reply) => {
-                    self.track_lease_or_compaction(change, &reply);
-                    Ok(Ok(reply))
+                Ok(response) => {
+                    self.track_lease_or_compaction(change, &response);
+                    Ok(Ok(response))
                 }
                 Err(KvError::Storage(error)) => Err(KvError::Storage(error)),
-                Err(refused) => Ok(Err(refused.into())),
+                Err(error) => Ok(Err(error.into())),
             },
         }
     }
 
     fn check_permissions_and_alarms(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
         if self.auth.enabled() {
-            let failed = Cell::new(None);
-            let keys = |id| {
+            let storage_error = Cell::new(None);
+            let lease_keys = |id| {
                 let reader = self.reader();
                 let lease = reader.and_then(|reader| reader.lease_time_to_live(id, true));
                 lease.map(|lease| lease.keys).map_err(|error| {
-                    let told = EtcdError::internal(&error);
-                    failed.set(Some(error));
-                    told
+                    let etcd_error = EtcdError::internal(&error);
+                    storage_error.set(Some(error));
+                    etcd_error
                 })
             };
+
             let auth = self.auth.state();
-            let checked = auth.check_change(&command.identity, &command.change, &keys);
-            if let Some(error) = failed.take() {
+            let result = auth.check_change(&command.identity, &command.change, &lease_keys);
+            if let Some(error) = storage_error.take() {
                 return Err(error);
             }
-            if checked.is_err() {
-                return Ok(checked);
+            if result.is_err() {
+                return Ok(result);
             }
         }
+
         Ok(alarms::reject_write_blocked_by_alarm(
             &self.alarms,
             &command.change,
         ))
     }
 
-    /// Changes keys and leases, all of it or nothing.
-    fn apply_kv_change(&mut self, asked: &StateMachineOperation) -> KvResult<ApplyResponse> {
+    /// Applies a change to keys or leases atomically, and notifies the observer of its events.
+    fn apply_kv_change(&mut self, change: &StateMachineOperation) -> KvResult<ApplyResponse> {
         let observer = self
             .observer
             .clone()
@@ -116,25 +120,33 @@ impl AppliedStoreData {
         if observer.is_some() {
             writer.start_collecting_events();
         }
-        let reply = apply_txn_compact_or_lease_op(&mut writer, asked)?;
-        if let ApplyResponse::Txn(done) = &reply {
-            stats::count_txn_and_its_ops(&done.responses);
+
+        let response = apply_txn_compact_or_lease_op(&mut writer, change)?;
+        if let ApplyResponse::Txn(txn_response) = &response {
+            stats::count_txn_and_its_ops(&txn_response.responses);
         }
+
         let events = writer.take_events();
         self.revision = writer.revision();
-        if alarms::needs_storage_space(asked) {
+        if alarms::needs_storage_space(change) {
             self.stored = self.revision;
         }
         writer.finish();
+
         if let Some(observer) = observer.filter(|_| !events.is_empty()) {
             observer.on_events_applied(self.revision, &Arc::<[KvEvent]>::from(events));
         }
-        Ok(reply)
+        Ok(response)
     }
 
-    /// Lets the lessor know, and the next checkpoint.
-    fn track_lease_or_compaction(&mut self, change: &StateMachineOperation, reply: &ApplyResponse) {
-        match (change, reply) {
+    /// Updates the lessor after a grant or revoke, and marks a compaction's rows for deletion by
+    /// the next checkpoint.
+    fn track_lease_or_compaction(
+        &mut self,
+        change: &StateMachineOperation,
+        response: &ApplyResponse,
+    ) {
+        match (change, response) {
             (_, ApplyResponse::Lease(lease)) => {
                 self.lessor.grant(lease.id, lease.ttl, Instant::now());
             }
@@ -148,7 +160,7 @@ impl AppliedStoreData {
     }
 }
 
-/// Makes a change of keys or leases. All reasons for a refusal are checked before anything is
+/// Executes a transaction, compaction or lease operation. All checks run before anything is
 /// changed.
 fn apply_txn_compact_or_lease_op(
     writer: &mut MvccWriter<'_>,
@@ -167,7 +179,7 @@ fn apply_txn_compact_or_lease_op(
             writer.lease_revoke(*id)?;
             ApplyResponse::Done
         }
-        // Not of keys and leases.
+        // `try_apply` handles these operations, which affect neither keys nor leases.
         StateMachineOperation::Auth(_)
         | StateMachineOperation::Alarm(_)
         | StateMachineOperation::Downgrade(_) => ApplyResponse::Done,

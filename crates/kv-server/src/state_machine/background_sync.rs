@@ -1,5 +1,5 @@
-//! A new file that a thread of its own syncs while it is written. Only its last sync has to be waited
-//! for: nobody reads what a crash leaves of it.
+//! Syncs a new file on a background thread while it is being written. Only the final sync is waited
+//! for, because a partial file is discarded after a crash.
 
 use std::fs::File;
 use std::io;
@@ -12,32 +12,35 @@ use netpipe_store::local::disk::StorageFile;
 #[derive(Debug)]
 struct BackgroundSyncFile {
     file: Arc<File>,
-    /// Asks for a sync; `false` for the last one.
+    /// Sends sync requests to the background thread; `false` requests the final sync.
     asks: SyncSender<bool>,
 }
 
-/// Has `work` write the file, and returns when all of it is on the disk.
+/// Runs `write` on the file while a background thread syncs it, and returns once all data is on
+/// disk.
 pub(super) fn write_while_syncing<T>(
     file: File,
-    work: impl FnOnce(Arc<dyn StorageFile>) -> T,
+    write: impl FnOnce(Arc<dyn StorageFile>) -> T,
 ) -> io::Result<T> {
     let file = Arc::new(file);
-    let (asks, asked) = mpsc::sync_channel(1);
+    let (sync_requests, receiver) = mpsc::sync_channel(1);
     let disk = Arc::new(BackgroundSyncFile {
         file: Arc::clone(&file),
-        asks: asks.clone(),
+        asks: sync_requests.clone(),
     });
-    let syncs = thread::Builder::new().spawn(move || {
-        while asked.recv() == Ok(true) {
+
+    let sync_thread = thread::Builder::new().spawn(move || {
+        while receiver.recv() == Ok(true) {
             file.sync_data()?;
         }
         file.sync_data()
     })?;
-    let done = work(disk);
-    // It has ended already if a sync failed.
-    let _ = asks.send(false);
-    let synced = syncs.join().map_err(|_| io::ErrorKind::Other)?;
-    synced.map(|()| done)
+
+    let result = write(disk);
+    // The send fails if the thread has already exited on a sync error, which `join` returns.
+    let _ = sync_requests.send(false);
+    let sync_result = sync_thread.join().map_err(|_| io::ErrorKind::Other)?;
+    sync_result.map(|()| result)
 }
 
 impl StorageFile for BackgroundSyncFile {
@@ -53,13 +56,14 @@ impl StorageFile for BackgroundSyncFile {
         StorageFile::write(&self.file, offset, data)
     }
 
-    /// Writes no zeroes, for the new blocks are about to be written.
+    /// Sets the length without zero-filling, because the new blocks are about to be written.
     fn set_len(&self, len: u64) -> io::Result<()> {
         File::set_len(&self.file, len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        // One that was asked for and has not begun is for these bytes too.
+        // If the channel is full, the pending sync has not started yet, and will cover these bytes
+        // too.
         let _ = self.asks.try_send(true);
         Ok(())
     }

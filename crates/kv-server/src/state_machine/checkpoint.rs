@@ -1,7 +1,8 @@
-//! When the image is written, and by whom: a thread of its own, so that no command waits for it.
+//! Checkpoints: writes the applied changes to the database on a blocking thread, so that commands
+//! do not wait for the disk.
 //!
-//! Changes are put aside, and read from there, until the image has them. One at a time writes
-//! the image, or makes another one for its place: whoever has set `checkpointing`.
+//! Changes stay in memory, and are read from there, until a checkpoint has written them. Only the
+//! task that set `checkpointing` may write or replace the database.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -12,11 +13,11 @@ use super::{StateMachine, StateMachineInner};
 use crate::allocator;
 use netpipe_store::state::ChangesToCheckpoint;
 
-/// How many bytes of memory changes take before they are checkpointed into the image. It bounds how
-/// much of the log is applied again at a start, too.
+/// The bytes of in-memory changes that trigger a checkpoint. This also limits how much of the log
+/// is replayed at startup.
 const CHECKPOINT_THRESHOLD_BYTES: usize = 16 << 20;
 
-/// How many they take before commands wait for the checkpoint under way.
+/// The bytes of in-memory changes at which commands wait for the running checkpoint.
 const BACKPRESSURE_THRESHOLD_BYTES: usize = 2 * CHECKPOINT_THRESHOLD_BYTES;
 
 struct CheckpointJob {
@@ -26,7 +27,7 @@ struct CheckpointJob {
 }
 
 impl CheckpointJob {
-    /// Puts aside what there is to be checkpointed.
+    /// Starts a checkpoint by freezing the pending changes; later changes go to a new layer.
     fn freeze_pending_changes(state: &mut AppliedStoreData) -> Self {
         state.checkpointing = true;
         state.sweeps = std::mem::take(&mut state.unswept);
@@ -37,21 +38,22 @@ impl CheckpointJob {
         }
     }
 
-    fn run(self, shared: &Weak<StateMachineInner>) {
-        let done = self
+    fn run(self, inner: &Weak<StateMachineInner>) {
+        let result = self
             .view
             .image
             .write_checkpoint(&self.frozen, &self.position);
-        let Some(shared) = shared.upgrade() else {
+        let Some(inner) = inner.upgrade() else {
             return;
         };
-        let mut state = shared.lock_state();
+
+        let mut state = inner.lock_state();
         (state.checkpointing, state.sweeps) = (false, false);
-        let old = match done {
-            Ok((view, unswept)) => {
-                state.unswept |= unswept;
-                let old = state.tables.rebase_on_checkpoint(&view.rows);
-                Some((old, std::mem::replace(&mut state.view, view)))
+        let replaced = match result {
+            Ok((view, more_to_sweep)) => {
+                state.unswept |= more_to_sweep;
+                let replaced = state.tables.rebase_on_checkpoint(&view.rows);
+                Some((replaced, std::mem::replace(&mut state.view, view)))
             }
             Err(error) => {
                 tracing::error!("cannot write the store's database: {error}");
@@ -59,34 +61,36 @@ impl CheckpointJob {
                 None
             }
         };
+
         drop(state);
-        shared
+        inner
             .checkpoints
             .send_modify(|checkpoints| *checkpoints += 1);
-        // A large map takes a while to drop.
-        drop((self.frozen, self.view, old));
+        // Drop these after releasing the lock, because freeing a large map is slow.
+        drop((self.frozen, self.view, replaced));
         allocator::release_freed_memory();
     }
 }
 
 impl StateMachine {
-    /// Begins a checkpoint if enough has changed; returns whether commands are to wait for one.
+    /// Starts a checkpoint if enough has changed, or compacted rows await deletion. Returns whether
+    /// commands must wait for the running checkpoint.
     pub(super) fn checkpoint_if_due(&self, state: &mut AppliedStoreData) -> bool {
-        let weight = state.tables.unfrozen_bytes();
-        if (weight >= CHECKPOINT_THRESHOLD_BYTES || state.unswept) && !state.checkpointing {
+        let pending_bytes = state.tables.unfrozen_bytes();
+        if (pending_bytes >= CHECKPOINT_THRESHOLD_BYTES || state.unswept) && !state.checkpointing {
             self.start_checkpoint(state);
             return false;
         }
-        weight >= BACKPRESSURE_THRESHOLD_BYTES
+        pending_bytes >= BACKPRESSURE_THRESHOLD_BYTES
     }
 
     fn start_checkpoint(&self, state: &mut AppliedStoreData) {
         let job = CheckpointJob::freeze_pending_changes(state);
-        let shared = Arc::downgrade(&self.shared);
-        tokio::task::spawn_blocking(move || job.run(&shared));
+        let inner = Arc::downgrade(&self.shared);
+        tokio::task::spawn_blocking(move || job.run(&inner));
     }
 
-    /// Waits until the image has all that was applied before the call.
+    /// Waits until the database on disk has everything that was applied before this call.
     pub async fn write_checkpoint(&self) -> io::Result<()> {
         let target = self.shared.lock_state().position.applied;
         loop {
@@ -101,12 +105,12 @@ impl StateMachine {
                     self.start_checkpoint(&mut state);
                 }
             }
-            // The sender lives as long as this does.
+            // `changed` cannot fail, because `self` keeps the sender alive.
             let _ = checkpoints.changed().await;
         }
     }
 
-    /// Waits until the image has no more rows that a compaction has ended.
+    /// Runs checkpoints until all compacted rows have been deleted from the database.
     pub async fn delete_compacted_rows(&self) -> io::Result<()> {
         loop {
             let mut checkpoints = self.shared.checkpoints.subscribe();
@@ -137,7 +141,7 @@ impl StateMachine {
         self.shared.lock_state().check_not_failed()
     }
 
-    /// Has nobody write the image until the guard is dropped.
+    /// Waits for exclusive access to the database. No checkpoint runs until the guard is dropped.
     pub(super) async fn lock_checkpoint_db(&self) -> io::Result<CheckpointWriteGuard> {
         loop {
             let mut checkpoints = self.shared.checkpoints.subscribe();
@@ -154,7 +158,7 @@ impl StateMachine {
     }
 }
 
-/// The right to write the image.
+/// Exclusive access to the database; blocks checkpoints until dropped.
 pub(super) struct CheckpointWriteGuard(StateMachine);
 
 impl Drop for CheckpointWriteGuard {

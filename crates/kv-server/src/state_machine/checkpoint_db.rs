@@ -1,10 +1,9 @@
-//! The state on disk: redb in a [`ChecksummedFile`] file, with the place in the log that it is at in
-//! the same transaction as the rows.
+//! The state machine's database: redb in a [`ChecksummedFile`], with the applied log position
+//! committed together with the rows.
 //!
-//! It is always behind: the log is what makes a command durable. A checkpoint writes what was
-//! applied since the last one, in one commit; what was applied after that is applied again from the
-//! log when the member starts. So a crash or a power cut anywhere in a checkpoint costs nothing but
-//! a longer start.
+//! The database always lags, and only the log makes a command durable. A checkpoint writes all
+//! changes since the previous checkpoint in one commit, and later entries are replayed from the log
+//! at startup. So a crash or power cut during a checkpoint only lengthens the next start.
 
 use std::fs::File;
 use std::io;
@@ -31,43 +30,43 @@ use netpipe_store::local::disk::StorageFile;
 use netpipe_store::state::ChangesToCheckpoint;
 use netpipe_store::{KvError, KvResult};
 
-/// How much memory an image takes, and how it treats the disk.
+/// A database's cache size and sync interval.
 #[derive(Clone, Copy)]
 struct CacheAndSyncLimits {
-    /// redb's cache in bytes.
+    /// The size of redb's cache, in bytes.
     cache: usize,
-    /// How many bytes are written before a sync, for which the log's next one waits.
+    /// The number of bytes written between syncs. The log's next sync has to wait for these bytes.
     unsynced: usize,
 }
 
-/// Of the image in use: what is read often stays in the cache, and the rest in the kernel's, which has it
-/// at no one's cost.
+/// The limits for the live database. Hot pages stay in redb's cache, and the kernel's page cache
+/// holds the rest for free.
 const RUNTIME_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
     cache: 12 << 20,
     unsynced: 256 << 10,
 };
 
-/// Of one that is filled at once, which would take three times as long with so little.
+/// The limits for bulk loading, which would take three times as long with the runtime limits.
 const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
     cache: 32 << 20,
     unsynced: 16 << 20,
 };
 
-/// The bytes of one commit while an image is filled. A page that leaves the cache before its commit is
-/// written, read back for its sum, and written again.
+/// The bytes per commit during bulk loading. A page evicted from the cache before its commit is
+/// written, read back for its checksum, and written again.
 pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache / 8;
 
-/// How many changes a checkpoint removes at most for a compaction: so many take about a second.
+/// The maximum number of compacted rows that one checkpoint deletes; this many take about a second.
 const MAX_COMPACTED_ROWS_PER_SWEEP: usize = 100_000;
 
 const APPLIED_POSITION_KEY: &[u8] = b"raft";
 const LIVE_BYTES_KEY: &[u8] = b"live";
 
-/// How far the log was applied, and the members as of then.
+/// The id of the last applied log entry, and the membership at that point.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedLogIdAndMembership {
     pub applied: Option<LogIdOf<TypeConfig>>,
-    /// The last members that the log told of up to there.
+    /// The last membership in the log up to `applied`.
     pub membership: StoredMembershipOf<TypeConfig>,
 }
 
@@ -77,10 +76,10 @@ pub(super) struct CheckpointDb {
     disk: Arc<dyn StorageFile>,
 }
 
-/// The readable content of an image.
+/// A read-only view of the database as of one checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointView {
-    /// Without which the rows cannot be read any more.
+    /// Keeps the database open, which `rows` needs.
     pub(super) image: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
     pub(super) position: AppliedLogIdAndMembership,
@@ -88,27 +87,28 @@ pub(super) struct CheckpointView {
 }
 
 impl CheckpointDb {
-    /// Opens the image in a file, which is made if it is missing. No two processes have it open.
+    /// Opens and locks the database at `path`, and creates it if it is missing.
     pub(super) fn open_or_create(
         path: &Path,
-        waiting: &Arc<DiskFullRetryFlags>,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
     ) -> netpipe_base::Result<Self> {
         let disk = Arc::new(Arc::new(Self::open_and_lock_file(path)?));
-        let within = |error| Error::from(error).with_prefix(&path.display().to_string());
-        Self::open_or_create_on_disk(disk, waiting).map_err(within)
+        let add_path = |error| Error::from(error).with_prefix(&path.display().to_string());
+        Self::open_or_create_on_disk(disk, disk_full_flags).map_err(add_path)
     }
 
     fn open_and_lock_file(path: &Path) -> netpipe_base::Result<File> {
-        let within = |error: Error| error.with_prefix(&path.display().to_string());
-        let failed =
-            |cause: io::Error| within(Error::failed("cannot open the state").with_cause(cause));
+        let add_path = |error: Error| error.with_prefix(&path.display().to_string());
+        let open_error =
+            |cause: io::Error| add_path(Error::failed("cannot open the state").with_cause(cause));
+
         let file = private_open_options()
             .create(true)
             .truncate(false)
             .open(path)
-            .map_err(failed)?;
+            .map_err(open_error)?;
         if !lock_file_with_retries(&file) {
-            return Err(within(
+            return Err(add_path(
                 Error::conflict("another process has the state open")
                     .with_hint("stop it, or give this member a data directory of its own"),
             ));
@@ -118,11 +118,11 @@ impl CheckpointDb {
 
     pub(super) fn open_or_create_on_disk(
         disk: Arc<dyn StorageFile>,
-        waiting: &Arc<DiskFullRetryFlags>,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
     ) -> KvResult<Self> {
         match detect_blank_foreign_or_state_file(&*disk)? {
             StateFileFormatCheck::Blank => {
-                return Self::create_empty(disk, waiting, RUNTIME_LIMITS);
+                return Self::create_empty(disk, disk_full_flags, RUNTIME_LIMITS);
             }
             StateFileFormatCheck::Foreign => {
                 return Err(KvError::from_storage_error(not_a_state_file_error()));
@@ -132,38 +132,40 @@ impl CheckpointDb {
             }
             StateFileFormatCheck::State(_) => {}
         }
-        Self::open_redb(disk, waiting, RUNTIME_LIMITS)
+        Self::open_redb(disk, disk_full_flags, RUNTIME_LIMITS)
     }
 
-    /// Makes an empty image. Its first bytes tell that the rest is there, so what a crash left of
-    /// an earlier try counts for nothing.
+    /// Creates an empty database. The magic header is written last, so a file left by an
+    /// interrupted attempt still counts as blank.
     fn create_empty(
         disk: Arc<dyn StorageFile>,
-        waiting: &Arc<DiskFullRetryFlags>,
-        pace: CacheAndSyncLimits,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
+        limits: CacheAndSyncLimits,
     ) -> KvResult<Self> {
         disk.set_len(0)?;
         checksummed_file::reset_to_blank_header(&*disk)?;
-        let image = Self::open_redb(disk, waiting, pace)?;
-        image.commit_with_position(&AppliedLogIdAndMembership::default(), |_| Ok((0, false)))?;
-        checksummed_file::write_and_sync_magic_header(&*image.disk)?;
-        Ok(image)
+        let database = Self::open_redb(disk, disk_full_flags, limits)?;
+        database.commit_with_position(&AppliedLogIdAndMembership::default(), |_| Ok((0, false)))?;
+        checksummed_file::write_and_sync_magic_header(&*database.disk)?;
+        Ok(database)
     }
 
     fn open_redb(
         disk: Arc<dyn StorageFile>,
-        waiting: &Arc<DiskFullRetryFlags>,
-        pace: CacheAndSyncLimits,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
+        limits: CacheAndSyncLimits,
     ) -> KvResult<Self> {
-        let checksummed = ChecksummedFile::open(disk.clone(), waiting.clone(), pace.unsynced)?;
+        let checksummed =
+            ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), limits.unsynced)?;
         let mut builder = Builder::new();
-        builder.set_cache_size(pace.cache);
+        builder.set_cache_size(limits.cache);
         let db = builder.create_with_backend(checksummed)?;
         Ok(Self { db, disk })
     }
 
     pub(super) fn open_read_view(self: &Arc<Self>) -> KvResult<CheckpointView> {
         let rows = Arc::new(self.db.begin_read()?);
+
         let position = match netpipe_store::state::read_meta_row(&rows, APPLIED_POSITION_KEY)? {
             Some(row) => postcard::from_bytes(&row).map_err(|cause| {
                 let error =
@@ -172,105 +174,124 @@ impl CheckpointDb {
             })?,
             None => AppliedLogIdAndMembership::default(),
         };
-        let live = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
-        let live = live.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
+
+        let live_bytes = netpipe_store::state::read_meta_row(&rows, LIVE_BYTES_KEY)?;
+        let live_bytes = live_bytes.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         Ok(CheckpointView {
             image: self.clone(),
             rows,
             position,
-            live: live.unwrap_or(0),
+            live: live_bytes.unwrap_or(0),
         })
     }
 
-    /// Writes what changed into the image, with where that is in the log; returns whether a
-    /// compaction has left rows for the next checkpoint to remove, too.
+    /// Commits the frozen changes with their log position, and deletes a batch of compacted rows.
+    /// Returns the new view, and whether compacted rows remain.
     pub(super) fn write_checkpoint(
         self: &Arc<Self>,
         frozen: &ChangesToCheckpoint,
         position: &AppliedLogIdAndMembership,
     ) -> KvResult<(CheckpointView, bool)> {
-        let before = self.open_read_view()?.live;
-        let (_, unswept) = self.commit_with_position(position, |txn| {
-            let grown = frozen.write_checkpoint(txn)?;
-            let (swept, unswept) =
+        let live_before = self.open_read_view()?.live;
+        let (_, more_to_sweep) = self.commit_with_position(position, |txn| {
+            let added_bytes = frozen.write_checkpoint(txn)?;
+            let (swept_bytes, more_to_sweep) =
                 netpipe_store::state::purge_compacted_rows(txn, MAX_COMPACTED_ROWS_PER_SWEEP)?;
-            Ok((before.saturating_add_signed(grown + swept), unswept))
+            Ok((
+                live_before.saturating_add_signed(added_bytes + swept_bytes),
+                more_to_sweep,
+            ))
         })?;
-        Ok((self.open_read_view()?, unswept))
+        Ok((self.open_read_view()?, more_to_sweep))
     }
 
-    /// Fills a file that has no image yet, with no more room than the rows take; `work` returns about how
-    /// many bytes it added, and whether it has more for another commit. Without `patience` a full disk is an
-    /// error.
+    /// Bulk-loads a new, compact database at `path`. `load_batch` fills one commit, and returns the
+    /// approximate bytes added and whether more remains. A full disk is an error, unless
+    /// `retry_flags` is set.
     pub(super) fn bulk_load_file(
         path: &Path,
-        patience: Option<&Arc<DiskFullRetryFlags>>,
+        retry_flags: Option<&Arc<DiskFullRetryFlags>>,
         position: &AppliedLogIdAndMembership,
-        work: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
+        load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
-        let impatient = Arc::new(DiskFullRetryFlags {
+        let no_retries = Arc::new(DiskFullRetryFlags {
             ended: AtomicBool::new(true),
             ..DiskFullRetryFlags::default()
         });
-        let waiting = patience.unwrap_or(&impatient);
-        let fill = |disk| Self::bulk_load_disk(&disk, waiting, position, work);
-        let filled = background_sync::write_while_syncing(Self::open_and_lock_file(path)?, fill);
-        Ok(filled.map_err(KvError::from).flatten()?)
+        let disk_full_flags = retry_flags.unwrap_or(&no_retries);
+        let fill = |disk| Self::bulk_load_disk(&disk, disk_full_flags, position, load_batch);
+        let result = background_sync::write_while_syncing(Self::open_and_lock_file(path)?, fill);
+        Ok(result.map_err(KvError::from).flatten()?)
     }
 
     fn bulk_load_disk(
         disk: &Arc<dyn StorageFile>,
-        waiting: &Arc<DiskFullRetryFlags>,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
         position: &AppliedLogIdAndMembership,
-        mut work: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
+        mut load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<()> {
-        drop(Self::create_empty(disk.clone(), waiting, BULK_LOAD_LIMITS)?);
-        grow_file_to_power_of_two(&ChecksummedFile::open(disk.clone(), waiting.clone(), 0)?)?;
-        // redb cuts off the free pages at the end when an image is closed. Only one that was
-        // closed tells after a crash, without being read whole, which pages are free.
-        let open = || Self::open_redb(disk.clone(), waiting, BULK_LOAD_LIMITS);
-        let image = open()?;
-        let mut live = 0;
-        let mut more = true;
-        while more {
-            let sum = |(added, more)| (live + added, more);
-            (live, more) = image.commit_with_position(position, |txn| work(txn).map(sum))?;
+        drop(Self::create_empty(
+            disk.clone(),
+            disk_full_flags,
+            BULK_LOAD_LIMITS,
+        )?);
+        grow_file_to_power_of_two(&ChecksummedFile::open(
+            disk.clone(),
+            disk_full_flags.clone(),
+            0,
+        )?)?;
+        // Close and reopen the database: redb trims trailing free pages on close, and only after a
+        // clean close does it know its free pages after a crash without a full scan.
+        let open = || Self::open_redb(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS);
+
+        let database = open()?;
+        let mut live_bytes = 0;
+        let mut has_more = true;
+        while has_more {
+            let add_to_total = |(added, has_more)| (live_bytes + added, has_more);
+            (live_bytes, has_more) =
+                database.commit_with_position(position, |txn| load_batch(txn).map(add_to_total))?;
         }
-        drop(image);
-        if disk.len().is_ok_and(|size| size > live + live / 2) {
+
+        drop(database);
+        if disk
+            .len()
+            .is_ok_and(|size| size > live_bytes + live_bytes / 2)
+        {
             open()?.db.compact()?;
         }
         Ok(())
     }
 
-    /// One durable commit. "Quick repair" has it synced before it counts, and lets redb recover
-    /// from a crash without reading all of it.
+    /// Runs `write` in a transaction, and commits it durably with `position`. redb's quick repair
+    /// syncs in two phases, and avoids a full scan after a crash.
     fn commit_with_position(
         &self,
         position: &AppliedLogIdAndMembership,
-        work: impl FnOnce(&WriteTransaction) -> KvResult<(u64, bool)>,
+        write: impl FnOnce(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<(u64, bool)> {
         let mut txn = self.db.begin_write()?;
         txn.set_quick_repair(true);
-        let done = work(&txn).and_then(|done| {
+        let outcome = write(&txn).and_then(|outcome| {
             let row = postcard::to_stdvec(position).map_err(|cause| {
                 KvError::from_storage_error(
                     Error::failed("cannot write the position in the log").with_cause(cause),
                 )
             })?;
             netpipe_store::state::put_meta_row(&txn, APPLIED_POSITION_KEY, &row)?;
-            netpipe_store::state::put_meta_row(&txn, LIVE_BYTES_KEY, &done.0.to_be_bytes())?;
-            Ok(done)
+            netpipe_store::state::put_meta_row(&txn, LIVE_BYTES_KEY, &outcome.0.to_be_bytes())?;
+            Ok(outcome)
         });
-        match done {
-            Ok(done) => {
-                let begun = Instant::now();
+
+        match outcome {
+            Ok(outcome) => {
+                let start = Instant::now();
                 txn.commit()?;
-                stats::DB_COMMIT_LATENCY.observe(begun.elapsed());
-                Ok(done)
+                stats::DB_COMMIT_LATENCY.observe(start.elapsed());
+                Ok(outcome)
             }
             Err(error) => {
-                // The first error is the one that tells.
+                // Ignore an abort error: the original error is more useful.
                 let _ = txn.abort();
                 Err(error)
             }
@@ -282,20 +303,20 @@ impl CheckpointDb {
     }
 }
 
-/// Lengthens a closed image to redb's head and a power of two of pages. redb doubles a full file, and takes
-/// pages from the smallest free block. With any other number that block is at the end, and to move its
-/// pages to the front takes longer than to write all.
+/// Grows a closed database to redb's header plus a power-of-two number of pages. redb doubles a
+/// full file, and allocates from the smallest free block. At any other size that block is at the
+/// file's end, and compacting it later takes longer than the load.
 fn grow_file_to_power_of_two(file: &ChecksummedFile) -> io::Result<()> {
     const PAGE_BYTES: u64 = 4096;
     file.set_len(PAGE_BYTES + file.len()?.max(64 * PAGE_BYTES).next_power_of_two())
 }
 
-/// Locks the file against other openers; returns whether that was possible. Waits for a process
-/// that is just ending.
+/// Locks the file, and retries for about two seconds in case a process is just exiting. Returns
+/// whether the lock was acquired.
 fn lock_file_with_retries(file: &File) -> bool {
     const MAX_LOCK_ATTEMPTS: usize = 40;
-    (0..MAX_LOCK_ATTEMPTS).any(|number| {
-        if number > 0 {
+    (0..MAX_LOCK_ATTEMPTS).any(|attempt| {
+        if attempt > 0 {
             std::thread::sleep(Duration::from_millis(50));
         }
         file.try_lock().is_ok()

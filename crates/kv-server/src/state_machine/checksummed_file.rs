@@ -1,15 +1,15 @@
-//! The file below redb, with a sum for each block: what the disk returns is what was written
-//! there, or an error. redb has sums too, but looks at them only after a crash.
+//! redb's storage backend, with a checksum for each block, so that a read returns either the
+//! written data or an error. redb has its own checksums, but verifies them only after a crash.
 //!
 //! ```text
 //! 0      magic (8), format version (4), zeroes
-//! 4096   512 sums (8 each) of the 512 blocks that follow, 4 KiB each; and so on
+//! 4096   512 checksums (8 each), then their 512 blocks of 4 KiB; repeated
 //! ```
 //!
-//! redb's first block has no sum here: it is written in place, and redb checks it by itself. All
-//! others are written while nobody refers to them. Their sums are written before the sync that
-//! comes before anybody does. A sector of sums that the power tears from its blocks holds the same
-//! as before for every block that counts, for these were not written.
+//! redb's first block has no checksum here, because redb overwrites it in place and verifies it
+//! itself. redb writes any other block only while no committed page refers to it, and its checksum
+//! is written by the sync before that commit. So after a power cut, the checksums of all referenced
+//! blocks are intact, even if a checksum sector is out of step with its unreferenced blocks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,50 +23,52 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use netpipe_base::lock_ignoring_poison;
 use netpipe_store::local::disk::StorageFile;
 
-/// The version of the layout; a file with another one is refused.
+/// The version of the file format. A file with another version is rejected.
 pub(super) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: &[u8; 8] = b"npstate\n";
 const BLOCK_SIZE: usize = 4096;
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
-/// How many blocks follow a block of sums.
+/// The number of data blocks that follow each block of checksums.
 const BLOCKS_PER_GROUP: u64 = 512;
-/// How many sums a sector holds, which is written whole or not at all.
+/// The number of checksums in a 512-byte sector, which the disk writes atomically.
 const CHECKSUMS_PER_SECTOR: usize = 64;
 
-/// How often a write that found the disk full is tried again.
+/// The delay before retrying a write that failed on a full disk.
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A file in which every block has a sum.
+/// A file with a checksum for each 4 KiB block.
 #[derive(Debug)]
 pub(super) struct ChecksummedFile {
     disk: Arc<dyn StorageFile>,
     sums: Mutex<BlockChecksums>,
     waiting: Arc<DiskFullRetryFlags>,
-    /// How many bytes may be on their way to the disk: the log's next sync waits for them.
+    /// The number of bytes written between syncs; limited, because the log's next sync has to wait
+    /// for them.
     unsynced: usize,
 }
 
-/// How it is with a full disk.
+/// The flags that coordinate waiting for space on a full disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskFullRetryFlags {
-    /// Something waits for it to have room.
+    /// Whether a write is currently waiting for disk space.
     pub(super) full: AtomicBool,
-    /// Nobody does any more: the member ends.
+    /// Whether the member is shutting down, so that writes fail instead of waiting.
     pub(super) ended: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct BlockChecksums {
-    /// The checksum of each block; 0 if it was never written and is all zeroes.
+    /// The checksum of each block; 0 for a block that was never written and is all zeroes.
     of: Vec<u64>,
-    /// The sectors of sums that were changed since the last sync.
+    /// The checksum sectors that have changed since the last sync.
     dirty: BTreeSet<usize>,
-    /// How many bytes were written since the last sync.
+    /// The number of bytes written since the last sync.
     unsynced: usize,
 }
 
-/// The contents of the first bytes of a file.
+/// What a file's header identifies it as: blank, another program's file, or a state file with this
+/// format version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateFileFormatCheck {
     Blank,
@@ -80,6 +82,7 @@ pub(super) fn detect_blank_foreign_or_state_file(
     if disk.len()? < BLOCK_BYTES {
         return Ok(StateFileFormatCheck::Blank);
     }
+
     let mut bytes = [0; 12];
     disk.read(0, &mut bytes)?;
     let [magic @ .., f0, f1, f2, f3] = bytes;
@@ -97,50 +100,57 @@ pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.write(0, &[0; BLOCK_SIZE])
 }
 
-/// Says in the first bytes that the rest is there.
+/// Writes and syncs the magic header, which marks the database as completely created.
 pub(super) fn write_and_sync_magic_header(disk: &dyn StorageFile) -> io::Result<()> {
     disk.write(0, &[&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat())?;
     disk.sync()
 }
 
 impl ChecksummedFile {
-    /// Opens what [`detect_blank_foreign_or_state_file`] found to be of this format, or [`reset_to_blank_header`] has made.
+    /// Opens a file that [`detect_blank_foreign_or_state_file`] recognised, or that
+    /// [`reset_to_blank_header`] prepared, and loads its checksums.
     pub(super) fn open(
         disk: Arc<dyn StorageFile>,
-        waiting: Arc<DiskFullRetryFlags>,
-        unsynced: usize,
+        disk_full_flags: Arc<DiskFullRetryFlags>,
+        max_unsynced_bytes: usize,
     ) -> io::Result<Self> {
         let blocks = count_data_blocks(disk.len()?);
-        let mut of = Vec::new();
+        let mut by_block = Vec::new();
         let mut bytes = vec![0; BLOCK_SIZE];
         for group in 0..blocks.div_ceil(BLOCKS_PER_GROUP) {
             disk.read(checksum_block_offset(group), &mut bytes)?;
-            let (sums, _) = bytes.as_chunks();
-            of.extend(sums.iter().map(|sum| u64::from_be_bytes(*sum)));
+            let (checksums, _) = bytes.as_chunks();
+            by_block.extend(
+                checksums
+                    .iter()
+                    .map(|checksum| u64::from_be_bytes(*checksum)),
+            );
         }
-        of.truncate(usize::try_from(blocks).unwrap_or(usize::MAX));
+        by_block.truncate(usize::try_from(blocks).unwrap_or(usize::MAX));
+
         Ok(Self {
             disk,
             sums: Mutex::new(BlockChecksums {
-                of,
+                of: by_block,
                 ..BlockChecksums::default()
             }),
-            waiting,
-            unsynced,
+            waiting: disk_full_flags,
+            unsynced: max_unsynced_bytes,
         })
     }
 
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = usize::try_from(block).unwrap_or(usize::MAX);
-        let sum = lock_ignoring_poison(&self.sums).of.get(index).copied();
-        let sum = sum.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let checksum = lock_ignoring_poison(&self.sums).of.get(index).copied();
+        let checksum = checksum.ok_or(io::ErrorKind::UnexpectedEof)?;
+
         self.disk.read(data_block_offset(block), out)?;
-        let right = match sum {
+        let is_valid = match checksum {
             _ if block == 0 => true,
             0 => out.iter().all(|byte| *byte == 0),
-            sum => xxh3_64_with_seed(out, block) == sum,
+            checksum => xxh3_64_with_seed(out, block) == checksum,
         };
-        if right {
+        if is_valid {
             return Ok(());
         }
         Err(io::Error::new(
@@ -150,62 +160,66 @@ impl ChecksummedFile {
     }
 
     fn write_block(&self, block: u64, data: &[u8]) -> io::Result<()> {
-        let sum = xxh3_64_with_seed(data, block);
+        let checksum = xxh3_64_with_seed(data, block);
         let index = usize::try_from(block).unwrap_or(usize::MAX);
         self.retry_while_disk_full(|| self.disk.write(data_block_offset(block), data))?;
-        let mut sums = lock_ignoring_poison(&self.sums);
-        *sums.of.get_mut(index).ok_or(io::ErrorKind::UnexpectedEof)? = sum;
-        sums.dirty.insert(index / CHECKSUMS_PER_SECTOR);
-        sums.unsynced += BLOCK_SIZE;
-        if sums.unsynced < self.unsynced {
+
+        let mut checksums = lock_ignoring_poison(&self.sums);
+        *checksums
+            .of
+            .get_mut(index)
+            .ok_or(io::ErrorKind::UnexpectedEof)? = checksum;
+        checksums.dirty.insert(index / CHECKSUMS_PER_SECTOR);
+        checksums.unsynced += BLOCK_SIZE;
+        if checksums.unsynced < self.unsynced {
             return Ok(());
         }
-        sums.unsynced = 0;
-        drop(sums);
+        checksums.unsynced = 0;
+        drop(checksums);
         self.disk.sync()
     }
 
-    /// Tries again while the disk is full: redb would take the first refusal as the last word, for
-    /// readers too, and what is to be written is safe in the log.
-    fn retry_while_disk_full(&self, work: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let mut told = false;
+    /// Retries `write` while the disk is full. After one I/O error redb would fail permanently, for
+    /// readers too; waiting is safe, because the data is in the log.
+    fn retry_while_disk_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let mut is_waiting = false;
         loop {
-            match work() {
+            match write() {
                 Err(error)
                     if error.kind() == io::ErrorKind::StorageFull
                         && !self.waiting.ended.load(Ordering::Relaxed) =>
                 {
-                    if !told {
+                    if !is_waiting {
                         tracing::warn!("the disk is full: writes to the store's database wait");
-                        told = true;
+                        is_waiting = true;
                         self.waiting.full.store(true, Ordering::Relaxed);
                     }
                     std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
                 }
-                done => {
-                    if told {
+                result => {
+                    if is_waiting {
                         self.waiting.full.store(false, Ordering::Relaxed);
                     }
-                    return done;
+                    return result;
                 }
             }
         }
     }
 
-    /// Splits a span into the pieces that lie in one block each: the block, where in it, and
-    /// where in the span.
+    /// Splits a byte range at block boundaries. Yields each part's block number, its offset in the
+    /// block, and its range within the caller's buffer.
     fn split_range_by_block(
         offset: u64,
         len: usize,
     ) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
-        let mut done = 0;
+        let mut consumed = 0;
         std::iter::from_fn(move || {
-            let at = offset + done as u64;
-            let within = usize::try_from(at % BLOCK_BYTES).unwrap_or(0);
-            let take = (BLOCK_SIZE - within).min(len - done);
-            let span = done..done + take;
-            done += take;
-            (take > 0).then_some((at / BLOCK_BYTES, within, span))
+            let position = offset + consumed as u64;
+            let block_offset = usize::try_from(position % BLOCK_BYTES).unwrap_or(0);
+            let part_len = (BLOCK_SIZE - block_offset).min(len - consumed);
+            let span = consumed..consumed + part_len;
+            consumed += part_len;
+            (part_len > 0).then_some((position / BLOCK_BYTES, block_offset, span))
         })
     }
 }
@@ -235,14 +249,14 @@ impl StorageBackend for ChecksummedFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut whole = [0; BLOCK_SIZE];
-        for (block, within, span) in Self::split_range_by_block(offset, out.len()) {
+        let mut block_buffer = [0; BLOCK_SIZE];
+        for (block, block_offset, span) in Self::split_range_by_block(offset, out.len()) {
             let out = out.get_mut(span).ok_or_else(unexpected_eof_error)?;
             if out.len() == BLOCK_SIZE {
                 self.read_block(block, out)?;
             } else {
-                self.read_block(block, &mut whole)?;
-                let part = whole.get(within..within + out.len());
+                self.read_block(block, &mut block_buffer)?;
+                let part = block_buffer.get(block_offset..block_offset + out.len());
                 out.copy_from_slice(part.ok_or_else(unexpected_eof_error)?);
             }
         }
@@ -258,57 +272,70 @@ impl StorageBackend for ChecksummedFile {
             .checked_sub(1)
             .map_or(BLOCK_BYTES, |last| data_block_offset(last) + BLOCK_BYTES);
         self.retry_while_disk_full(|| self.disk.set_len(end))?;
-        let mut sums = lock_ignoring_poison(&self.sums);
-        let old = sums.of.len();
-        let new = usize::try_from(blocks).unwrap_or(usize::MAX);
-        sums.of.resize(new, 0);
-        let changed =
-            old.min(new) / CHECKSUMS_PER_SECTOR..old.max(new).div_ceil(CHECKSUMS_PER_SECTOR);
-        // Sums behind the end are never read.
-        let last = new.div_ceil(CHECKSUMS_PER_SECTOR);
-        sums.dirty.extend(changed.filter(|sector| *sector < last));
-        sums.dirty = std::mem::take(&mut sums.dirty)
+
+        let mut checksums = lock_ignoring_poison(&self.sums);
+        let old_blocks = checksums.of.len();
+        let new_blocks = usize::try_from(blocks).unwrap_or(usize::MAX);
+        checksums.of.resize(new_blocks, 0);
+        let changed = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR
+            ..old_blocks.max(new_blocks).div_ceil(CHECKSUMS_PER_SECTOR);
+
+        // Checksum sectors beyond the new end are never read, so they need not be written.
+        let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
+        checksums
+            .dirty
+            .extend(changed.filter(|sector| *sector < sector_count));
+        checksums.dirty = std::mem::take(&mut checksums.dirty)
             .into_iter()
-            .filter(|sector| *sector < last)
+            .filter(|sector| *sector < sector_count)
             .collect();
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let dirty: Vec<_> = {
-            let mut sums = lock_ignoring_poison(&self.sums);
-            let dirty = std::mem::take(&mut sums.dirty);
-            let sector = |index: usize| {
-                let from = index * CHECKSUMS_PER_SECTOR;
-                let sums = sums.of.iter().skip(from).take(CHECKSUMS_PER_SECTOR);
-                let mut bytes: Vec<u8> = sums.flat_map(|sum| sum.to_be_bytes()).collect();
+            let mut checksums = lock_ignoring_poison(&self.sums);
+            let dirty = std::mem::take(&mut checksums.dirty);
+            let encode_sector = |index: usize| {
+                let first_block = index * CHECKSUMS_PER_SECTOR;
+                let checksums = checksums
+                    .of
+                    .iter()
+                    .skip(first_block)
+                    .take(CHECKSUMS_PER_SECTOR);
+                let mut bytes: Vec<u8> = checksums
+                    .flat_map(|checksum| checksum.to_be_bytes())
+                    .collect();
                 bytes.resize(CHECKSUMS_PER_SECTOR * 8, 0);
-                (from as u64, bytes)
+                (first_block as u64, bytes)
             };
-            dirty.into_iter().map(sector).collect()
+            dirty.into_iter().map(encode_sector).collect()
         };
-        for (from, bytes) in dirty {
-            let at = checksum_block_offset(from / BLOCKS_PER_GROUP) + from % BLOCKS_PER_GROUP * 8;
-            self.retry_while_disk_full(|| self.disk.write(at, &bytes))?;
+
+        for (first_block, bytes) in dirty {
+            let offset = checksum_block_offset(first_block / BLOCKS_PER_GROUP)
+                + first_block % BLOCKS_PER_GROUP * 8;
+            self.retry_while_disk_full(|| self.disk.write(offset, &bytes))?;
         }
         self.disk.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        for (block, within, span) in Self::split_range_by_block(offset, data.len()) {
+        for (block, block_offset, span) in Self::split_range_by_block(offset, data.len()) {
             let data = data.get(span).ok_or_else(unexpected_eof_error)?;
             if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
             } else if block == 0 {
                 self.retry_while_disk_full(|| {
-                    self.disk.write(data_block_offset(0) + within as u64, data)
+                    self.disk
+                        .write(data_block_offset(0) + block_offset as u64, data)
                 })?;
             } else {
-                let mut whole = vec![0; BLOCK_SIZE];
-                self.read_block(block, &mut whole)?;
-                let part = whole.get_mut(within..within + data.len());
+                let mut block_buffer = vec![0; BLOCK_SIZE];
+                self.read_block(block, &mut block_buffer)?;
+                let part = block_buffer.get_mut(block_offset..block_offset + data.len());
                 part.ok_or_else(unexpected_eof_error)?.copy_from_slice(data);
-                self.write_block(block, &whole)?;
+                self.write_block(block, &block_buffer)?;
             }
         }
         Ok(())

@@ -1,9 +1,9 @@
-//! A state as etcd's database, and back: what `snapshot save` gives, and `snapshot restore` takes.
+//! Converts the state to and from etcd's bbolt database, the format of `snapshot save` and
+//! `snapshot restore`.
 //!
-//! The buckets and what their rows hold are etcd 3.5's (`server/mvcc/buckets`, `mvcc/kvstore.go`,
+//! The buckets and their rows follow etcd 3.5 (`server/mvcc/buckets`, `mvcc/kvstore.go`,
 //! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
-//! `etcdserver/cindex`). Which members there are is of no use to who restores it, so it is written
-//! for whoever looks, and not read.
+//! `etcdserver/cindex`). The member list is written for inspection tools, but a restore ignores it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -25,11 +25,11 @@ use netpipe_store::proto::{etcdserverpb as pb, mvccpb};
 use netpipe_store::state::{HistoryImporter, KvEvent, KvEventKind, MvccReader};
 use netpipe_store::{KeyValue, KvResult, Revision};
 
-/// How far the last compaction has come, and how far it is to come.
+/// The keys in etcd's `meta` bucket for the last finished and the last scheduled compaction.
 const COMPACT_REVISION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
-/// The end of a deletion's key.
+/// The last byte of a deletion's revision key.
 const TOMBSTONE_SUFFIX: u8 = b't';
 
 #[derive(Clone, PartialEq, Message)]
@@ -40,27 +40,30 @@ struct LeaseProto {
     ttl: i64,
 }
 
-/// Writes a state into an empty file; returns its length.
+/// Writes a checkpoint as a bbolt database into an empty file, and returns the file's length.
 pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
     let reader = MvccReader::begin(&state.tables, 0)?;
     let mut out = BoltWriter::new(file);
+
     out.begin_bucket(b"alarm")?;
-    let alarms = state.alarms.iter().copied().map(pb::AlarmMember::from);
-    for alarm in alarms
-        .map(|alarm| alarm.encode_to_vec())
-        .collect::<BTreeSet<_>>()
-    {
+    let alarms: BTreeSet<_> = state
+        .alarms
+        .iter()
+        .map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec())
+        .collect();
+    for alarm in alarms {
         out.append_pair(&alarm, &[])?;
     }
+
     out.begin_bucket(b"auth")?;
     out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
     out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
-    for (name, prefix) in [
+    for (bucket, prefix) in [
         (b"authRoles", ROLE_KEY_PREFIX),
         (b"authUsers", USER_KEY_PREFIX),
     ] {
-        out.begin_bucket(name)?;
+        out.begin_bucket(bucket)?;
         for (name, row) in state
             .tables
             .list_system_rows(&[AUTH_KEY_PREFIX, prefix].concat())?
@@ -68,11 +71,13 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
             out.append_pair(&name, &row)?;
         }
     }
+
     out.begin_bucket(b"cluster")?;
     out.append_pair(b"clusterVersion", CLUSTER_VERSION.as_bytes())?;
     out.begin_bucket(b"key")?;
     reader.for_each_change(&mut |sub, event| Ok(write_key_event(&mut out, sub, event)?))?;
     let compacted = reader.compacted_revision();
+
     out.begin_bucket(b"lease")?;
     state
         .leases
@@ -80,29 +85,30 @@ pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File)
     for (id, ttl) in state.leases {
         out.append_pair(&id.to_be_bytes(), &LeaseProto { id, ttl }.encode_to_vec())?;
     }
+
     write_members_and_meta(&mut out, &view.position, compacted)?;
     Ok(out.finish()?)
 }
 
-/// Where a change is: its revision, and which change of that it is.
+/// Encodes etcd's key for a change: the revision, `_`, and the change's index within the revision.
 fn encode_revision_key(revision: Revision, sub: u32) -> Vec<u8> {
     let sub = i64::from(sub).to_be_bytes();
     [&revision.to_be_bytes()[..], b"_", &sub].concat()
 }
 
 fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::io::Result<()> {
-    let mut place = encode_revision_key(event.kv.mod_revision, sub);
+    let mut revision_key = encode_revision_key(event.kv.mod_revision, sub);
     let kv = match event.kind {
         KvEventKind::Put => event.kv.into(),
         KvEventKind::Delete => {
-            place.push(TOMBSTONE_SUFFIX);
+            revision_key.push(TOMBSTONE_SUFFIX);
             mvccpb::KeyValue {
                 key: event.kv.key,
                 ..mvccpb::KeyValue::default()
             }
         }
     };
-    out.append_pair(&place, &kv.encode_to_vec())
+    out.append_pair(&revision_key, &kv.encode_to_vec())
 }
 
 fn write_members_and_meta(
@@ -112,24 +118,25 @@ fn write_members_and_meta(
 ) -> std::io::Result<()> {
     out.begin_bucket(b"members")?;
     let members = position.membership.nodes().map(|(id, member)| {
-        let mut told = json!({"id": id, "peerURLs": member.peer_urls, "name": member.name});
+        let mut description = json!({"id": id, "peerURLs": member.peer_urls, "name": member.name});
         if !member.client_urls.is_empty() {
-            told["clientURLs"] = json!(member.client_urls);
+            description["clientURLs"] = json!(member.client_urls);
         }
         if member.learner {
-            told["isLearner"] = json!(true);
+            description["isLearner"] = json!(true);
         }
-        (format!("{id:x}"), told.to_string())
+        (format!("{id:x}"), description.to_string())
     });
     let members: BTreeSet<_> = members.collect();
     for (id, member) in members {
         out.append_pair(id.as_bytes(), member.as_bytes())?;
     }
+
     out.begin_bucket(b"members_removed")?;
     out.begin_bucket(b"meta")?;
     let (index, term) = position
         .applied
-        .map_or((0, 0), |at| (at.index, at.leader_id.term));
+        .map_or((0, 0), |log_id| (log_id.index, log_id.leader_id.term));
     out.append_pair(b"consistent_index", &index.to_be_bytes())?;
     if compacted > 0 {
         for name in COMPACT_REVISION_KEYS {
@@ -139,60 +146,69 @@ fn write_members_and_meta(
     out.append_pair(b"term", &term.to_be_bytes())
 }
 
-/// Fills an empty state; returns its revision, and about how many bytes its rows take.
+/// Imports a bbolt database into an empty state. Returns the revision, and the approximate size of
+/// the rows in bytes.
 pub(super) fn import_state_from_bolt_file(
-    from: &BoltReader,
+    bolt: &BoltReader,
     txn: &WriteTransaction,
 ) -> netpipe_base::Result<(Revision, u64)> {
     let mut compacted = 0;
-    from.for_each_in_bucket(b"meta", &mut |name, value| {
+    bolt.for_each_in_bucket(b"meta", &mut |name, value| {
         if COMPACT_REVISION_KEYS.contains(&name) {
-            // etcd ends at its next start what it had begun.
+            // Count a scheduled compaction as done, because etcd would finish it at its next start.
             compacted = compacted.max(decode_non_negative_i64(value)?);
         }
         Ok(())
     })?;
-    let mut into = HistoryImporter::begin(txn, compacted)?;
-    let mut last = 0;
-    from.for_each_in_bucket(b"key", &mut |place, value| {
-        last = decode_non_negative_i64(place)?;
-        let sub = place.get(9..).map(decode_non_negative_i64).transpose()?;
+
+    let mut importer = HistoryImporter::begin(txn, compacted)?;
+    let mut last_revision = 0;
+    bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
+        last_revision = decode_non_negative_i64(revision_key)?;
+        let sub = revision_key
+            .get(9..)
+            .map(decode_non_negative_i64)
+            .transpose()?;
         let sub = sub.and_then(|sub| u32::try_from(sub).ok());
         let sub = sub.ok_or_else(|| corrupt_snapshot_error("a revision is cut off"))?;
         let kv = KeyValue::from(decode_protobuf::<mvccpb::KeyValue>(value)?);
         if kv.key.is_empty() {
-            // `etcdutl snapshot restore --bump-revision` leaves a revision of nothing.
+            // Skip the entry without a key that `etcdutl snapshot restore --bump-revision` writes.
             return Ok(());
         }
-        let mod_revision = last;
-        let event = match place.get(17) {
-            Some(&TOMBSTONE_SUFFIX) => KvEvent::new_delete(kv.key, last, None),
+
+        let mod_revision = last_revision;
+        let event = match revision_key.get(17) {
+            Some(&TOMBSTONE_SUFFIX) => KvEvent::new_delete(kv.key, last_revision, None),
             _ => KvEvent::new_put(KeyValue { mod_revision, ..kv }, None),
         };
-        Ok(into.add_change(sub, &event)?)
+        Ok(importer.add_change(sub, &event)?)
     })?;
-    from.for_each_in_bucket(b"lease", &mut |_, value| {
+
+    bolt.for_each_in_bucket(b"lease", &mut |_, value| {
         let lease: LeaseProto = decode_protobuf(value)?;
-        Ok(into.add_lease(lease.id, lease.ttl)?)
+        Ok(importer.add_lease(lease.id, lease.ttl)?)
     })?;
-    import_alarms_and_auth(from, &mut into)?;
-    Ok(into.finish(last)?)
+
+    import_alarms_and_auth(bolt, &mut importer)?;
+    Ok(importer.finish(last_revision)?)
 }
 
-/// Reads what is not keys: alarms, users and roles.
+/// Imports the alarms, the auth settings, the users and the roles.
 fn import_alarms_and_auth(
-    from: &BoltReader,
-    into: &mut HistoryImporter<'_>,
+    bolt: &BoltReader,
+    importer: &mut HistoryImporter<'_>,
 ) -> netpipe_base::Result<()> {
     let mut alarms = AlarmSet::new();
-    from.for_each_in_bucket(b"alarm", &mut |alarm, _| {
+    bolt.for_each_in_bucket(b"alarm", &mut |alarm, _| {
         alarms.extend(MemberAlarm::from_proto(&decode_protobuf(alarm)?));
         Ok(())
     })?;
-    into.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
+    importer.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
+
     let mut enabled = false;
     let mut revision = 0;
-    from.for_each_in_bucket(b"auth", &mut |name, value| {
+    bolt.for_each_in_bucket(b"auth", &mut |name, value| {
         match name {
             AUTH_ENABLED_KEY => enabled = value == [1],
             AUTH_REVISION_KEY => revision = decode_non_negative_i64(value)?.unsigned_abs(),
@@ -202,29 +218,31 @@ fn import_alarms_and_auth(
     })?;
     if revision > AuthState::default().revision() {
         let row = encode_enabled_and_revision(enabled, revision);
-        into.add_system_row(&[AUTH_KEY_PREFIX, SETTINGS_KEY].concat(), &row)?;
+        importer.add_system_row(&[AUTH_KEY_PREFIX, SETTINGS_KEY].concat(), &row)?;
     }
+
     for (bucket, prefix) in [
         (b"authRoles", ROLE_KEY_PREFIX),
         (b"authUsers", USER_KEY_PREFIX),
     ] {
-        from.for_each_in_bucket(bucket, &mut |name, row| {
-            Ok(into.add_system_row(&[AUTH_KEY_PREFIX, prefix, name].concat(), row)?)
+        bolt.for_each_in_bucket(bucket, &mut |name, row| {
+            Ok(importer.add_system_row(&[AUTH_KEY_PREFIX, prefix, name].concat(), row)?)
         })?;
     }
     Ok(())
 }
 
 fn decode_non_negative_i64(row: &[u8]) -> netpipe_base::Result<i64> {
-    let number = row.first_chunk().map(|bytes| i64::from_be_bytes(*bytes));
-    let number = number.filter(|number| *number >= 0);
-    number.ok_or_else(|| corrupt_snapshot_error("a number is cut off"))
+    row.first_chunk()
+        .map(|bytes| i64::from_be_bytes(*bytes))
+        .filter(|number| *number >= 0)
+        .ok_or_else(|| corrupt_snapshot_error("a number is cut off"))
 }
 
 fn decode_protobuf<M: Message + Default>(bytes: &[u8]) -> netpipe_base::Result<M> {
     M::decode(bytes).or_fail_with(|| "the snapshot is damaged: a row cannot be read".into())
 }
 
-fn corrupt_snapshot_error(why: &str) -> Error {
-    Error::failed(format!("the snapshot is damaged: {why}"))
+fn corrupt_snapshot_error(reason: &str) -> Error {
+    Error::failed(format!("the snapshot is damaged: {reason}"))
 }

@@ -1,5 +1,5 @@
-//! States made and moved while no member is at work on them: `snapshot restore`, and the way from
-//! an embedded store to a cluster and back.
+//! Creates and exports state files while no member is running: for `snapshot restore`, and to
+//! migrate between an embedded store and a cluster.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +21,7 @@ pub fn has_state_file(dir: &Path) -> bool {
     dir.join(STATE_FILE).exists()
 }
 
-/// Removes what a crash left half made.
+/// Deletes the partial files that a crash left in `dir`.
 pub(super) fn delete_partial_files_after_crash(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
@@ -32,7 +32,7 @@ pub(super) fn delete_partial_files_after_crash(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a file of this name holds a state, or was to.
+/// Returns whether `name` is the state file, or a partial file that was to replace it.
 pub fn is_state_or_partial_file_name(name: &OsStr) -> bool {
     name == STATE_FILE || is_partial_file_name(name)
 }
@@ -42,42 +42,40 @@ fn is_partial_file_name(name: &OsStr) -> bool {
         .starts_with(PARTIAL_FILE_PREFIX.as_bytes())
 }
 
-/// Makes the state of a new member of a snapshot of etcd's or netpipe's, at a place in the log of a
-/// new cluster: which must not be the log's begin, or others would not be sent the state. Returns
-/// the revision of the last change.
+/// Creates a new member's state from an etcd-format snapshot, and returns its revision. `position`
+/// must be after the log's start, so that other members are sent the state as a snapshot.
 pub fn restore_from_snapshot(
-    from: &BoltReader,
+    bolt: &BoltReader,
     dir: &Path,
     position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<Revision> {
-    let mut last = 0;
+    let mut last_revision = 0;
     create_state_file(dir, position, |txn| {
-        let (revision, live) = etcd_database::import_state_from_bolt_file(from, txn)
+        let (revision, live_bytes) = etcd_database::import_state_from_bolt_file(bolt, txn)
             .map_err(KvError::from_storage_error)?;
-        last = revision;
-        Ok(live)
+        last_revision = revision;
+        Ok(live_bytes)
     })?;
-    Ok(last)
+    Ok(last_revision)
 }
 
-/// Makes the state of a new cluster's first member of an embedded store, at a place in its log as
-/// [`restore_from_snapshot`] takes it. The store is left as it is: it is the caller's to move away, for nothing
-/// that is written to it from now on is in the cluster.
+/// Creates the state of a new cluster's first member from an embedded store, at `position` as in
+/// [`restore_from_snapshot`]. The store is unchanged; the caller must move it away, because later
+/// writes to it do not reach the cluster.
 pub fn import_embedded_store(
     store: &LocalKv,
     dir: &Path,
     position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<()> {
-    let rows = store.export_rows(0)?;
-    let mut rows = rows.into_iter().map(Ok);
+    let mut rows = store.export_rows(0)?.into_iter().map(Ok);
     create_state_file(dir, position, |txn| {
         netpipe_store::state::import_rows_into_empty_db(txn, &mut rows)
     })
 }
 
-/// Makes an embedded store in `state_dir` of the state in `dir`, whose member must have stopped
-/// and been told to checkpoint first, for what is in its log alone is not exported. Every lease
-/// begins anew.
+/// Creates an embedded store in `state_dir` from the state in `dir`. The member must be stopped and
+/// checkpointed, because entries that are only in its log are not exported. Every lease restarts
+/// with its full TTL.
 pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::Result<()> {
     let path = dir.join(STATE_FILE);
     if !path.exists() {
@@ -86,6 +84,7 @@ pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::R
             path.display()
         )));
     }
+
     let view = Arc::new(CheckpointDb::open_or_create(&path, &Arc::default())?).open_read_view()?;
     let rows = MvccTables::new_without_rollback(&view.rows)
         .export_rows(netpipe_store::local::unix_millis_now())?;
@@ -108,11 +107,14 @@ fn create_state_file(
         ))
         .with_hint("specify another data directory, or move this one away"));
     }
+
     let partial = dir.join(format!("{PARTIAL_FILE_PREFIX}made"));
     file::remove_if_exists(&partial)?;
     CheckpointDb::bulk_load_file(&partial, None, position, |txn| Ok((fill(txn)?, false)))?;
-    let image = CheckpointDb::open_or_create(&partial, &Arc::default())?;
-    LoadedCheckpoint::new(&Arc::new(image).open_read_view()?)?;
+
+    // Check that the new file loads before it gets its final name.
+    let database = CheckpointDb::open_or_create(&partial, &Arc::default())?;
+    LoadedCheckpoint::new(&Arc::new(database).open_read_view()?)?;
     std::fs::rename(&partial, &path).or_file_error("create", &path)?;
     file::sync_dir(dir).or_file_error("create", &path)
 }

@@ -1,4 +1,4 @@
-//! Leases as the services and the leader see them.
+//! The state machine's lease operations: renewal, remaining time, and expiry.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -11,12 +11,12 @@ use crate::EtcdError;
 use crate::error::EtcdResult;
 use netpipe_store::{KvResult, LeaseId, LeaseTtl};
 
-/// How many ends of leases are under way at once (etcd: `maxPendingRevokes`).
+/// The maximum number of concurrent revocations of expired leases (etcd: `maxPendingRevokes`).
 const MAX_PENDING_REVOKES: usize = 16;
 
 impl StateMachine {
-    /// This member leads from now on: leases run, `extend` longer than they were granted for.
-    /// To be called when all of the earlier leaders' entries are applied.
+    /// Starts the lease timers, each with its TTL plus `extend`. Call this on becoming leader, once
+    /// all earlier leaders' entries are applied.
     pub fn start_lease_timers(&self, extend: Duration) {
         self.lock_state()
             .lessor
@@ -29,19 +29,21 @@ impl StateMachine {
         state.lease_ended.notify_waiters();
     }
 
-    /// Whether [`StateMachine::start_lease_timers`] was called, and [`StateMachine::stop_lease_timers`] was not since.
+    /// Returns whether the lease timers are running, that is, between
+    /// [`StateMachine::start_lease_timers`] and [`StateMachine::stop_lease_timers`].
     pub fn is_primary_lessor(&self) -> bool {
         self.lock_state().lessor.is_primary()
     }
 
-    /// Renews a lease, for the leader alone; returns its TTL in seconds, or 0 if there is none. It
-    /// enters no log. The end of a lease that has expired is waited for.
+    /// Renews a lease on the leader, without a log entry. Returns its TTL in seconds, or 0 if it
+    /// does not exist. For an expired lease, waits until it has been revoked.
     ///
     /// # Errors
-    /// [`EtcdError::NotLeader`]: the leader is to be asked.
+    ///
+    /// [`EtcdError::NotLeader`] if this member's lease timers are not running.
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         loop {
-            let ended = {
+            let revoked = {
                 let mut state = self.lock_state();
                 match state.lessor.renew(id, Instant::now()) {
                     KeepAliveOutcome::Renewed(ttl) => return Ok(ttl),
@@ -50,40 +52,40 @@ impl StateMachine {
                     KeepAliveOutcome::Ending => state.lease_ended.clone().notified_owned(),
                 }
             };
-            ended.await;
+            revoked.await;
         }
     }
 
-    /// Returns the remaining time of a lease, −1 for an unknown one, with its keys if `keys` is
-    /// set. Only the leader's answer is exact: the others do not know when a lease was renewed, and
-    /// tell the TTL that was granted.
-    pub fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
+    /// Returns a lease's remaining time (−1 if unknown), and its keys if `with_keys` is set. Only
+    /// the leader knows of renewals; other members report the granted TTL.
+    pub fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
         let state = self.lock_state();
-        let mut lease = state.reader()?.lease_time_to_live(id, keys)?;
+        let mut lease = state.reader()?.lease_time_to_live(id, with_keys)?;
         if lease.ttl >= 0
-            && let Some(left) = state.lessor.remaining_time(id, Instant::now())
+            && let Some(remaining) = state.lessor.remaining_time(id, Instant::now())
         {
-            lease.ttl = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
+            lease.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
         }
         Ok(lease)
     }
 
-    /// Returns the ids of the leases; those of the leader are sorted by their ends.
+    /// Returns the ids of all leases: sorted by deadline on the leader, and otherwise by id.
     pub fn lease_ids(&self) -> Vec<LeaseId> {
         self.lock_state().lessor.ids_by_deadline()
     }
 
-    /// Has the leases that expire while this member leads revoked, for as long as the future is
-    /// polled: `revoke` proposes [`crate::StateMachineOperation::LeaseRevoke`]. Failed revocations are tried
-    /// again.
+    /// Calls `revoke` for each lease that expires while this member leads, and retries failed
+    /// revocations. `revoke` should propose [`crate::StateMachineOperation::LeaseRevoke`]. Never
+    /// returns.
     pub async fn run_lease_expiry_loop<F: Future<Output = ()>>(
         &self,
         revoke: impl Fn(LeaseId) -> F,
     ) {
-        let mut clock = tokio::time::interval(EXPIRY_CHECK_INTERVAL);
-        clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut ticker = tokio::time::interval(EXPIRY_CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
-            clock.tick().await;
+            ticker.tick().await;
             let expired = self.lock_state().lessor.take_expired(Instant::now());
             futures_util::stream::iter(expired)
                 .for_each_concurrent(MAX_PENDING_REVOKES, &revoke)

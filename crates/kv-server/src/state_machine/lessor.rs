@@ -1,33 +1,34 @@
-//! The deadlines of leases: kept in memory by the leader alone, by a monotonic clock (etcd:
+//! Lease deadlines, which only the leader keeps, in memory and on a monotonic clock (etcd:
 //! `server/lease/lessor.go`).
 //!
-//! The tables know which leases there are and for how long each was granted. A leader lets them
-//! run: a renewal moves the deadline and writes nothing, and a command in the log revokes expired
-//! leases. A new leader does not know the renewals, so each lease starts again with its full time.
+//! The tables store each lease and its granted TTL. A renewal only moves the leader's deadline and
+//! writes nothing, and an expired lease is revoked by a command in the log. A new leader does not
+//! know of earlier renewals, so it restarts every lease with its full TTL.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use netpipe_store::LeaseId;
 
-/// How many leases end in a second at most.
+/// The maximum number of expired leases revoked per second.
 const MAX_REVOKES_PER_SECOND: usize = 1000;
 
-/// How often the leader looks for what has expired.
+/// How often the leader checks for expired leases.
 pub(super) const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After how long the leader asks again for the end of a lease that is still there.
+/// The delay before an expired lease that still exists is revoked again.
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// A time that is too far away to come; a lease is granted for 285 years at most.
+/// A cap on timer durations that prevents `Instant` overflow. The longest TTL, 285 years, is well
+/// below it.
 const MAX_LEASE_DURATION: Duration = Duration::from_secs(20_000_000_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeepAliveOutcome {
-    /// It lives for so many seconds more.
+    /// The lease was renewed, and expires after this many seconds.
     Renewed(i64),
     Unknown,
-    /// It has expired, and its end is under way.
+    /// The lease has expired, and is about to be revoked.
     Ending,
     NotLeader,
 }
@@ -35,7 +36,7 @@ pub(super) enum KeepAliveOutcome {
 #[derive(Debug, Default)]
 pub(super) struct Lessor {
     leases: HashMap<LeaseId, LeaseTimer>,
-    /// The leases by the time at which something is to be done about each.
+    /// The leases, ordered by when each is next due for revocation.
     due: BTreeSet<(Instant, LeaseId)>,
     leads: bool,
 }
@@ -43,9 +44,9 @@ pub(super) struct Lessor {
 #[derive(Debug, Clone, Copy, Default)]
 struct LeaseTimer {
     ttl: i64,
-    /// When it ends; `None` while this member does not lead.
+    /// When the lease expires; `None` while this member is not the leader.
     deadline: Option<Instant>,
-    /// Where it is in `due`.
+    /// The lease's time in `Lessor::due`: its deadline, or the next retry of its revocation.
     due: Option<Instant>,
 }
 
@@ -59,15 +60,15 @@ impl LeaseTimer {
 }
 
 impl Lessor {
-    /// Takes over the leases of the tables, with their TTLs.
+    /// Replaces all leases with `leases`, which are pairs of id and TTL.
     pub(super) fn replace_leases(
         &mut self,
         leases: impl IntoIterator<Item = (LeaseId, i64)>,
         now: Instant,
     ) {
         self.due.clear();
-        let leases = leases.into_iter();
         self.leases = leases
+            .into_iter()
             .map(|(id, ttl)| (id, LeaseTimer::from_ttl(ttl)))
             .collect();
         if self.leads {
@@ -90,22 +91,24 @@ impl Lessor {
         }
     }
 
-    /// Lets a lease run for its whole time, and `more`.
-    fn restart_timer(&mut self, id: LeaseId, more: Duration, now: Instant) {
+    /// Sets a lease's deadline to its full TTL plus `extra` from `now`.
+    fn restart_timer(&mut self, id: LeaseId, extra: Duration, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
-        let time = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(0)).saturating_add(more);
-        let deadline = now + time.min(MAX_LEASE_DURATION);
-        if let Some(old) = lease.due.replace(deadline) {
-            self.due.remove(&(old, id));
+
+        let duration =
+            Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(0)).saturating_add(extra);
+        let deadline = now + duration.min(MAX_LEASE_DURATION);
+        if let Some(previous) = lease.due.replace(deadline) {
+            self.due.remove(&(previous, id));
         }
         lease.deadline = Some(deadline);
         self.due.insert((deadline, id));
     }
 
-    /// This member leads: every lease begins anew, `extend` longer, for its holder may need that
-    /// long to find the new leader.
+    /// Restarts every lease with its TTL plus `extend`, because its client may need that long to
+    /// find the new leader.
     pub(super) fn start_all_timers(&mut self, extend: Duration, now: Instant) {
         self.leads = true;
         let ids: Vec<_> = self.leases.keys().copied().collect();
@@ -117,32 +120,36 @@ impl Lessor {
         }
     }
 
-    /// Keeps leases that all begin at once from all ending at once, as etcd does: of what ends
-    /// within a second, what is above three quarters of the rate is put off.
+    /// Spreads out the deadlines, as etcd does, so that leases restarted together do not all expire
+    /// together. Leases beyond three quarters of the revocation rate in any second are postponed.
     fn spread_deadlines(&mut self, extend: Duration, now: Instant) {
         const TARGET_EXPIRIES_PER_SECOND: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
         const SECOND: Duration = Duration::from_secs(1);
+
         let sorted: Vec<_> = self.due.iter().copied().collect();
-        let Some(first) = sorted.first() else { return };
-        let mut base = first.0;
-        let mut window = base + SECOND;
-        let mut ending = 0;
+        let Some(earliest) = sorted.first() else {
+            return;
+        };
+        let mut window_start = earliest.0;
+        let mut window_end = window_start + SECOND;
+        let mut expiring = 0;
+
         for (deadline, id) in sorted {
-            if deadline > window {
-                (base, window, ending) = (deadline, deadline + SECOND, 1);
+            if deadline > window_end {
+                (window_start, window_end, expiring) = (deadline, deadline + SECOND, 1);
                 continue;
             }
-            ending += 1;
-            if ending > TARGET_EXPIRIES_PER_SECOND {
-                let delay =
-                    (SECOND * ending / TARGET_EXPIRIES_PER_SECOND).saturating_sub(deadline - base);
-                window = base + delay;
+            expiring += 1;
+            if expiring > TARGET_EXPIRIES_PER_SECOND {
+                let delay = (SECOND * expiring / TARGET_EXPIRIES_PER_SECOND)
+                    .saturating_sub(deadline - window_start);
+                window_end = window_start + delay;
                 self.restart_timer(id, delay + extend, now);
             }
         }
     }
 
-    /// Another member leads, or none.
+    /// Stops all timers, because this member is no longer the leader.
     pub(super) fn stop_all_timers(&mut self) {
         self.leads = false;
         self.due.clear();
@@ -161,46 +168,48 @@ impl Lessor {
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
             return KeepAliveOutcome::Ending;
         }
+
         let ttl = lease.ttl;
         self.restart_timer(id, Duration::ZERO, now);
         KeepAliveOutcome::Renewed(ttl)
     }
 
-    /// The remaining time of a lease: `None` if this member does not know, because it does not lead
-    /// or there is no such lease.
+    /// Returns a lease's remaining time, or `None` if the lease is unknown or this member is not
+    /// the leader.
     pub(super) fn remaining_time(&self, id: LeaseId, now: Instant) -> Option<Duration> {
         let deadline = self.leases.get(&id)?.deadline?;
         Some(deadline.saturating_duration_since(now))
     }
 
-    /// The leases, those that end first first; by their ids while this member does not lead.
+    /// Returns the lease ids, earliest deadline first; ordered by id if this member is not the
+    /// leader.
     pub(super) fn ids_by_deadline(&self) -> Vec<LeaseId> {
-        let mut all: Vec<_> = self.leases.iter().collect();
-        all.sort_unstable_by_key(|(id, lease)| (lease.deadline, **id));
-        all.into_iter().map(|(id, _)| *id).collect()
+        let mut leases: Vec<_> = self.leases.iter().collect();
+        leases.sort_unstable_by_key(|(id, lease)| (lease.deadline, **id));
+        leases.into_iter().map(|(id, _)| *id).collect()
     }
 
     pub(super) fn is_primary(&self) -> bool {
         self.leads
     }
 
-    /// Takes the leases that have expired, no more than may end between two looks. Each is told of
-    /// again after a while, if it is still there.
+    /// Returns the expired leases, up to the rate limit for one check. Each is returned again after
+    /// `REVOKE_RETRY_INTERVAL` unless it has been revoked.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<LeaseId> {
-        let mut found = Vec::new();
+        let mut expired = Vec::new();
         while let Some(&(due, id)) = self.due.first() {
-            if due > now || found.len() >= MAX_REVOKES_PER_SECOND / 2 {
+            if due > now || expired.len() >= MAX_REVOKES_PER_SECOND / 2 {
                 break;
             }
             self.due.remove(&(due, id));
             if let Some(lease) = self.leases.get_mut(&id) {
-                let again = now + REVOKE_RETRY_INTERVAL;
-                lease.due = Some(again);
-                self.due.insert((again, id));
-                found.push(id);
+                let retry_at = now + REVOKE_RETRY_INTERVAL;
+                lease.due = Some(retry_at);
+                self.due.insert((retry_at, id));
+                expired.push(id);
             }
         }
-        found
+        expired
     }
 }
 
@@ -224,6 +233,7 @@ mod tests {
     fn a_lease_ends_at_its_time_and_is_told_of_again() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5), (2, 10)], now);
+
         assert_eq!(lessor.take_expired(now + SECOND * 4), NO_LEASES);
         assert_eq!(lessor.take_expired(now + SECOND * 5), [1]);
         assert_eq!(lessor.take_expired(now + SECOND * 6), NO_LEASES);
@@ -240,6 +250,7 @@ mod tests {
     fn a_renewal_counts_from_now_and_comes_too_late_for_what_has_expired() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
+
         assert_eq!(
             lessor.renew(1, now + SECOND * 4),
             KeepAliveOutcome::Renewed(5)
@@ -254,10 +265,12 @@ mod tests {
     fn only_the_leader_lets_leases_run_and_a_new_one_lets_them_begin_anew() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
+
         lessor.stop_all_timers();
         assert_eq!(lessor.take_expired(now + SECOND * 100), NO_LEASES);
         assert_eq!(lessor.renew(1, now), KeepAliveOutcome::NotLeader);
         assert_eq!(lessor.remaining_time(1, now), None);
+
         lessor.grant(2, 3, now);
         let later = now + SECOND * 100;
         lessor.start_all_timers(SECOND, later);
@@ -273,24 +286,29 @@ mod tests {
         let mut lessor = Lessor::default();
         lessor.replace_leases((1..=5000).map(|id| (id, 10)), now);
         lessor.start_all_timers(Duration::ZERO, now);
+
         assert_eq!(
             lessor.take_expired(now + SECOND * 100).len(),
             MAX_REVOKES_PER_SECOND / 2
         );
+
         lessor.start_all_timers(Duration::ZERO, now);
-        let within = |from: u32, to: u32| {
-            let times = lessor.due.iter().map(|(due, _)| *due - now);
-            times
-                .filter(|left| (SECOND * from..SECOND * to).contains(left))
+        let count_due_between = |from: u32, to: u32| {
+            lessor
+                .due
+                .iter()
+                .map(|(due, _)| *due - now)
+                .filter(|remaining| (SECOND * from..SECOND * to).contains(remaining))
                 .count()
         };
-        assert_eq!(within(0, 10), 0, "none ends early");
+
+        assert_eq!(count_due_between(0, 10), 0, "none ends early");
         assert!(
-            within(10, 11) <= MAX_REVOKES_PER_SECOND,
+            count_due_between(10, 11) <= MAX_REVOKES_PER_SECOND,
             "{}",
-            within(10, 11)
+            count_due_between(10, 11)
         );
-        assert_eq!(within(10, 60), 5000);
+        assert_eq!(count_due_between(10, 60), 5000);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Sizes, hashes and defragmentation.
+//! The state machine's maintenance operations: database sizes, the quota, hashes and
+//! defragmentation.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};
@@ -11,7 +12,7 @@ use crate::error::EtcdResult;
 use netpipe_store::Revision;
 use netpipe_store::state::{MvccReader, SnapshotRow, StoreHash, iter_uncompacted_rows};
 
-/// How many portions of rows are read before they are written, and the bytes of each.
+/// The number of row batches that defragmentation reads ahead of its writer.
 const READ_AHEAD_BATCHES: usize = 32;
 const READ_AHEAD_BATCH_BYTES: usize = 256 << 10;
 
@@ -20,19 +21,20 @@ impl StateMachine {
         self.lock_state().view.image.file_size()
     }
 
-    /// About how many bytes of that are in use.
+    /// Returns the approximate bytes of the database file that hold live data.
     pub fn db_size_in_use(&self) -> u64 {
         let state = self.lock_state();
         state.view.live.min(state.view.image.file_size())
     }
 
-    /// Whether there is room for so many bytes more; if there is not,
-    /// [`super::AlarmKind::NoSpace`] is to be raised (etcd: `quotaKVServer`).
+    /// Returns whether another `bytes` fit into the quota. If not, the caller should raise
+    /// [`super::AlarmKind::NoSpace`] (etcd: `quotaKVServer`).
     pub fn fits_quota(&self, bytes: usize) -> bool {
         self.count_used_bytes().saturating_add(bytes as u64) < self.shared.quota
     }
 
-    /// The bytes that count for the quota, including changes that the file does not have yet.
+    /// Returns the bytes that count against the quota, including changes that are not checkpointed
+    /// yet.
     pub fn count_used_bytes(&self) -> u64 {
         let state = self.lock_state();
         state
@@ -41,7 +43,7 @@ impl StateMachine {
             .saturating_add(state.tables.unfrozen_bytes() as u64)
     }
 
-    /// The revision of the last change since the start that took room.
+    /// Returns the revision of the last put or lease grant since startup, or 0.
     pub fn last_growth_revision(&self) -> Revision {
         self.lock_state().stored
     }
@@ -50,91 +52,106 @@ impl StateMachine {
         self.shared.quota
     }
 
-    /// Hashes the keys up to a revision, 0 for the current one; the same on every member.
+    /// Hashes the key-value history up to `revision`, or the current revision for 0. All members
+    /// return an equal hash.
     pub async fn hash_kv(&self, revision: Revision) -> EtcdResult<StoreHash> {
         self.hash_on_blocking_thread(move |reader| reader.hash_kv(revision))
             .await
     }
 
-    /// Hashes all of the state; the same on every member that is as far.
+    /// Hashes the whole replicated state. Members at an equal applied index return an equal hash.
     pub async fn hash_state(&self) -> EtcdResult<StoreHash> {
         self.hash_on_blocking_thread(|reader| reader.hash_replicated_state())
             .await
     }
 
-    /// Hashes the state as it is now, away from the thread that serves.
+    /// Runs `compute_hash` on a snapshot of the current state, on a blocking thread.
     async fn hash_on_blocking_thread(
         &self,
-        work: impl FnOnce(&MvccReader<'_>) -> netpipe_store::KvResult<StoreHash> + Send + 'static,
+        compute_hash: impl FnOnce(&MvccReader<'_>) -> netpipe_store::KvResult<StoreHash>
+        + Send
+        + 'static,
     ) -> EtcdResult<StoreHash> {
         let (tables, view) = {
             let state = self.lock_state();
             state.check_not_failed().map_err(EtcdError::internal)?;
             (state.tables.snapshot(), state.view.clone())
         };
-        let hashed = tokio::task::spawn_blocking(move || {
-            let hash = work(&MvccReader::begin(&tables, 0)?);
+
+        let task = tokio::task::spawn_blocking(move || {
+            let hash = compute_hash(&MvccReader::begin(&tables, 0)?);
             drop(view);
             hash
         });
-        Ok(hashed.await.map_err(EtcdError::internal)??)
+        Ok(task.await.map_err(EtcdError::internal)??)
     }
 
-    /// Writes the state anew, without the room that deleted rows left and without what a compaction has
-    /// ended, and gives that back to the file system. Changes go on all the while.
+    /// Rewrites the database without free pages and compacted rows, which returns their space to
+    /// the file system. Commands continue to be applied meanwhile.
     pub async fn defragment(&self) -> io::Result<()> {
         self.write_checkpoint().await?;
-        let claim = self.lock_checkpoint_db().await?;
+        let db_guard = self.lock_checkpoint_db().await?;
         let machine = self.clone();
-        let work = move || {
+
+        let rebuild = move || {
             let view = machine.lock_state().view.clone();
-            let made = std::thread::scope(|scope| {
-                let (sender, portions) = mpsc::sync_channel(READ_AHEAD_BATCHES);
+            let result = std::thread::scope(|scope| {
+                let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
                 let rows = &view.rows;
                 let reader = scope.spawn(move || send_retained_rows_to_defragmenter(rows, &sender));
-                // The rows are complete only if their reader says so.
-                let lost = || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
-                let end = std::iter::once_with(|| reader.join().unwrap_or_else(|_| lost()));
-                let rows = portions.into_iter().flatten().map(Ok);
-                let rows = rows.chain(end.filter_map(Result::err).map(Err));
+                // After the last batch, append the reader's error, so that a failed read does not
+                // pass for a complete copy.
+                let reader_panicked =
+                    || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
+                let reader_result =
+                    std::iter::once_with(|| reader.join().unwrap_or_else(|_| reader_panicked()));
+                let rows = batches
+                    .into_iter()
+                    .flatten()
+                    .map(Ok)
+                    .chain(reader_result.filter_map(Result::err).map(Err));
                 machine.rebuild_checkpoint_db(&view.position, rows, false)
             });
+
             drop(view);
-            if let Ok((view, _)) = made {
+            if let Ok((view, _)) = result {
                 let mut state = machine.lock_state();
-                let old = state.tables.rebase_on_checkpoint(&view.rows);
-                let old = (old, std::mem::replace(&mut state.view, view));
+                let old_rows = state.tables.rebase_on_checkpoint(&view.rows);
+                let replaced = (old_rows, std::mem::replace(&mut state.view, view));
                 drop(state);
-                drop(claim);
-                // The file system takes a while to free the blocks of the old file.
-                tokio::task::spawn_blocking(|| drop(old));
+                drop(db_guard);
+                // Close the old file on another thread, because freeing its blocks is slow.
+                tokio::task::spawn_blocking(|| drop(replaced));
                 return Ok(());
             }
-            drop(claim);
-            made.map(drop)
+            drop(db_guard);
+            result.map(drop)
         };
-        tokio::task::spawn_blocking(work).await?
+
+        tokio::task::spawn_blocking(rebuild).await?
     }
 }
 
-/// Reads the rows that a compaction has left, until nobody takes them.
+/// Sends the rows that survive compaction to `sender` in batches. Stops early if the receiver is
+/// dropped.
 fn send_retained_rows_to_defragmenter(
-    from: &ReadTransaction,
-    to: &SyncSender<Vec<SnapshotRow>>,
+    txn: &ReadTransaction,
+    sender: &SyncSender<Vec<SnapshotRow>>,
 ) -> netpipe_store::KvResult<()> {
-    let mut portion = Vec::new();
+    let mut batch = Vec::new();
     let mut bytes = 0;
-    for row in iter_uncompacted_rows(from)? {
+    for row in iter_uncompacted_rows(txn)? {
         let row = row?;
         bytes += row.key.len() + row.row.len();
-        portion.push(row);
+        batch.push(row);
         if bytes >= READ_AHEAD_BATCH_BYTES {
-            if to.send(std::mem::take(&mut portion)).is_err() {
+            if sender.send(std::mem::take(&mut batch)).is_err() {
                 break;
             }
             bytes = 0;
         }
     }
-    let _ = to.send(portion);
+
+    let _ = sender.send(batch);
     Ok(())
 }

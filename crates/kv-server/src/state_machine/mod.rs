@@ -1,15 +1,15 @@
-//! The state machine: what the log's commands make of the tables, the same on every member.
+//! The Raft state machine: applies the log's commands to the tables, identically on every member.
 //!
-//! - `apply`: what a command does; `state`: what came of all so far.
-//! - `lessor`, `leases`: when leases end, which the leader alone decides.
-//! - `alarms`: what is refused while something is wrong.
-//! - `observer`: who is told of what was applied.
-//! - `chunked_read`: reads that may take long.
-//! - `checkpoint_db`, `checksummed_file`: the state on disk; `checkpoint`: how it gets there.
-//! - `snapshot_codec`, `snapshot`: a state on its way to another member.
-//! - `etcd_database`, `import_export`: a state as etcd's database, in a file, and back.
+//! - `apply`: applies one command; `state`: the in-memory result of all commands so far.
+//! - `lessor`, `leases`: lease expiry, which only the leader decides.
+//! - `alarms`: the alarms, and the writes that they block.
+//! - `observer`: the hook through which watches learn of applied events.
+//! - `chunked_read`: long range reads, done in chunks.
+//! - `checkpoint_db`, `checksummed_file`: the database on disk; `checkpoint`: writes to it.
+//! - `snapshot_codec`, `snapshot`: snapshots that are sent to other members.
+//! - `etcd_database`, `import_export`: conversion to and from etcd's database and the embedded store.
 //! - `maintenance`: sizes, hashes, defragmentation.
-//! - `raft`: the same as openraft sees it.
+//! - `raft`: openraft's state machine traits.
 
 mod alarms;
 mod apply;
@@ -57,7 +57,7 @@ use netpipe_store::{KvResult, Revision};
 
 pub const STATE_FILE: &str = "state";
 
-/// How large the state may grow unless told otherwise (etcd: `--quota-backend-bytes`), in bytes.
+/// The default limit on the database's size, in bytes (etcd: `--quota-backend-bytes`).
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Clone)]
@@ -75,7 +75,8 @@ impl Default for QuotaAndAuthConfig {
     }
 }
 
-/// The state machine. Clones are of one state: openraft applies to it, the services read it.
+/// A handle to the state machine. Clones share one state, which openraft applies commands to and
+/// the services read.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     shared: Arc<StateMachineInner>,
@@ -85,9 +86,10 @@ pub struct StateMachine {
 struct StateMachineInner {
     state: Mutex<AppliedStoreData>,
     auth: Arc<AuthStore>,
-    /// Counts how often somebody was done with writing the image.
+    /// Incremented whenever a checkpoint, or another exclusive use of the database, finishes.
     checkpoints: watch::Sender<u64>,
-    /// Where the image and what is made for its place are; `None` if it is on no file system.
+    /// The directory of the database and its temporary replacements; `None` if the database is not
+    /// on a file system.
     dir: Option<PathBuf>,
     waiting: Arc<DiskFullRetryFlags>,
     quota: u64,
@@ -106,52 +108,58 @@ impl Drop for StateMachineInner {
 }
 
 impl StateMachine {
-    /// Opens the state in a directory, which must be there; an empty one if there is none. It is as
-    /// of [`StateMachine::applied_position`]: the log has the rest.
+    /// Opens the state in the existing directory `dir`, and creates an empty state if there is
+    /// none. The state is as of [`StateMachine::applied_position`]; later entries must be applied
+    /// from the log.
     ///
     /// # Errors
-    /// The state is damaged, of another format, or open elsewhere; or the disk fails.
-    pub fn open(dir: &Path, options: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
+    ///
+    /// The state is damaged, has another format, or is open in another process; or the disk fails.
+    pub fn open(dir: &Path, config: &QuotaAndAuthConfig) -> netpipe_base::Result<Self> {
         let path = dir.join(STATE_FILE);
-        let waiting = Arc::default();
-        let image = CheckpointDb::open_or_create(&path, &waiting)?;
-        // No other process has it open, so incomplete files are leftovers.
+        let disk_full_flags = Arc::default();
+        let db = CheckpointDb::open_or_create(&path, &disk_full_flags)?;
+
+        // This process now holds the database's lock, so any partial files are leftovers of a
+        // crash.
         import_export::delete_partial_files_after_crash(dir)
             .or_fail_with(|| format!("cannot use the directory {}", dir.display()))?;
-        Self::from_checkpoint_db(image, waiting, Some(dir.to_owned()), options).map_err(|error| {
-            Error::from(error)
-                .with_prefix(&path.display().to_string())
-                .with_hint("if other members have the data: remove this one, and add it again")
-        })
+
+        Self::from_checkpoint_db(db, disk_full_flags, Some(dir.to_owned()), config).map_err(
+            |error| {
+                Error::from(error)
+                    .with_prefix(&path.display().to_string())
+                    .with_hint("if other members have the data: remove this one, and add it again")
+            },
+        )
     }
 
-    /// Opens the state on a disk of the caller's: no other state can be put in its place.
-    pub fn open_on_disk(
-        disk: Arc<dyn StorageFile>,
-        options: &QuotaAndAuthConfig,
-    ) -> KvResult<Self> {
-        let waiting = Arc::default();
+    /// Opens the state on a caller-supplied file. Without a directory, the database cannot be
+    /// replaced by a snapshot.
+    pub fn open_on_disk(disk: Arc<dyn StorageFile>, config: &QuotaAndAuthConfig) -> KvResult<Self> {
+        let disk_full_flags = Arc::default();
         Self::from_checkpoint_db(
-            CheckpointDb::open_or_create_on_disk(disk, &waiting)?,
-            waiting,
+            CheckpointDb::open_or_create_on_disk(disk, &disk_full_flags)?,
+            disk_full_flags,
             None,
-            options,
+            config,
         )
     }
 
     fn from_checkpoint_db(
-        image: CheckpointDb,
-        waiting: Arc<DiskFullRetryFlags>,
+        db: CheckpointDb,
+        disk_full_flags: Arc<DiskFullRetryFlags>,
         dir: Option<PathBuf>,
-        options: &QuotaAndAuthConfig,
+        config: &QuotaAndAuthConfig,
     ) -> KvResult<Self> {
-        let view = Arc::new(image).open_read_view()?;
+        let view = Arc::new(db).open_read_view()?;
         let mut loaded = LoadedCheckpoint::new(&view)?;
-        let users = std::mem::take(&mut loaded.auth);
-        let auth = Arc::new(AuthStore::new(&options.auth, users));
+        let auth_state = std::mem::take(&mut loaded.auth);
+        let auth = Arc::new(AuthStore::new(&config.auth, auth_state));
         if let Some(applied) = &view.position.applied {
             auth.set_applied_index(applied.index);
         }
+
         let state = AppliedStoreData::new(view, loaded, auth.clone());
         Ok(Self {
             shared: Arc::new(StateMachineInner {
@@ -159,8 +167,8 @@ impl StateMachine {
                 auth,
                 checkpoints: watch::Sender::new(0),
                 dir,
-                waiting,
-                quota: options.quota,
+                waiting: disk_full_flags,
+                quota: config.quota,
             }),
         })
     }
@@ -173,38 +181,40 @@ impl StateMachine {
         self.shared.lock_state()
     }
 
-    /// Reads what was applied so far, as of one moment. Nothing else goes on meanwhile: what may
-    /// take long is for [`StateMachine::read_range`] and [`StateMachine::run_read_only_txn`].
-    pub fn with_reader<T>(&self, work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
+    /// Runs `read` on a consistent view of the applied state. This holds the state's lock, so use
+    /// [`StateMachine::read_range`] or [`StateMachine::run_read_only_txn`] for long reads.
+    pub fn with_reader<T>(&self, read: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
         let state = self.lock_state();
         state.check_not_failed()?;
-        work(&state.reader()?)
+        read(&state.reader()?)
     }
 
     pub fn revision(&self) -> Revision {
         self.lock_state().revision
     }
 
-    /// Returns the index of the last entry that was applied; 0 if there is none.
+    /// Returns the index of the last applied entry, or 0 if none has been applied.
     pub fn applied_index(&self) -> u64 {
         self.lock_state().position.applied.map_or(0, |id| id.index)
     }
 
-    /// Returns how far the log was applied, and the members as of then.
+    /// Returns the id of the last applied entry, and the membership at that point.
     pub fn applied_position(&self) -> AppliedLogIdAndMembership {
         self.lock_state().position.clone()
     }
 
-    /// Returns what happened from a revision on, a piece at a time.
+    /// Returns a batch of the events from a revision on.
     ///
     /// # Errors
-    /// [`netpipe_store::KvError::Compacted`]: the first revision that there is is
+    ///
+    /// [`netpipe_store::KvError::Compacted`] if the revision is older than
     /// [`MvccReader::compacted_revision`]; or a storage failure.
     pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
         self.with_reader(|reader| reader.read_events(request))
     }
 
-    /// Has `observer` told of every change from now on, in place of whoever was told before.
+    /// Sets the observer that is notified of every change from now on, replacing any previous
+    /// observer.
     pub fn set_observer(&self, observer: Arc<dyn ApplyObserver>) {
         self.lock_state().observer = Some(observer);
     }
@@ -221,12 +231,12 @@ impl StateMachine {
             .is_empty())
     }
 
-    /// Says that this member ends: nobody waits for a full disk any more.
+    /// Marks the member as shutting down, so that database writes stop waiting for disk space.
     pub fn stop_waiting_for_space(&self) {
         self.shared.waiting.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the disk is full, and the state cannot be written until it is not.
+    /// Returns whether a database write is currently waiting for disk space.
     pub fn is_disk_full(&self) -> bool {
         self.shared.waiting.full.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! The machine as openraft sees it.
+//! Implements openraft's state machine and snapshot traits.
 
 use std::io;
 
@@ -29,25 +29,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let (outcome, wait) = {
+            let (outcome, must_wait) = {
                 let mut state = self.lock_state();
                 let outcome = match entry.payload {
                     EntryPayload::Normal(command) => state.apply(entry.log_id.index, &command)?,
                     EntryPayload::Blank => ApplyOutcome::empty(),
                     EntryPayload::Membership(membership) => {
-                        let at = Some(entry.log_id);
+                        let log_id = Some(entry.log_id);
                         state.position.membership =
-                            StoredMembershipOf::<TypeConfig>::new(at, membership);
+                            StoredMembershipOf::<TypeConfig>::new(log_id, membership);
                         ApplyOutcome::empty()
                     }
                 };
                 state.position.applied = Some(entry.log_id);
                 (outcome, self.checkpoint_if_due(&mut state))
             };
+
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
-            if wait {
+            if must_wait {
                 self.wait_for_running_checkpoint().await?;
             }
         }
@@ -70,7 +71,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.install_snapshot_data(position, snapshot).await
     }
 
-    /// The image as of the last checkpoint: it costs nothing to have, and is read as it is sent.
+    /// Returns the last checkpoint as the snapshot. This is cheap, because rows are read only as
+    /// they are sent.
     async fn get_current_snapshot(
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, LocalOrReceivedSnapshot>>> {
@@ -92,7 +94,8 @@ impl StateMachine {
     }
 }
 
-/// A snapshot is the image: to build one is to checkpoint. Then the log is not needed up to there.
+/// Builds a snapshot by writing a checkpoint, after which the log can be purged up to that
+/// position.
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = LocalOrReceivedSnapshot;
 

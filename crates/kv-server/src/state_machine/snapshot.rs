@@ -1,4 +1,5 @@
-//! The state on its way to another member and into a file.
+//! Snapshots of the state: sending them to other members, installing them, and saving them in
+//! etcd's format.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
@@ -15,10 +16,10 @@ use super::{STATE_FILE, StateMachine, etcd_database};
 use netpipe_base::private_open_options;
 use netpipe_store::state::SnapshotRow;
 
-/// The prefix of the names of files that are useless after a restart.
+/// The name prefix of temporary files, which are deleted at startup.
 pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
 
-/// A copy of the state: this member's, or one that has arrived from another.
+/// A snapshot: a view of this member's database, or a file received from another member.
 #[derive(Debug)]
 pub struct LocalOrReceivedSnapshot(SnapshotSource);
 
@@ -28,7 +29,7 @@ enum SnapshotSource {
     Received(TempSnapshotFile),
 }
 
-/// A file that goes when nobody needs it.
+/// A temporary file that is deleted when dropped.
 #[derive(Debug)]
 struct TempSnapshotFile {
     path: PathBuf,
@@ -47,17 +48,17 @@ impl TempSnapshotFile {
         Ok(Self { path, file })
     }
 
-    /// Reads on; `None` at the end.
+    /// Reads the next chunk, or returns `None` at the end of the file.
     fn read_chunk(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut piece = Vec::new();
-        (&self.file).take(256 << 10).read_to_end(&mut piece)?;
-        Ok((!piece.is_empty()).then_some(piece))
+        let mut chunk = Vec::new();
+        (&self.file).take(256 << 10).read_to_end(&mut chunk)?;
+        Ok((!chunk.is_empty()).then_some(chunk))
     }
 }
 
 impl Drop for TempSnapshotFile {
     fn drop(&mut self) {
-        // Remaining files are removed at the next start.
+        // If this fails, the file is deleted at the next start.
         let _ = std::fs::remove_file(&self.path);
     }
 }
@@ -67,28 +68,29 @@ impl LocalOrReceivedSnapshot {
         Self(SnapshotSource::View(view))
     }
 
-    /// The bytes to be sent to another member, for [`IncomingSnapshot`].
+    /// Converts the snapshot into the chunks to send to another member's [`IncomingSnapshot`].
     pub fn into_chunks(self) -> io::Result<SnapshotChunks> {
         Ok(SnapshotChunks(Some(match self.0 {
             SnapshotSource::View(view) => {
                 ChunkReader::Image(SnapshotEncoder::new(&view).map_err(io::Error::other)?)
             }
-            SnapshotSource::Received(mut partial) => {
-                partial.file.rewind()?;
-                ChunkReader::File(partial)
+            SnapshotSource::Received(mut temp_file) => {
+                temp_file.file.rewind()?;
+                ChunkReader::File(temp_file)
             }
         })))
     }
 }
 
-/// The bytes of a snapshot, in pieces of a quarter of a megabyte or so.
+/// The bytes of a snapshot, read in chunks of about 256 KiB.
 #[derive(Debug)]
 pub struct SnapshotChunks(Option<ChunkReader>);
 
 enum ChunkReader {
     Image(SnapshotEncoder),
     File(TempSnapshotFile),
-    /// A file, and the sum of what was read of it, which comes last.
+    /// A file followed by its SHA-256, which is computed while reading. The context is `None` once
+    /// the digest has been returned.
     Summed(TempSnapshotFile, Option<Context>),
 }
 
@@ -102,54 +104,54 @@ impl ChunkReader {
     fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         match self {
             Self::Image(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
-            Self::File(partial) => partial.read_chunk(),
-            Self::Summed(partial, sum) => {
-                let piece = partial.read_chunk()?;
-                if let (Some(piece), Some(sum)) = (&piece, sum.as_mut()) {
-                    sum.update(piece);
+            Self::File(temp_file) => temp_file.read_chunk(),
+            Self::Summed(temp_file, digest) => {
+                let chunk = temp_file.read_chunk()?;
+                if let (Some(chunk), Some(digest)) = (&chunk, digest.as_mut()) {
+                    digest.update(chunk);
                 }
-                let end = || Some(sum.take()?.finish().as_ref().to_vec());
-                Ok(piece.or_else(end))
+                let final_digest = || Some(digest.take()?.finish().as_ref().to_vec());
+                Ok(chunk.or_else(final_digest))
             }
         }
     }
 }
 
 impl SnapshotChunks {
-    /// Reads the next piece, on a thread that may wait for the disk; `None` at the end.
+    /// Reads the next chunk on a blocking thread. Returns `None` at the end.
     pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut reading = self.0.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        let (reading, piece) = tokio::task::spawn_blocking(move || {
-            let piece = reading.read_chunk();
-            (reading, piece)
+        let mut reader = self.0.take().ok_or(io::ErrorKind::BrokenPipe)?;
+        let (reader, chunk) = tokio::task::spawn_blocking(move || {
+            let chunk = reader.read_chunk();
+            (reader, chunk)
         })
         .await?;
-        self.0 = Some(reading);
-        piece
+        self.0 = Some(reader);
+        chunk
     }
 }
 
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     partial: TempSnapshotFile,
-    /// How many bytes more are believed.
+    /// How many more bytes are accepted; limits the disk space that a sender can use.
     left: u64,
 }
 
 impl IncomingSnapshot {
-    pub fn write(&mut self, piece: &[u8]) -> io::Result<()> {
-        let left = self.left.checked_sub(piece.len() as u64);
-        self.left = left.ok_or(io::ErrorKind::FileTooLarge)?;
-        self.partial.file.write_all(piece)
+    pub fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        let remaining = self.left.checked_sub(chunk.len() as u64);
+        self.left = remaining.ok_or(io::ErrorKind::FileTooLarge)?;
+        self.partial.file.write_all(chunk)
     }
 
-    /// All has arrived. That it is whole is checked when it is installed.
+    /// Finishes receiving. The snapshot's integrity is checked when it is installed.
     pub fn into_snapshot_data(self) -> LocalOrReceivedSnapshot {
         LocalOrReceivedSnapshot(SnapshotSource::Received(self.partial))
     }
 }
 
-/// A snapshot for `snapshot save`: etcd's database, then the SHA-256 of all that.
+/// A snapshot for `snapshot save`: etcd's bbolt database, followed by its SHA-256.
 #[derive(Debug)]
 pub struct EtcdSnapshotReader {
     pieces: SnapshotChunks,
@@ -165,7 +167,8 @@ impl EtcdSnapshotReader {
 
 impl StateMachine {
     pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
-        // The snapshot of another member may take a little more than the same data here.
+        // Accept well over the quota, because another member's snapshot may be larger than the data
+        // here.
         const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
         Ok(IncomingSnapshot {
             partial: TempSnapshotFile::create(self.dir()?)?,
@@ -177,29 +180,32 @@ impl StateMachine {
         })
     }
 
-    /// Makes a snapshot of all that was applied before the call, as a file that is gone when it
-    /// was read.
+    /// Saves everything applied so far as an etcd snapshot, in a temporary file that is deleted
+    /// when the reader is dropped.
     pub async fn save_etcd_snapshot(&self) -> io::Result<EtcdSnapshotReader> {
         self.write_checkpoint().await?;
         let view = self.lock_state().view.clone();
         let dir = self.dir()?.to_owned();
-        let (partial, length) = tokio::task::spawn_blocking(move || {
-            // Pages are written by their place, so it is still to be read from its begin.
-            let partial = TempSnapshotFile::create(&dir)?;
-            let length = etcd_database::export_checkpoint_to_bolt_file(&view, &partial.file)?;
-            io::Result::Ok((partial, length))
+
+        let (temp_file, length) = tokio::task::spawn_blocking(move || {
+            // The export uses positioned writes, so the file's read offset stays at the start.
+            let temp_file = TempSnapshotFile::create(&dir)?;
+            let length = etcd_database::export_checkpoint_to_bolt_file(&view, &temp_file.file)?;
+            io::Result::Ok((temp_file, length))
         })
         .await??;
+
         Ok(EtcdSnapshotReader {
             pieces: SnapshotChunks(Some(ChunkReader::Summed(
-                partial,
+                temp_file,
                 Some(Context::new(&SHA256)),
             ))),
             length,
         })
     }
 
-    /// Has the state be at another position, with all that was applied before the call.
+    /// Rebuilds the database with all applied data, but with `position` as its log id and
+    /// membership.
     pub async fn rewrite_applied_position(
         &self,
         position: AppliedLogIdAndMembership,
@@ -211,24 +217,26 @@ impl StateMachine {
     }
 
     pub(super) fn dir(&self) -> io::Result<&Path> {
-        let dir = self.shared.dir.as_deref();
-        dir.ok_or_else(|| io::ErrorKind::Unsupported.into())
+        self.shared
+            .dir
+            .as_deref()
+            .ok_or_else(|| io::ErrorKind::Unsupported.into())
     }
 
-    /// Puts the state of a snapshot in place of this member's.
+    /// Replaces this member's state with a snapshot.
     pub(super) async fn install_snapshot_data(
         &self,
         position: AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
-        let claim = self.lock_checkpoint_db().await?;
+        let db_guard = self.lock_checkpoint_db().await?;
         let machine = self.clone();
-        let work = move || {
-            let done = machine.replace_state_blocking(&position, data);
-            drop(claim);
-            done
+        let install = move || {
+            let result = machine.replace_state_blocking(&position, data);
+            drop(db_guard);
+            result
         };
-        tokio::task::spawn_blocking(work).await?
+        tokio::task::spawn_blocking(install).await?
     }
 
     fn replace_state_blocking(
@@ -236,15 +244,15 @@ impl StateMachine {
         position: &AppliedLogIdAndMembership,
         data: LocalOrReceivedSnapshot,
     ) -> io::Result<()> {
-        let made = match data.0 {
+        let rebuilt = match data.0 {
             SnapshotSource::View(view) => {
                 let rows = netpipe_store::state::iter_rows_of_all_tables(&view.rows);
                 self.rebuild_checkpoint_db(position, rows, true)?
             }
-            SnapshotSource::Received(mut partial) => {
-                partial.file.rewind()?;
-                let from = BufReader::with_capacity(256 << 10, &partial.file);
-                let mut decoder = SnapshotDecoder::new(from).map_err(io::Error::other)?;
+            SnapshotSource::Received(mut temp_file) => {
+                temp_file.file.rewind()?;
+                let reader = BufReader::with_capacity(256 << 10, &temp_file.file);
+                let mut decoder = SnapshotDecoder::new(reader).map_err(io::Error::other)?;
                 if decoder.header().position != *position {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
@@ -254,48 +262,54 @@ impl StateMachine {
                 self.rebuild_checkpoint_db(position, &mut decoder, true)?
             }
         };
-        let (view, loaded) = made;
-        let old = self.lock_state().replace_from_checkpoint(view, loaded);
-        drop(old);
+
+        let (view, loaded) = rebuilt;
+        let replaced = self.lock_state().replace_from_checkpoint(view, loaded);
+        drop(replaced);
         Ok(())
     }
 
-    /// Makes an image of rows, in place of the one that there is; whoever calls it has the claim. On a full
-    /// disk it waits for room if it is to, and fails if not.
+    /// Builds a new database from `rows`, and renames it over the current file. The caller must
+    /// hold the `CheckpointWriteGuard`. On a full disk, waits if `wait_for_space` is set, and
+    /// otherwise fails.
     pub(super) fn rebuild_checkpoint_db(
         &self,
         position: &AppliedLogIdAndMembership,
         rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
-        waits: bool,
+        wait_for_space: bool,
     ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {
         let dir = self.dir()?;
-        let failed = |error: netpipe_store::KvError| io::Error::other(error);
-        let partial = TempSnapshotFile::create(dir)?;
-        let waiting = &self.shared.waiting;
-        let patience = waits.then_some(waiting);
+        let to_io_error = |error: netpipe_store::KvError| io::Error::other(error);
+        let temp_file = TempSnapshotFile::create(dir)?;
+        let disk_full_flags = &self.shared.waiting;
+        let retry_flags = wait_for_space.then_some(disk_full_flags);
+
         let mut rows = rows.peekable();
         let fill = |txn: &_| {
             let mut bytes = 0;
-            let portion = std::iter::from_fn(|| {
+            let batch = std::iter::from_fn(|| {
                 let next =
                     rows.next_if(|_| bytes < super::checkpoint_db::BULK_LOAD_COMMIT_BYTES)?;
-                Some(next.inspect(|one| bytes += one.key.len() + one.row.len()))
+                Some(next.inspect(|row| bytes += row.key.len() + row.row.len()))
             });
             Ok((
-                netpipe_store::state::import_rows_into_empty_db(txn, portion)?,
+                netpipe_store::state::import_rows_into_empty_db(txn, batch)?,
                 rows.peek().is_some(),
             ))
         };
-        CheckpointDb::bulk_load_file(&partial.path, patience, position, fill)
+
+        CheckpointDb::bulk_load_file(&temp_file.path, retry_flags, position, fill)
             .map_err(io::Error::other)?;
-        let image =
-            CheckpointDb::open_or_create(&partial.path, waiting).map_err(io::Error::other)?;
-        let view = Arc::new(image).open_read_view().map_err(failed)?;
-        let loaded = LoadedCheckpoint::new(&view).map_err(failed)?;
-        let names = File::open(dir)?;
-        std::fs::rename(&partial.path, dir.join(STATE_FILE))?;
-        if let Err(error) = names.sync_all() {
-            // The old image has no name any more: nothing may be written to it.
+        let database = CheckpointDb::open_or_create(&temp_file.path, disk_full_flags)
+            .map_err(io::Error::other)?;
+        let view = Arc::new(database).open_read_view().map_err(to_io_error)?;
+        let loaded = LoadedCheckpoint::new(&view).map_err(to_io_error)?;
+
+        let dir_handle = File::open(dir)?;
+        std::fs::rename(&temp_file.path, dir.join(STATE_FILE))?;
+        if let Err(error) = dir_handle.sync_all() {
+            // The old database has been unlinked, so later checkpoints to it would be lost. Stop
+            // the state machine.
             self.lock_state().broken = Some(error.to_string());
             return Err(error);
         }

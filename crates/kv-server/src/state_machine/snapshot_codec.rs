@@ -1,15 +1,13 @@
-//! A state as a stream of bytes: what a member that is far behind gets, and what `snapshot save`
-//! writes into a file.
+//! The wire format of the snapshot that a member gets when it is far behind.
 //!
 //! ```text
-//! magic (8), format (4), length of the head (4), sum (8), the head
-//! length of a block (4), sum (8), the block: whole rows; and so on
-//! 0 (4), sum (8), the number of rows (8)
+//! magic (8), format (4), header length (4), checksum (8), header
+//! block length (4), checksum (8), block of whole rows; repeated
+//! 0 (4), checksum (8), number of rows (8)
 //! ```
 //!
-//! Each sum is seeded with the one before, so that nothing can be missing or changed without
-//! notice. A block is made when it is asked for and read when it has arrived: no more than one is
-//! ever in memory.
+//! Each checksum is seeded with the previous checksum, so that a missing or changed block is
+//! detected. Blocks are encoded and decoded on demand, so only one is in memory at a time.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -26,13 +24,13 @@ use netpipe_store::{KvError, KvResult, Revision};
 const MAGIC: &[u8; 8] = b"npsnap\r\n";
 const FORMAT_VERSION: u32 = 2;
 
-/// About how long a block is. The longest has one row more.
+/// The target size of a block; a block may exceed it by one row.
 const TARGET_BLOCK_BYTES: usize = 256 << 10;
 
-/// The most bytes of a block, or of the head, that are believed.
+/// The maximum block or header size that the decoder accepts.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 
-/// The first bytes of a stream.
+/// The header of a snapshot stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
     pub position: AppliedLogIdAndMembership,
@@ -44,7 +42,7 @@ pub struct SnapshotHeader {
 #[derive(Debug)]
 pub(super) struct SnapshotEncoder {
     rows: Arc<ReadTransaction>,
-    /// Until it was sent.
+    /// The header; `None` once it has been encoded.
     head: Option<SnapshotHeader>,
     place: SnapshotCursor,
     chain: u64,
@@ -68,19 +66,20 @@ impl SnapshotEncoder {
     }
 
     pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
-        if let Some(head) = self.head.take() {
-            let head = postcard::to_stdvec(&head).map_err(|cause| {
+        if let Some(header) = self.head.take() {
+            let header = postcard::to_stdvec(&header).map_err(|cause| {
                 KvError::from_storage_error(
                     Error::failed("cannot write a snapshot").with_cause(cause),
                 )
             })?;
             let mut out = [&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat();
-            out.extend(self.frame_with_checksum(&head));
+            out.extend(self.frame_with_checksum(&header));
             return Ok(Some(out));
         }
         if self.ended {
             return Ok(None);
         }
+
         let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + (TARGET_BLOCK_BYTES >> 3));
         if netpipe_store::state::encode_next_rows(
             &self.rows,
@@ -90,6 +89,7 @@ impl SnapshotEncoder {
         )? {
             return Ok(Some(self.frame_with_checksum(&rows)));
         }
+
         self.ended = true;
         let mut out = Vec::new();
         if !rows.is_empty() {
@@ -102,7 +102,7 @@ impl SnapshotEncoder {
         Ok(Some(out))
     }
 
-    /// A block with its length and its sum.
+    /// Prefixes a block with its length and its chained checksum.
     fn frame_with_checksum(&mut self, block: &[u8]) -> Vec<u8> {
         self.chain = xxh3_64_with_seed(block, self.chain);
         let len = u32::try_from(block.len()).unwrap_or(u32::MAX);
@@ -115,7 +115,7 @@ pub(super) struct SnapshotDecoder<R> {
     from: R,
     head: SnapshotHeader,
     block: Vec<u8>,
-    /// How much of the block was read.
+    /// The number of bytes of `block` that have been decoded.
     done: usize,
     chain: u64,
     rows: u64,
@@ -123,9 +123,10 @@ pub(super) struct SnapshotDecoder<R> {
 }
 
 impl<R: Read> SnapshotDecoder<R> {
-    pub(super) fn new(mut from: R) -> KvResult<Self> {
+    pub(super) fn new(mut reader: R) -> KvResult<Self> {
         let mut magic = [0; 12];
-        from.read_exact(&mut magic)
+        reader
+            .read_exact(&mut magic)
             .map_err(eof_to_truncated_error)?;
         let [magic @ .., f0, f1, f2, f3] = magic;
         if magic != *MAGIC {
@@ -134,6 +135,7 @@ impl<R: Read> SnapshotDecoder<R> {
                     .with_hint("a snapshot is what `netpipe kv snapshot save` writes"),
             ));
         }
+
         let format = u32::from_be_bytes([f0, f1, f2, f3]);
         if format != FORMAT_VERSION {
             return Err(KvError::from_storage_error(
@@ -143,8 +145,9 @@ impl<R: Read> SnapshotDecoder<R> {
                 .with_hint("use the version of netpipe that wrote it"),
             ));
         }
+
         let mut decoder = Self {
-            from,
+            from: reader,
             head: SnapshotHeader {
                 position: AppliedLogIdAndMembership::default(),
                 revision: 1,
@@ -156,6 +159,7 @@ impl<R: Read> SnapshotDecoder<R> {
             rows: 0,
             ended: false,
         };
+
         decoder.read_block()?;
         decoder.head =
             postcard::from_bytes(&decoder.block).map_err(|_| corrupt_snapshot_error("its head"))?;
@@ -172,26 +176,28 @@ impl<R: Read> SnapshotDecoder<R> {
         self.from
             .read_exact(&mut frame)
             .map_err(eof_to_truncated_error)?;
-        let [l0, l1, l2, l3, sum @ ..] = frame;
+        let [l0, l1, l2, l3, checksum @ ..] = frame;
         let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         if len > MAX_BLOCK_BYTES {
             return Err(corrupt_snapshot_error("a block is too long"));
         }
+
         self.ended = len == 0;
         self.block.clear();
         self.done = 0;
-        // As much as there is, so that a length alone takes no memory.
-        let wanted = if self.ended { 8 } else { len };
-        let taken = self
+        // Grow the buffer as data arrives, so that a bogus length allocates no memory.
+        let expected_len = if self.ended { 8 } else { len };
+        let bytes_read = self
             .from
             .by_ref()
-            .take(wanted as u64)
+            .take(expected_len as u64)
             .read_to_end(&mut self.block);
-        if taken? < wanted {
+        if bytes_read? < expected_len {
             return Err(eof_to_truncated_error(io::ErrorKind::UnexpectedEof.into()));
         }
+
         self.chain = xxh3_64_with_seed(&self.block, self.chain);
-        if self.chain != u64::from_be_bytes(sum) {
+        if self.chain != u64::from_be_bytes(checksum) {
             return Err(corrupt_snapshot_error("a checksum is wrong"));
         }
         Ok(())
@@ -207,6 +213,7 @@ impl<R: Read> SnapshotDecoder<R> {
         if self.ended {
             return Ok(None);
         }
+
         let mut rest = self.block.get(self.done..).unwrap_or_default();
         let row = SnapshotRow::decode_next(&mut rest)?;
         self.done = self.block.len() - rest.len();
@@ -223,9 +230,9 @@ impl<R: Read> Iterator for &mut SnapshotDecoder<R> {
     }
 }
 
-fn corrupt_snapshot_error(what: &str) -> KvError {
+fn corrupt_snapshot_error(reason: &str) -> KvError {
     KvError::from_storage_error(
-        Error::failed(format!("the snapshot is damaged: {what}"))
+        Error::failed(format!("the snapshot is damaged: {reason}"))
             .with_hint("take another one, or use an earlier one"),
     )
 }

@@ -1,4 +1,5 @@
-//! The applied state.
+//! The state machine's in-memory state: the tables, the alarms, the lessor and the checkpoint
+//! flags.
 
 use std::io;
 use std::sync::Arc;
@@ -17,40 +18,40 @@ use netpipe_store::{KvError, KvResult, LeaseId, Revision};
 
 pub(super) const ALARMS_KEY: &[u8] = b"alarms";
 
-/// The row that is there while the cluster is to go back to the version before.
+/// The key of the row that exists while a downgrade of the cluster is enabled.
 pub(super) const DOWNGRADE_KEY: &[u8] = b"downgrade";
 
 /// The prefix of the rows of users and roles.
 pub(super) const AUTH_KEY_PREFIX: &[u8] = b"auth/";
 
-/// The applied state, and the part of it that is kept in memory.
+/// The result of all applied commands: the tables, and the data cached from them.
 #[derive(Debug)]
 pub(super) struct AppliedStoreData {
     pub(super) tables: MvccTables,
-    /// That of the tables.
+    /// The tables' current revision.
     pub(super) revision: Revision,
     pub(super) alarms: AlarmSet,
     pub(super) auth: Arc<AuthStore>,
     pub(super) lessor: Lessor,
-    /// Told when a lease was revoked, or this member leads no longer.
+    /// Notified when a lease is revoked, or this member stops being the leader.
     pub(super) lease_ended: Arc<Notify>,
     pub(super) observer: Option<Arc<dyn ApplyObserver>>,
     pub(super) position: AppliedLogIdAndMembership,
-    /// The image at the last checkpoint, on which the tables are based.
+    /// The database as of the last checkpoint; `tables` holds later changes on top of it.
     pub(super) view: CheckpointView,
-    /// Whether somebody is writing the image, or another one for its place.
+    /// Whether a task is writing the database, or building its replacement.
     pub(super) checkpointing: bool,
-    /// Whether a compaction has left rows for the next checkpoint to remove.
+    /// Whether there are compacted rows that the next checkpoint should delete.
     pub(super) unswept: bool,
-    /// Whether the checkpoint under way removes such rows.
+    /// Whether the running checkpoint deletes compacted rows.
     pub(super) sweeps: bool,
-    /// The revision of the last change that took room.
+    /// The revision of the last put or lease grant since startup.
     pub(super) stored: Revision,
-    /// Why nothing can be done any more.
+    /// The disk error that has stopped the state machine; `None` while it works.
     pub(super) broken: Option<String>,
 }
 
-/// The part of an image's rows that is kept in memory.
+/// The data that is loaded into memory from a checkpoint.
 #[derive(Debug)]
 pub(super) struct LoadedCheckpoint {
     pub(super) tables: MvccTables,
@@ -65,12 +66,14 @@ impl LoadedCheckpoint {
         let tables = MvccTables::new_without_rollback(&view.rows);
         let reader = MvccReader::begin(&tables, 0)?;
         let revision = reader.revision();
-        let ttl = |id| Ok((id, reader.lease_time_to_live(id, false)?.granted_ttl));
+
+        let with_ttl = |id| Ok((id, reader.lease_time_to_live(id, false)?.granted_ttl));
         let leases = reader
             .list_leases()?
             .into_iter()
-            .map(ttl)
+            .map(with_ttl)
             .collect::<KvResult<_>>()?;
+
         let alarms = match tables.list_system_rows(ALARMS_KEY)?.first() {
             Some((_, row)) => postcard::from_bytes(row).map_err(|cause| {
                 KvError::from_storage_error(
@@ -81,6 +84,7 @@ impl LoadedCheckpoint {
             None => AlarmSet::new(),
         };
         let auth = AuthState::from_rows(tables.list_system_rows(AUTH_KEY_PREFIX)?)?;
+
         Ok(Self {
             tables,
             revision,
@@ -117,8 +121,8 @@ impl AppliedStoreData {
         }
     }
 
-    /// Takes another image's state over; returns what was there before, which takes a while to
-    /// drop.
+    /// Replaces the state with another database's. Returns the old tables and view, which are slow
+    /// to drop, so that the caller can drop them outside the lock.
     pub(super) fn replace_from_checkpoint(
         &mut self,
         view: CheckpointView,
@@ -130,25 +134,28 @@ impl AppliedStoreData {
         if let Some(applied) = &view.position.applied {
             self.auth.set_applied_index(applied.index);
         }
+
         (self.revision, self.alarms) = (loaded.revision, loaded.alarms);
         self.position = view.position.clone();
-        let old = std::mem::replace(&mut self.tables, loaded.tables);
-        let old = (old, std::mem::replace(&mut self.view, view));
+        let old_tables = std::mem::replace(&mut self.tables, loaded.tables);
+        let replaced = (old_tables, std::mem::replace(&mut self.view, view));
+
         if let Some(observer) = &self.observer {
             observer.on_snapshot_installed(self.revision);
         }
-        old
+        replaced
     }
 
-    /// The answers to reads. No lease of the tables ends by itself: the leader has them revoked.
+    /// Returns a reader of the tables. Its clock is 0, so leases never expire in the tables: the
+    /// leader revokes them.
     pub(super) fn reader(&self) -> KvResult<MvccReader<'_>> {
         MvccReader::begin(&self.tables, 0)
     }
 
-    /// Refuses to go on after a failure of the disk.
+    /// Fails if a disk error has stopped the state machine.
     pub(super) fn check_not_failed(&self) -> io::Result<()> {
         match &self.broken {
-            Some(why) => Err(io::Error::other(why.clone())),
+            Some(reason) => Err(io::Error::other(reason.clone())),
             None => Ok(()),
         }
     }

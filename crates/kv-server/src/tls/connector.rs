@@ -1,4 +1,4 @@
-//! Connections to members.
+//! Opens TCP or TLS connections to other members.
 
 use std::future::Future;
 use std::io;
@@ -19,10 +19,10 @@ use tonic::transport::{Channel, Endpoint};
 use super::{ReloadingTls, tcp_keepalive};
 use netpipe_base::{Error, Result};
 
-/// How long opening a connection may take, TLS included.
+/// The timeout for opening a gRPC connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens connections to members: each with the certificate as it is then.
+/// Opens connections to members, each with the certificate that is current at that time.
 #[derive(Debug, Clone)]
 pub struct PeerConnector {
     tls: Option<Arc<ReloadingTls>>,
@@ -37,8 +37,8 @@ impl PeerConnector {
         Self { tls }
     }
 
-    /// A gRPC channel to the member at `url` (`http://…` or `https://…`), which is opened when
-    /// it is used, and again if it breaks.
+    /// Returns a gRPC channel to the member at `url` (`http://…` or `https://…`). It connects on
+    /// first use, and reconnects after failures.
     pub fn lazy_grpc_channel(&self, url: &str) -> Result<Channel> {
         let (https, rest) = match url.split_once("://") {
             Some(("https", rest)) => (true, rest),
@@ -49,13 +49,14 @@ impl PeerConnector {
             (_, false) => None,
             (Some(tls), true) => Some(Arc::clone(tls)),
             (None, true) => {
-                let why = format!("cannot reach the member at {url}: there is no certificate");
+                let message = format!("cannot reach the member at {url}: there is no certificate");
                 return Err(
-                    Error::usage(why).with_hint("pass --peer-cert-file and --peer-key-file")
+                    Error::usage(message).with_hint("pass --peer-cert-file and --peer-key-file")
                 );
             }
         };
-        // TLS is the connector's, of which tonic knows nothing.
+
+        // Give tonic an `http://` URL, because this connector does the TLS itself.
         let endpoint = Endpoint::from_shared(format!("http://{rest}"))
             .map_err(|cause| Error::usage(format!("`{url}` is not a URL")).with_cause(cause))?;
         let endpoint = endpoint.tcp_nodelay(true).connect_timeout(CONNECT_TIMEOUT);
@@ -63,25 +64,27 @@ impl PeerConnector {
     }
 
     pub async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
-        let failed = || Error::failed(format!("cannot connect to {host}:{port}"));
+        let connect_error = || Error::failed(format!("cannot connect to {host}:{port}"));
         let stream = TcpStream::connect((host, port))
             .await
-            .map_err(|cause| failed().with_cause(cause))?;
+            .map_err(|cause| connect_error().with_cause(cause))?;
         let _ = stream.set_nodelay(true);
         tcp_keepalive::enable(&stream);
         tcp_keepalive::set_user_timeout(&stream);
+
         let Some(tls) = &self.tls else {
             return Ok(Box::new(stream));
         };
-        let name =
-            ServerName::try_from(host.to_owned()).map_err(|cause| failed().with_cause(cause))?;
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|cause| connect_error().with_cause(cause))?;
         let stream = TlsConnector::from(tls.reload_and_get_client_config()?)
             .connect(name, stream)
             .await
-            .map_err(|cause| tls.log_handshake_failure(failed().with_cause(cause)))?;
+            .map_err(|cause| tls.log_handshake_failure(connect_error().with_cause(cause)))?;
+
         tls.check_allowed_names(stream.get_ref().1.peer_certificates())
-            .map_err(|refused| {
-                tls.log_handshake_failure(refused.with_prefix(&failed().to_string()))
+            .map_err(|error| {
+                tls.log_handshake_failure(error.with_prefix(&connect_error().to_string()))
             })?;
         Ok(Box::new(stream))
     }
@@ -100,10 +103,10 @@ impl Service<Uri> for PeerConnector {
         let connector = self.clone();
         Box::pin(async move {
             let host = uri.host().unwrap_or_default();
-            // The brackets of an IPv6 address are the URL's.
+            // Strip the brackets that enclose an IPv6 address in a URL.
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let opened = connector.connect(host, uri.port_u16().unwrap_or(80)).await;
-            opened.map(TokioIo::new).map_err(io::Error::other)
+            let result = connector.connect(host, uri.port_u16().unwrap_or(80)).await;
+            result.map(TokioIo::new).map_err(io::Error::other)
         })
     }
 }

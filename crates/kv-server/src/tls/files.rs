@@ -1,4 +1,4 @@
-//! Creates the TLS configurations from the files.
+//! Reads the certificate, key, CA and revocation files, and builds rustls configurations from them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -27,48 +27,48 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
-/// The protocols over TLS: HTTP/2 (gRPC), and HTTP/1.1 for JSON.
+/// The protocols offered by ALPN: HTTP/2 for gRPC, and HTTP/1.1 for JSON.
 const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// The state of the files, to notice changes: length, time of the last change, and inode of each.
+/// The length, modification time and inode of each TLS file, for detecting changes; `None` for a
+/// missing file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TlsFileChangeStamps(Vec<Option<(u64, i64, i64, u64)>>);
 
 impl TlsFileChangeStamps {
     /// Reads the current state of the files.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
-        let paths = [Some(&files.cert), Some(&files.key)];
-        let paths = paths.into_iter().flatten();
-        let dialling = files.dialling.iter().flat_map(|(cert, key)| [cert, key]);
-        let more = files
-            .trusted_ca
-            .iter()
-            .chain(&files.revoked)
-            .chain(dialling);
         let stamp = |path: &std::path::PathBuf| {
             let meta = fs::metadata(path).ok()?;
             Some((meta.len(), meta.mtime(), meta.mtime_nsec(), meta.ino()))
         };
-        Self(paths.chain(more).map(stamp).collect())
+
+        let paths = [&files.cert, &files.key]
+            .into_iter()
+            .chain(&files.trusted_ca)
+            .chain(&files.revoked)
+            .chain(files.dialling.iter().flat_map(|(cert, key)| [cert, key]));
+        Self(paths.map(stamp).collect())
     }
 }
 
 #[derive(Debug)]
 pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
-    /// What `build_server_config` checks the other side with.
+    /// The verifier of client certificates that `server` uses.
     pub(super) clients: Arc<dyn ClientCertVerifier>,
-    /// None if there is nothing to check others against.
+    /// The configuration for outgoing connections; `None` if there is no CA to verify servers
+    /// against.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
-/// The certificate with its key, and what others are checked with.
+/// The parsed contents of the TLS files.
 struct CertsAndKeys {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     dialling: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     roots: Option<Arc<RootCertStore>>,
-    /// The certificates of these CAs.
+    /// The trusted CA certificates from which `roots` was built.
     trusted: Vec<CertificateDer<'static>>,
     revoked: Vec<CertificateRevocationListDer<'static>>,
 }
@@ -76,37 +76,39 @@ struct CertsAndKeys {
 impl RustlsConfigs {
     pub(super) fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
         let provider = Arc::clone(&files.terms.provider);
-        let parts = CertsAndKeys::read(files)?;
-        let clients = build_client_verifier(files, &parts, &provider)?;
-        let server = build_server_config(files, &parts, &provider, Arc::clone(&clients))?;
+        let certs = CertsAndKeys::read(files)?;
+        let client_verifier = build_client_verifier(files, &certs, &provider)?;
+        let server = build_server_config(files, &certs, &provider, Arc::clone(&client_verifier))?;
+
         let client = if files.unchecked {
             Some(build_client_config(
                 files,
-                &parts,
+                &certs,
                 &provider,
                 Arc::new(AcceptAnyServerCert(Arc::clone(&provider))),
             )?)
-        } else if let Some(roots) = &parts.roots {
+        } else if let Some(roots) = &certs.roots {
             let verifier = WebPkiServerVerifier::builder_with_provider(
                 Arc::clone(roots),
                 Arc::clone(&provider),
             )
-            .with_crls(parts.revoked.clone())
+            .with_crls(certs.revoked.clone())
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()
             .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
             let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
                 verifier,
-                parts.unrevoked_ca_certs(),
+                certs.unrevoked_ca_certs(),
             );
-            Some(build_client_config(files, &parts, &provider, verifier)?)
+            Some(build_client_config(files, &certs, &provider, verifier)?)
         } else {
             None
         };
+
         Ok(Self {
             server: Arc::new(server),
-            clients,
+            clients: client_verifier,
             client: client.map(Arc::new),
         })
     }
@@ -117,45 +119,51 @@ impl CertsAndKeys {
         let chain = read_certificates(&files.cert)?;
         let provider = &files.terms.provider;
         let key = read_private_key(&files.key, provider)?;
-        let dialling = match &files.dialling {
+        let client_chain_and_key = match &files.dialling {
             Some((cert, key)) => Some((read_certificates(cert)?, read_private_key(key, provider)?)),
             None => None,
         };
-        let trusted = files
+
+        let ca_certs = files
             .trusted_ca
             .as_deref()
             .map(read_certificates)
             .transpose()?;
-        let roots = match &trusted {
-            Some(trusted) => Some(build_root_store(ca_path_else_cert_path(files), trusted)?),
+        let roots = match &ca_certs {
+            Some(ca_certs) => Some(build_root_store(ca_path_else_cert_path(files), ca_certs)?),
             None => None,
         };
-        let revoked = files.revoked.as_deref().map(read_crls).transpose()?;
+        let crls = files.revoked.as_deref().map(read_crls).transpose()?;
+
         Ok(Self {
             chain,
             key,
-            dialling,
+            dialling: client_chain_and_key,
             roots: roots.map(Arc::new),
-            trusted: trusted.unwrap_or_default(),
-            revoked: revoked.unwrap_or_default(),
+            trusted: ca_certs.unwrap_or_default(),
+            revoked: crls.unwrap_or_default(),
         })
     }
 
-    /// The CAs that may be a client or member themselves: those that are not revoked.
+    /// Returns the CA certificates that are not revoked. A client or member may present these
+    /// directly as self-signed certificates.
     fn unrevoked_ca_certs(&self) -> Vec<CertificateDer<'static>> {
-        let valid = self.trusted.iter().filter(|ca| !self.is_revoked(ca));
-        valid.cloned().collect()
+        self.trusted
+            .iter()
+            .filter(|ca| !self.is_revoked(ca))
+            .cloned()
+            .collect()
     }
 
     fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
         let Ok(certificate) = EndEntityCert::try_from(certificate) else {
             return false;
         };
-        self.revoked.iter().any(|list| {
-            let list = BorrowedCertRevocationList::from_der(list).map(CertRevocationList::from);
-            list.is_ok_and(|list| {
-                let found = list.find_serial(certificate.serial());
-                list.issuer() == certificate.issuer() && !matches!(found, Ok(None))
+        self.revoked.iter().any(|crl| {
+            let crl = BorrowedCertRevocationList::from_der(crl).map(CertRevocationList::from);
+            crl.is_ok_and(|crl| {
+                let entry = crl.find_serial(certificate.serial());
+                crl.issuer() == certificate.issuer() && !matches!(entry, Ok(None))
             })
         })
     }
@@ -163,27 +171,28 @@ impl CertsAndKeys {
 
 fn build_client_verifier(
     files: &TlsPathsAndPolicy,
-    parts: &CertsAndKeys,
+    certs: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>> {
-    Ok(match &parts.roots {
+    Ok(match &certs.roots {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(roots) => {
             let roots = Arc::clone(roots);
-            let usual = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
-                .with_crls(parts.revoked.clone())
-                .only_check_end_entity_revocation()
-                .allow_unknown_revocation_status()
-                .build()
-                .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
-            SelfSignedAwareVerifier::new(usual, parts.unrevoked_ca_certs())
+            let standard_verifier =
+                WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(provider))
+                    .with_crls(certs.revoked.clone())
+                    .only_check_end_entity_revocation()
+                    .allow_unknown_revocation_status()
+                    .build()
+                    .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
+            SelfSignedAwareVerifier::new(standard_verifier, certs.unrevoked_ca_certs())
         }
     })
 }
 
 fn build_server_config(
     files: &TlsPathsAndPolicy,
-    parts: &CertsAndKeys,
+    certs: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig> {
@@ -191,7 +200,7 @@ fn build_server_config(
         .with_protocol_versions(&files.terms.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(parts.chain.clone(), parts.key.clone_key())
+        .with_single_cert(certs.chain.clone(), certs.key.clone_key())
         .map_err(|cause| unusable_file_error(&files.cert, cause))?;
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
     Ok(config)
@@ -199,14 +208,15 @@ fn build_server_config(
 
 fn build_client_config(
     files: &TlsPathsAndPolicy,
-    parts: &CertsAndKeys,
+    certs: &CertsAndKeys,
     provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig> {
-    let (chain, key) = match &parts.dialling {
+    let (chain, key) = match &certs.dialling {
         Some((chain, key)) => (chain, key),
-        None => (&parts.chain, &parts.key),
+        None => (&certs.chain, &certs.key),
     };
+
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&files.terms.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
@@ -225,20 +235,21 @@ fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let bytes = read_pem_file(path)?;
-    let found: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|cause| unusable_file_error(path, cause))?;
-    if found.is_empty() {
+    let certificates = CertificateDer::pem_slice_iter(&bytes)
+        .collect::<std::result::Result<Vec<_>, _>>()
+        .map_err(|cause| unusable_file_error(path, cause))?;
+    if certificates.is_empty() {
         return Err(Error::failed(format!(
             "there is no certificate in {}",
             path.display()
         )));
     }
-    Ok(found)
+    Ok(certificates)
 }
 
 fn read_private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKeyDer<'static>> {
-    let key = PrivateKeyDer::from_pem_slice(&read_pem_file(path)?);
-    let key = key.map_err(|cause| unusable_file_error(path, cause))?;
+    let key = PrivateKeyDer::from_pem_slice(&read_pem_file(path)?)
+        .map_err(|cause| unusable_file_error(path, cause))?;
     match provider.key_provider.load_private_key(key.clone_key()) {
         Ok(_) => Ok(key),
         Err(cause) => Err(unusable_file_error(path, cause)
@@ -246,9 +257,9 @@ fn read_private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKey
     }
 }
 
-fn build_root_store(path: &Path, trusted: &[CertificateDer<'static>]) -> Result<RootCertStore> {
+fn build_root_store(path: &Path, ca_certs: &[CertificateDer<'static>]) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    for certificate in trusted {
+    for certificate in ca_certs {
         roots
             .add(certificate.clone())
             .map_err(|cause| unusable_file_error(path, cause))?;
@@ -256,16 +267,16 @@ fn build_root_store(path: &Path, trusted: &[CertificateDer<'static>]) -> Result<
     Ok(roots)
 }
 
-/// Reads a list of revoked certificates, as text or not.
+/// Reads certificate revocation lists in PEM format, or a single list in DER format.
 fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> {
     let bytes = read_pem_file(path)?;
-    let found: std::result::Result<Vec<_>, _> =
-        CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
-    let found = found.map_err(|cause| unusable_file_error(path, cause))?;
-    Ok(if found.is_empty() {
+    let crls = CertificateRevocationListDer::pem_slice_iter(&bytes)
+        .collect::<std::result::Result<Vec<_>, _>>()
+        .map_err(|cause| unusable_file_error(path, cause))?;
+    Ok(if crls.is_empty() {
         vec![bytes.into()]
     } else {
-        found
+        crls
     })
 }
 
@@ -277,7 +288,7 @@ fn unusable_file_error(path: &Path, cause: impl Into<anyhow::Error>) -> Error {
     Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
 }
 
-/// Takes any certificate; who has the key must still prove it.
+/// Accepts any server certificate, but still verifies that the server has its private key.
 #[derive(Debug)]
 struct AcceptAnyServerCert(Arc<CryptoProvider>);
 

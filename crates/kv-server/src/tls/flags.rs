@@ -1,4 +1,4 @@
-//! TLS as the command line asks for it.
+//! Validates the TLS flags, and loads the TLS configuration that they describe.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ pub enum TlsListenerKind {
 }
 
 impl TlsListenerKind {
-    /// The flag of this side (etcd: those of peers begin with `peer-`).
+    /// Returns the flag's full name: `--NAME` for clients, and `--peer-NAME` for peers, as in etcd.
     fn flag_name(self, name: &str) -> String {
         match self {
             Self::Client => format!("--{name}"),
@@ -24,81 +24,83 @@ impl TlsListenerKind {
         }
     }
 
-    /// The error that one flag of this side is given without another.
-    fn missing_flag_error<T>(self, flag: &str, other: &str) -> Result<T> {
+    /// Returns the usage error that `flag` was set without `required`.
+    fn missing_flag_error<T>(self, flag: &str, required: &str) -> Result<T> {
         let flag = self.flag_name(flag);
-        let other = self.flag_name(other);
-        Err(Error::usage(format!("{flag} needs {other}")))
+        let required = self.flag_name(required);
+        Err(Error::usage(format!("{flag} needs {required}")))
     }
 }
 
-/// Refuses demands on the others' certificates that need an authority, if none is named.
-fn require_ca_for_cert_checks(side: TlsListenerKind, flags: &MemberTlsConfig) -> Result<()> {
+/// Fails if the flags ask for checks of client certificates, but name no CA to verify them against.
+fn require_ca_for_cert_checks(kind: TlsListenerKind, flags: &MemberTlsConfig) -> Result<()> {
     if flags.ca.is_some() {
         return Ok(());
     }
     if flags.client_auth && flags.auto.is_none() {
-        return side.missing_flag_error("client-cert-auth", "trusted-ca-file");
+        return kind.missing_flag_error("client-cert-auth", "trusted-ca-file");
     }
     if !flags.allowed_names.is_empty() || !flags.allowed_hosts.is_empty() {
-        return side.missing_flag_error("cert-allowed-…", "trusted-ca-file");
+        return kind.missing_flag_error("cert-allowed-…", "trusted-ca-file");
     }
     Ok(())
 }
 
-/// The certificate to show as a client and its key, if they are others.
+/// Returns the separate certificate and key for outgoing connections, if the flags name them.
 fn client_cert_and_key_paths(
-    side: TlsListenerKind,
+    kind: TlsListenerKind,
     flags: &MemberTlsConfig,
 ) -> Result<Option<(PathBuf, PathBuf)>> {
     match (&flags.client_cert, &flags.client_key) {
         (Some(cert), Some(key)) => Ok(Some((cert.clone(), key.clone()))),
         (None, None) => Ok(None),
-        (Some(_), None) => side.missing_flag_error("client-cert-file", "client-key-file"),
-        (None, Some(_)) => side.missing_flag_error("client-key-file", "client-cert-file"),
+        (Some(_), None) => kind.missing_flag_error("client-cert-file", "client-key-file"),
+        (None, Some(_)) => kind.missing_flag_error("client-key-file", "client-cert-file"),
     }
 }
 
-/// The TLS that a side's flags ask for; `None` if they ask for none. With `--auto-tls` the
-/// certificate is made for `hosts` and kept in `directory`.
+/// Loads the TLS configuration from the client or peer flags; `None` if they enable no TLS. With
+/// `--auto-tls`, creates a self-signed certificate for `hosts` in `directory`.
 pub fn load_or_create_from_flags(
-    side: TlsListenerKind,
+    kind: TlsListenerKind,
     flags: &MemberTlsConfig,
-    terms: &TlsVersionsAndCiphers,
+    policy: &TlsVersionsAndCiphers,
     directory: &Path,
     hosts: &[String],
 ) -> Result<Option<Arc<ReloadingTls>>> {
-    let needs = |flag, other| side.missing_flag_error(flag, other);
-    require_ca_for_cert_checks(side, flags)?;
-    let dialling = client_cert_and_key_paths(side, flags)?;
-    let (cert, key, unchecked) = match (&flags.cert, &flags.key, flags.auto) {
+    let missing_flag = |flag, required| kind.missing_flag_error(flag, required);
+    require_ca_for_cert_checks(kind, flags)?;
+    let client_cert_and_key = client_cert_and_key_paths(kind, flags)?;
+
+    let (cert, key, skip_verification) = match (&flags.cert, &flags.key, flags.auto) {
         (Some(cert), Some(key), _) => (cert.clone(), key.clone(), false),
-        (Some(_), None, _) => return needs("cert-file", "key-file"),
-        (None, Some(_), _) => return needs("key-file", "cert-file"),
+        (Some(_), None, _) => return missing_flag("cert-file", "key-file"),
+        (None, Some(_), _) => return missing_flag("key-file", "cert-file"),
         (None, None, Some(days)) => {
             let (cert, key) = certs::ensure_self_signed(directory, hosts, days)?;
             (cert, key, true)
         }
-        _ if flags.client_auth => return needs("client-cert-auth", "cert-file"),
-        _ if flags.ca.is_some() => return needs("trusted-ca-file", "cert-file"),
+        _ if flags.client_auth => return missing_flag("client-cert-auth", "cert-file"),
+        _ if flags.ca.is_some() => return missing_flag("trusted-ca-file", "cert-file"),
         _ => return Ok(None),
     };
+
     ReloadingTls::load(TlsPathsAndPolicy {
         cert,
         key,
-        dialling,
+        dialling: client_cert_and_key,
         trusted_ca: flags.ca.clone(),
         revoked: flags.crl.clone(),
         allowed_cn: flags.allowed_names.clone(),
         allowed_hostname: flags.allowed_hosts.clone(),
-        terms: terms.clone(),
-        unchecked,
+        terms: policy.clone(),
+        unchecked: skip_verification,
     })
     .map(Some)
 }
 
-/// Checks a listener against the TLS there is: one whose URL says `https` needs a certificate,
-/// and one without TLS must be on a loopback address. Returns the TLS to listen with.
+/// Checks a listener: an `https` URL needs a certificate, and an `http` URL must be on a loopback
+/// address unless `insecure`. Returns the TLS configuration to listen with.
 pub fn require_https_cert_or_loopback(
     flag: &str,
     https: bool,
@@ -124,8 +126,7 @@ pub fn require_https_cert_or_loopback(
     }
 }
 
-/// Refuses to be reached in the clear from elsewhere: without TLS, a listener must be on a
-/// loopback address.
+/// Fails if a listener without TLS is on a non-loopback address, unless `insecure` is set.
 pub fn reject_non_loopback_plaintext(
     flag: &str,
     address: SocketAddr,

@@ -1,9 +1,9 @@
-//! Requests whose authority is a URL.
+//! Repairs HTTP/2 requests whose `:authority` is a URL.
 //!
-//! etcd's client 3.4 names the server in `:authority` as its endpoint is written: with the scheme,
-//! or as the path of a socket. Go's servers do not look at that; the crate h2 refuses the request
-//! (RFC 3986, section 3.2), and cannot be told not to. A gRPC service does not need the authority,
-//! so one of that kind is overwritten, with as many bytes, before h2 sees it.
+//! etcd's 3.4 client sends its endpoint as written in `:authority`: with the scheme, or as a
+//! socket's path. Go servers ignore that, but the `h2` crate always rejects such a request (RFC
+//! 3986, section 3.2). gRPC does not need the authority, so it is overwritten with filler of equal
+//! length before `h2` sees it.
 
 use std::io;
 use std::pin::Pin;
@@ -11,40 +11,41 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The first bytes of an HTTP/2 client (RFC 9113, section 3.4).
+/// The connection preface that an HTTP/2 client sends first (RFC 9113, section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A frame's length, kind, flags and stream (RFC 9113, section 4.1).
+/// The size of a frame header: length, type, flags and stream id (RFC 9113, section 4.1).
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS_FRAME_TYPE: u8 = 1;
 const PADDED_FLAG: u8 = 8;
 const PRIORITY_FLAG: u8 = 0x20;
 
-/// The longest frame that h2 takes unless it is told otherwise.
+/// The default maximum frame size, above which `h2` rejects a frame anyway.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 
-/// The place of `:authority` in the table of known fields (RFC 7541, appendix A).
+/// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
 const HPACK_AUTHORITY_INDEX: usize = 1;
 
-/// `http:/`, `https:/` and `unix:/` in the Huffman code (RFC 7541, appendix B), in which Go sends
-/// whatever it makes shorter.
+/// `http:/`, `https:/` and `unix:/` in HPACK's Huffman code (RFC 7541, appendix B), which Go uses
+/// whenever it is shorter.
 const HUFFMAN_URL_SCHEMES: [[u8; 5]; 3] = [
     [0x9d, 0x29, 0xae, 0xe3, 0x0c],
     [0x9d, 0x29, 0xad, 0x17, 0x18],
     [0xb6, 0xa3, 0x79, 0xb8, 0xc3],
 ];
 
-/// `X`, which fills a byte in that code. So the value does not get longer, and the client's table
-/// of earlier fields, by which it names them later, stays the server's.
+/// The 8-bit Huffman code of `X`. Filling with it never lengthens the decoded value, so the
+/// client's and the server's HPACK dynamic tables stay in step.
 const HUFFMAN_FILLER_BYTE: u8 = 0xfc;
 
-/// The reading side of a connection. It changes only such an authority.
+/// A filter for a connection's incoming bytes, which overwrites an `:authority` that is a URL and
+/// changes nothing else.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
     protocol: FrameScanState,
-    /// The beginning of a frame whose rest has not come yet, behind what is `ready`.
+    /// Bytes not yet passed on: `ready_len` scanned bytes, then the start of an incomplete frame.
     held: Vec<u8>,
-    /// So much of what is held can be handed on.
+    /// The number of bytes at the start of `buffer` that are scanned and can be passed on.
     ready: usize,
 }
 
@@ -52,7 +53,7 @@ pub(super) struct AuthorityRewriter {
 enum FrameScanState {
     #[default]
     Unknown,
-    /// HTTP/2, with so many bytes to come of a frame that was looked at.
+    /// HTTP/2, with this many bytes left of the frame that was last scanned.
     Frames(usize),
     Other,
 }
@@ -60,48 +61,50 @@ enum FrameScanState {
 impl AuthorityRewriter {
     pub(super) fn poll_read(
         &mut self,
-        mut from: Pin<&mut (impl AsyncRead + ?Sized)>,
+        mut stream: Pin<&mut (impl AsyncRead + ?Sized)>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
             if self.ready > 0 {
-                let some = self.ready.min(buf.remaining());
-                buf.put_slice(&self.held[..some]);
-                self.held.drain(..some);
-                self.ready -= some;
+                let count = self.ready.min(buf.remaining());
+                buf.put_slice(&self.held[..count]);
+                self.held.drain(..count);
+                self.ready -= count;
                 return Poll::Ready(Ok(()));
             }
+
             if self.held.is_empty() {
-                let before = buf.filled().len();
-                ready!(from.as_mut().poll_read(cx, buf))?;
-                let new = &mut buf.filled_mut()[before..];
-                let ready = self.protocol.rewrite_authority_in_frames(new);
-                let ended = new.is_empty();
-                self.held.extend_from_slice(&new[ready..]);
-                buf.set_filled(before + ready);
-                if ready > 0 || ended {
+                let filled_before = buf.filled().len();
+                ready!(stream.as_mut().poll_read(cx, buf))?;
+                let received = &mut buf.filled_mut()[filled_before..];
+                let ready_len = self.protocol.rewrite_authority_in_frames(received);
+                let at_eof = received.is_empty();
+                self.held.extend_from_slice(&received[ready_len..]);
+                buf.set_filled(filled_before + ready_len);
+                if ready_len > 0 || at_eof {
                     return Poll::Ready(Ok(()));
                 }
             }
-            let mut more = [0; 1024];
-            let mut more = ReadBuf::new(&mut more);
-            ready!(from.as_mut().poll_read(cx, &mut more))?;
-            if more.filled().is_empty() {
-                // The end, within a frame: what that means, h2 says.
+
+            let mut chunk = [0; 1024];
+            let mut chunk = ReadBuf::new(&mut chunk);
+            ready!(stream.as_mut().poll_read(cx, &mut chunk))?;
+            if chunk.filled().is_empty() {
+                // The stream ended inside a frame. Pass the rest on, and let `h2` report it.
                 self.protocol = FrameScanState::Other;
             }
-            self.held.extend_from_slice(more.filled());
+            self.held.extend_from_slice(chunk.filled());
             self.ready = self.protocol.rewrite_authority_in_frames(&mut self.held);
         }
     }
 }
 
 impl FrameScanState {
-    /// Mends what came next; returns how much of it can be handed on, which ends before a frame
-    /// that has to be complete first.
+    /// Scans the next bytes, and overwrites any `:authority` that is a URL. Returns how many bytes
+    /// can be passed on; an incomplete frame header or HEADERS frame is held back.
     fn rewrite_authority_in_frames(&mut self, bytes: &mut [u8]) -> usize {
-        let mut at = 0;
+        let mut offset = 0;
         loop {
             match self {
                 Self::Unknown if bytes.starts_with(HTTP2_PREFACE) => {
@@ -111,29 +114,29 @@ impl FrameScanState {
                 Self::Unknown => *self = Self::Other,
                 Self::Other => return bytes.len(),
                 Self::Frames(0) => {
-                    let Some(&[high, middle, low, kind, flags, ..]) =
-                        bytes.get(at..at + FRAME_HEADER_BYTES)
+                    let Some(&[high, middle, low, frame_type, flags, ..]) =
+                        bytes.get(offset..offset + FRAME_HEADER_BYTES)
                     else {
-                        return at;
+                        return offset;
                     };
                     let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                    let end = at + FRAME_HEADER_BYTES + length;
-                    if kind == HEADERS_FRAME_TYPE && length <= MAX_FRAME_BYTES {
-                        let Some(fields) = bytes.get_mut(at + FRAME_HEADER_BYTES..end) else {
-                            return at;
+                    let end = offset + FRAME_HEADER_BYTES + length;
+                    if frame_type == HEADERS_FRAME_TYPE && length <= MAX_FRAME_BYTES {
+                        let Some(fields) = bytes.get_mut(offset + FRAME_HEADER_BYTES..end) else {
+                            return offset;
                         };
                         let padding = usize::from(flags & PADDED_FLAG != 0);
                         let priority = if flags & PRIORITY_FLAG != 0 { 5 } else { 0 };
                         let _ = overwrite_authority_if_url(fields, padding + priority);
                     }
-                    *self = Self::Frames(end - at);
+                    *self = Self::Frames(end - offset);
                 }
-                Self::Frames(rest) => {
-                    let some = (*rest).min(bytes.len() - at);
-                    *rest -= some;
-                    at += some;
-                    if *rest > 0 {
-                        return at;
+                Self::Frames(remaining) => {
+                    let count = (*remaining).min(bytes.len() - offset);
+                    *remaining -= count;
+                    offset += count;
+                    if *remaining > 0 {
+                        return offset;
                     }
                 }
             }
@@ -141,31 +144,33 @@ impl FrameScanState {
     }
 }
 
-/// Goes through the fields of a request up to its authority, and overwrites that if it is a URL.
-/// None if there is no more to see.
-fn overwrite_authority_if_url(fields: &mut [u8], mut at: usize) -> Option<()> {
+/// Scans a header block for `:authority`, and overwrites it if it is a Huffman-coded URL or path.
+/// Returns `None` if the block ends first.
+fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()> {
     loop {
-        // The kinds of fields (RFC 7541, section 6).
-        let (bits, has_value) = match *fields.get(at)? {
+        // The first bits select the HPACK representation (RFC 7541, section 6).
+        let (prefix_bits, has_value) = match *fields.get(offset)? {
             0x80.. => (7, false),
             0x40.. => (6, true),
             0x20.. => (5, false),
             _ => (4, true),
         };
-        let name = read_hpack_integer(fields, &mut at, bits)?;
+        let name_index = read_hpack_integer(fields, &mut offset, prefix_bits)?;
         if !has_value {
             continue;
         }
-        if name == 0 {
-            at += read_hpack_integer(fields, &mut at, 7)?;
+
+        if name_index == 0 {
+            offset += read_hpack_integer(fields, &mut offset, 7)?;
         }
-        let is_coded = fields.get(at)? & 0x80 != 0;
-        let length = read_hpack_integer(fields, &mut at, 7)?;
-        let value = fields.get_mut(at..at + length)?;
-        if name == HPACK_AUTHORITY_INDEX {
-            // A `/` has six bits.
+        let is_huffman = fields.get(offset)? & 0x80 != 0;
+        let length = read_hpack_integer(fields, &mut offset, 7)?;
+        let value = fields.get_mut(offset..offset + length)?;
+
+        if name_index == HPACK_AUTHORITY_INDEX {
+            // The Huffman code of `/` is the six bits 011000.
             let is_path = value.first()? >> 2 == 0x60 >> 2;
-            if is_coded
+            if is_huffman
                 && (is_path
                     || HUFFMAN_URL_SCHEMES
                         .iter()
@@ -175,25 +180,27 @@ fn overwrite_authority_if_url(fields: &mut [u8], mut at: usize) -> Option<()> {
             }
             return Some(());
         }
-        at += length;
+        offset += length;
     }
 }
 
-/// Reads a number that begins in the last `bits` of a byte (RFC 7541, section 5.1).
-fn read_hpack_integer(fields: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut found = usize::from(*fields.get(*at)?) & most;
-    *at += 1;
-    if found < most {
-        return Some(found);
+/// Reads an HPACK integer whose prefix is the low `prefix_bits` of the first byte (RFC 7541,
+/// section 5.1).
+fn read_hpack_integer(fields: &[u8], offset: &mut usize, prefix_bits: u32) -> Option<usize> {
+    let prefix_max = (1 << prefix_bits) - 1;
+    let mut value = usize::from(*fields.get(*offset)?) & prefix_max;
+    *offset += 1;
+    if value < prefix_max {
+        return Some(value);
     }
-    // More than three bytes are longer than any frame.
+
+    // Read at most three continuation bytes: a larger value would exceed any frame's length.
     for shift in [0, 7, 14] {
-        let byte = *fields.get(*at)?;
-        *at += 1;
-        found += usize::from(byte & 0x7f) << shift;
+        let byte = *fields.get(*offset)?;
+        *offset += 1;
+        value += usize::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
-            return Some(found);
+            return Some(value);
         }
     }
     None
@@ -205,8 +212,8 @@ mod tests {
 
     use super::*;
 
-    /// Settings; a request with this authority, and data; and a request that names the fields of
-    /// the first one by their places.
+    /// Builds a client's bytes: SETTINGS, a request with this authority and its data, and a second
+    /// request that refers to the first request's fields by index.
     fn build_client_frames(authority: &[u8]) -> Vec<u8> {
         let length = u8::try_from(authority.len()).unwrap();
         let fields = [
@@ -228,30 +235,34 @@ mod tests {
         .concat()
     }
 
-    /// The result if `sent` arrives in two parts, through a buffer of that size.
-    async fn read_in_two_parts(sent: &[u8], cut: usize, size: usize) -> Vec<u8> {
-        let (first, second) = sent.split_at(cut);
-        let mut from = first.chain(second);
-        let mut requests = AuthorityRewriter::default();
-        let mut got = Vec::new();
+    /// Returns the rewriter's output when `input` arrives split at `split`, and is read with a
+    /// buffer of `size` bytes.
+    async fn read_in_two_parts(input: &[u8], split: usize, size: usize) -> Vec<u8> {
+        let (first, second) = input.split_at(split);
+        let mut stream = first.chain(second);
+        let mut rewriter = AuthorityRewriter::default();
+        let mut output = Vec::new();
+
         loop {
             let mut space = vec![0; size];
             let mut buf = ReadBuf::new(&mut space);
-            let read = |cx: &mut Context<'_>| requests.poll_read(Pin::new(&mut from), cx, &mut buf);
+            let read =
+                |cx: &mut Context<'_>| rewriter.poll_read(Pin::new(&mut stream), cx, &mut buf);
             std::future::poll_fn(read).await.unwrap();
             if buf.filled().is_empty() {
-                return got;
+                return output;
             }
-            got.extend_from_slice(buf.filled());
+            output.extend_from_slice(buf.filled());
         }
     }
 
-    /// Compares what is read of `sent`, wherever it is cut and however small the buffer is.
-    async fn assert_output_at_every_split(sent: &[u8], wanted: &[u8]) {
-        for cut in 0..sent.len() {
+    /// Asserts that `input` is rewritten to `expected` at every split point and with several buffer
+    /// sizes.
+    async fn assert_output_at_every_split(input: &[u8], expected: &[u8]) {
+        for split in 0..input.len() {
             for size in [1, 24, 4096] {
-                let got = read_in_two_parts(sent, cut, size).await;
-                assert_eq!(got, wanted, "cut at {cut}, read by {size}");
+                let output = read_in_two_parts(input, split, size).await;
+                assert_eq!(output, expected, "cut at {split}, read by {size}");
             }
         }
     }
@@ -274,10 +285,10 @@ mod tests {
 
     #[tokio::test]
     async fn everything_else_stays_as_it_is() {
-        // `127.0.0.1:37939`, and a frame that ends too early.
-        let good = build_client_frames(b"\x08\x9d\x5c\x0b\x81\x70\xdc\x65\xd7\xd9\x7f");
-        assert_output_at_every_split(&good, &good).await;
-        assert_output_at_every_split(&good[..60], &good[..60]).await;
+        // The valid authority `127.0.0.1:37939`, whole and then cut off inside a frame.
+        let valid = build_client_frames(b"\x08\x9d\x5c\x0b\x81\x70\xdc\x65\xd7\xd9\x7f");
+        assert_output_at_every_split(&valid, &valid).await;
+        assert_output_at_every_split(&valid[..60], &valid[..60]).await;
         for text in [&b"POST /v3/kv/range HTTP/1.1\r\n\r\n"[..], b"PRI", b"\0\0"] {
             assert_output_at_every_split(text, text).await;
         }

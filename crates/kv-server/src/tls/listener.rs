@@ -1,4 +1,5 @@
-//! Connections of clients and members, from where they are accepted to where they are served.
+//! Accepts client and peer connections, performs the TLS handshake, and distributes the connections
+//! among runtimes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,15 +30,14 @@ use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After how many seconds of silence a host is asked whether it is there, and how often again; the
-/// kernel gives it up after nine times (etcd: `keepAliveConn`).
+/// The listener's TCP keepalive idle time and probe interval, in seconds (etcd: `keepAliveConn`).
 const TCP_KEEPALIVE_SECS: u32 = 30;
 
-/// So many connections more than others has the first runtime: where few clients wait, to hand
-/// their requests from thread to thread takes longer than to serve them.
+/// How many more connections the Raft thread's runtime takes than the other runtimes. With few
+/// clients, passing a request between threads costs more than serving it.
 const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 
-/// How long nothing is accepted after that failed, as where there are no more descriptors.
+/// The delay before accepting again after a failure, such as running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct ConnectionListener {
 #[derive(Debug)]
 enum ListenSocket {
     Tcp(TcpListener),
-    /// On this host alone, for whom the file system lets in.
+    /// A Unix socket, whose file permissions decide who may connect.
     Local(UnixListener),
 }
 
@@ -62,7 +62,8 @@ pub struct IncomingConnection {
     peer: RemoteAddrAndTlsInfo,
     requests: AuthorityRewriter,
     place: ConnectionPermit,
-    /// None if the other side has no certificate.
+    /// Rechecks the client's certificate on each read and write; `None` if the client has no
+    /// certificate.
     standing: Option<ClientCertRevalidator>,
 }
 
@@ -74,14 +75,14 @@ impl IncomingConnection {
     }
 }
 
-/// The resources of an open connection.
+/// The guards that an open connection holds.
 #[derive(Debug)]
 struct ConnectionPermit {
-    /// One of those that there may be at once.
+    /// The connection's share of the listener's connection limit; `None` without a limit.
     _bounded: Option<OwnedSemaphorePermit>,
-    /// One of its lane's.
+    /// Counts the connection towards the load of its runtime.
     _lane: Arc<()>,
-    /// Whether it is a client's, whose bytes are counted.
+    /// Whether this is a client connection, whose bytes are counted in the metrics.
     is_clients: bool,
 }
 
@@ -98,11 +99,11 @@ enum AcceptedSocket {
     Local(std::os::unix::net::UnixStream),
 }
 
-/// A runtime that serves connections, and the way there.
+/// A runtime that serves connections, and the channel that delivers them to it.
 struct RuntimeAcceptQueue {
     runtime: Handle,
     ready: mpsc::Sender<io::Result<IncomingConnection>>,
-    /// Held by each connection that is open.
+    /// Cloned by each open connection, so that the reference count measures the runtime's load.
     open: Arc<()>,
     is_for_clients: bool,
 }
@@ -114,19 +115,19 @@ enum TransportStream {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// The other end of a connection; in the extensions of each request on it.
+/// The remote end of a connection; available in the extensions of each request.
 #[derive(Debug, Clone, Default)]
 pub struct RemoteAddrAndTlsInfo {
     pub address: Option<SocketAddr>,
     pub encrypted: bool,
-    /// The common name of its certificate, if it has one: the handshake checked it.
+    /// The common name of the client's verified certificate, if it has one.
     pub common_name: Option<Arc<str>>,
 }
 
 impl ConnectionListener {
     pub fn new(tcp: TcpListener, tls: Option<Arc<ReloadingTls>>) -> Self {
-        // Accepted connections inherit the listener's options (Linux: `inet_csk_clone_lock`).
-        // Without them the connection of a host that lost its power would stay for good.
+        // Accepted connections inherit these options (Linux: `inet_csk_clone_lock`). Without
+        // keepalive, a connection from a host that lost power would stay open forever.
         let _ = setsockopt(&tcp, sockopt::KeepAlive, &true);
         let _ = setsockopt(&tcp, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_SECS);
         let _ = setsockopt(&tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_SECS);
@@ -147,18 +148,25 @@ impl ConnectionListener {
         }
     }
 
-    /// Has each connection take one of these places while it is open; without one it waits.
-    pub fn with_connection_limit(self, places: &Arc<Semaphore>) -> Self {
-        let places = Some(Arc::clone(places));
-        Self { places, ..self }
+    /// Makes each open connection hold one of `permits`. New connections wait while none is free.
+    pub fn with_connection_limit(self, permits: &Arc<Semaphore>) -> Self {
+        let permits = Some(Arc::clone(permits));
+        Self {
+            places: permits,
+            ..self
+        }
     }
 
-    /// Ends the connections of clients as soon as their certificates are not welcome.
-    pub fn with_client_filter(self, welcome: Option<ClientAllowedPredicate>) -> Self {
-        Self { welcome, ..self }
+    /// Sets a filter that closes a client's connection as soon as its certificate is no longer
+    /// allowed.
+    pub fn with_client_filter(self, client_filter: Option<ClientAllowedPredicate>) -> Self {
+        Self {
+            welcome: client_filter,
+            ..self
+        }
     }
 
-    /// Limits the segments of both sides, unless `bytes` is 0.
+    /// Limits the TCP segment size of accepted connections to `bytes`; 0 means no limit.
     pub fn set_tcp_mss(&self, bytes: u32) -> io::Result<()> {
         match &self.socket {
             ListenSocket::Tcp(tcp) if bytes > 0 => Ok(setsockopt(tcp, sockopt::TcpMaxSeg, &bytes)?),
@@ -173,33 +181,33 @@ impl ConnectionListener {
         }
     }
 
-    /// Accepts until the stream is dropped. A handshake that is slow or fails holds nobody up.
-    /// To be called within a runtime.
+    /// Starts accepting peer or proxy connections until the returned stream is dropped. Handshakes
+    /// run concurrently, so a slow client blocks no other. Must be called inside a runtime.
     pub fn start_accepting(
         self,
     ) -> impl Stream<Item = io::Result<IncomingConnection>> + Send + Unpin + 'static {
-        let (lane, connections) = RuntimeAcceptQueue::new(Handle::current(), false);
-        tokio::spawn(self.run_accept_loop(vec![lane]));
+        let (queue, connections) = RuntimeAcceptQueue::new(Handle::current(), false);
+        tokio::spawn(self.run_accept_loop(vec![queue]));
         connections
     }
 
-    /// The same of clients, for several runtimes: each has a stream of its own, to be served there. The first
-    /// is the one that this is called in, and has a few connections before others get any.
+    /// Starts accepting client connections, and returns one stream per runtime. The first runtime
+    /// must be the caller's, and gets several connections before the others get any.
     pub fn start_accepting_on_runtimes(self, runtimes: &[Handle]) -> Vec<IncomingConnections> {
-        let lanes = runtimes
+        let (queues, streams) = runtimes
             .iter()
             .cloned()
-            .map(|runtime| RuntimeAcceptQueue::new(runtime, true));
-        let (lanes, streams) = lanes.unzip();
-        tokio::spawn(self.run_accept_loop(lanes));
+            .map(|runtime| RuntimeAcceptQueue::new(runtime, true))
+            .unzip();
+        tokio::spawn(self.run_accept_loop(queues));
         streams
     }
 
-    async fn run_accept_loop(self, lanes: Vec<RuntimeAcceptQueue>) {
-        while let Some(lane) = RuntimeAcceptQueue::least_loaded(&lanes) {
+    async fn run_accept_loop(self, queues: Vec<RuntimeAcceptQueue>) {
+        while let Some(queue) = RuntimeAcceptQueue::least_loaded(&queues) {
             let accepted = tokio::select! {
                 accepted = self.socket.accept() => accepted,
-                () = lane.ready.closed() => return,
+                () = queue.ready.closed() => return,
             };
             let socket = match accepted {
                 Ok(socket) => socket,
@@ -209,53 +217,62 @@ impl ConnectionListener {
                     continue;
                 }
             };
-            let place = ConnectionPermit {
+
+            let permit = ConnectionPermit {
                 _bounded: self.acquire_connection_permit().await,
-                _lane: Arc::clone(&lane.open),
-                is_clients: lane.is_for_clients,
+                _lane: Arc::clone(&queue.open),
+                is_clients: queue.is_for_clients,
             };
-            let ready = lane.ready.clone();
-            let served =
-                handshake_and_enqueue(socket, self.tls.clone(), self.welcome.clone(), place, ready);
-            lane.runtime.spawn(served);
+            let sender = queue.ready.clone();
+            let handshake = handshake_and_enqueue(
+                socket,
+                self.tls.clone(),
+                self.welcome.clone(),
+                permit,
+                sender,
+            );
+            queue.runtime.spawn(handshake);
         }
     }
 
-    /// The next connection, for whoever does not serve yet; it is one once its handshake is done.
+    /// Accepts one connection, for use before the listener is served. The returned future performs
+    /// the handshake.
     pub async fn accept_one(
         &self,
     ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
         let socket = self.socket.accept().await.ok()?;
         let tls = self.tls.clone();
-        let (ready, mut connections) = mpsc::channel(1);
-        let place = ConnectionPermit {
+        let (sender, mut connections) = mpsc::channel(1);
+        let permit = ConnectionPermit {
             _bounded: None,
             _lane: Arc::default(),
             is_clients: false,
         };
+
         Some(async move {
-            handshake_and_enqueue(socket, tls, None, place, ready).await;
+            handshake_and_enqueue(socket, tls, None, permit, sender).await;
             connections.recv().await?.ok()
         })
     }
 
-    /// A place for a connection, once there is one.
+    /// Waits for a connection permit. Returns `None` if connections are not limited.
     async fn acquire_connection_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let places = self.places.as_ref()?;
-        if places.available_permits() == 0 {
+        let permits = self.places.as_ref()?;
+        if permits.available_permits() == 0 {
             tracing::warn!("the maximum number of clients is connected: the next one has to wait");
         }
-        Arc::clone(places).acquire_owned().await.ok()
+        Arc::clone(permits).acquire_owned().await.ok()
     }
 }
 
 impl ListenSocket {
-    /// Accepts a connection, which belongs to no runtime yet.
+    /// Accepts a connection, and detaches it from the current runtime, so that any runtime can
+    /// serve it.
     async fn accept(&self) -> io::Result<AcceptedSocket> {
         match self {
             Self::Tcp(tcp) => {
                 let (stream, _) = tcp.accept().await?;
-                // A request is answered as soon as it can be, not when more fills the packet.
+                // Disable Nagle's algorithm, so that responses are sent immediately.
                 let _ = stream.set_nodelay(true);
                 tcp_keepalive::enable(&stream);
                 stream.into_std().map(AcceptedSocket::Tcp)
@@ -272,44 +289,49 @@ impl ListenSocket {
 
 impl RuntimeAcceptQueue {
     fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
-        let (ready, connections) = mpsc::channel(64);
+        let (sender, connections) = mpsc::channel(64);
         let open = Arc::default();
-        let lane = Self {
+        let queue = Self {
             runtime,
-            ready,
+            ready: sender,
             open,
             is_for_clients,
         };
-        (lane, ReceiverStream::new(connections))
+        (queue, ReceiverStream::new(connections))
     }
 
-    /// The one with the fewest connections, where the first has some to spare.
-    fn least_loaded(lanes: &[Self]) -> Option<&Self> {
-        let load = |(number, lane): &(usize, &Self)| {
-            let spared = if *number == 0 {
+    /// Returns the queue with the fewest connections, counting `MAIN_RUNTIME_EXTRA_CONNECTIONS`
+    /// against all but the first.
+    fn least_loaded(queues: &[Self]) -> Option<&Self> {
+        let load = |(index, queue): &(usize, &Self)| {
+            let handicap = if *index == 0 {
                 0
             } else {
                 MAIN_RUNTIME_EXTRA_CONNECTIONS
             };
-            Arc::strong_count(&lane.open) + spared
+            Arc::strong_count(&queue.open) + handicap
         };
-        let idlest = lanes.iter().enumerate().min_by_key(load);
-        idlest.map(|(_, lane)| lane)
+        queues
+            .iter()
+            .enumerate()
+            .min_by_key(load)
+            .map(|(_, queue)| queue)
     }
 }
 
-/// Makes a connection one of the runtime that this runs in, with TLS if it is to have that, and
-/// hands it on.
+/// Registers the socket with the current runtime, performs the TLS handshake if `tls` is set, and
+/// sends the connection to `sender`.
 async fn handshake_and_enqueue(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
-    welcome: Option<ClientAllowedPredicate>,
-    place: ConnectionPermit,
-    ready: mpsc::Sender<io::Result<IncomingConnection>>,
+    client_filter: Option<ClientAllowedPredicate>,
+    permit: ConnectionPermit,
+    sender: mpsc::Sender<io::Result<IncomingConnection>>,
 ) {
-    // Read before the handshake, so that a reload during it counts.
-    let edition = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
-    let way = match (socket, tls.clone()) {
+    // Read the generation before the handshake, so that a reload during the handshake triggers
+    // revalidation.
+    let generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
+    let transport = match (socket, tls.clone()) {
         (AcceptedSocket::Local(socket), _) => {
             UnixStream::from_std(socket).map(TransportStream::Local)
         }
@@ -318,68 +340,70 @@ async fn handshake_and_enqueue(
         }
         (AcceptedSocket::Tcp(socket), Some(tls)) => match TcpStream::from_std(socket) {
             Ok(stream) => {
-                let from = stream.peer_addr();
+                let peer_address = stream.peer_addr();
                 match accept_tls_handshake(&tls, stream).await {
-                    Ok(way) => Ok(way),
+                    Ok(transport) => Ok(transport),
                     Err(error) => {
-                        let from = from.map_or("nobody".into(), |from| from.ip().to_string());
-                        return log_rejected_connection(&tls, &from, error);
+                        let peer_ip = peer_address
+                            .map_or("nobody".into(), |address| address.ip().to_string());
+                        return log_rejected_connection(&tls, &peer_ip, error);
                     }
                 }
             }
             Err(error) => Err(error),
         },
     };
-    match way {
-        Ok(way) => {
-            let peer = way.remote_addr_and_tls_info();
-            let standing =
-                tls.zip(edition)
-                    .zip(way.peer_cert_chain())
-                    .map(|((tls, edition), chain)| ClientCertRevalidator {
-                        client: welcome.map(|it| {
-                            (
-                                CertNameAndRevokingAuthRole::new(
-                                    peer.common_name.clone().unwrap_or_default(),
-                                    &chain,
-                                ),
-                                it,
-                            )
-                        }),
-                        tls,
-                        chain,
-                        since: UnixTime::now(),
-                        edition,
-                    });
+
+    match transport {
+        Ok(transport) => {
+            let peer = transport.remote_addr_and_tls_info();
+            let revalidator = tls.zip(generation).zip(transport.peer_cert_chain()).map(
+                |((tls, generation), chain)| ClientCertRevalidator {
+                    client: client_filter.map(|filter| {
+                        (
+                            CertNameAndRevokingAuthRole::new(
+                                peer.common_name.clone().unwrap_or_default(),
+                                &chain,
+                            ),
+                            filter,
+                        )
+                    }),
+                    tls,
+                    chain,
+                    since: UnixTime::now(),
+                    edition: generation,
+                },
+            );
+
             let connection = IncomingConnection {
                 peer,
-                standing,
-                stream: way.into_boxed_stream(),
+                standing: revalidator,
+                stream: transport.into_boxed_stream(),
                 requests: AuthorityRewriter::default(),
-                place,
+                place: permit,
             };
-            drop(ready.send(Ok(connection)).await);
+            drop(sender.send(Ok(connection)).await);
         }
         Err(error) => tracing::warn!("cannot serve a connection: {error}"),
     }
 }
 
-fn log_rejected_connection(tls: &ReloadingTls, from: &str, why: netpipe_base::Error) {
-    tls.log_handshake_failure(why.with_prefix(&format!("refused a connection from {from}")));
+fn log_rejected_connection(tls: &ReloadingTls, peer_ip: &str, error: netpipe_base::Error) {
+    tls.log_handshake_failure(error.with_prefix(&format!("refused a connection from {peer_ip}")));
 }
 
 async fn accept_tls_handshake(
     tls: &ReloadingTls,
     stream: TcpStream,
 ) -> netpipe_base::Result<TransportStream> {
-    let failed = || netpipe_base::Error::failed("the TLS handshake failed");
+    let handshake_error = || netpipe_base::Error::failed("the TLS handshake failed");
     let stream = timeout(
         HANDSHAKE_TIMEOUT,
         TlsAcceptor::from(tls.reload_and_get_server_config()).accept(stream),
     )
     .await
-    .map_err(|slow| failed().with_cause(slow))?
-    .map_err(|error| failed().with_cause(error))?;
+    .map_err(|elapsed| handshake_error().with_cause(elapsed))?
+    .map_err(|error| handshake_error().with_cause(error))?;
     tls.check_allowed_names(stream.get_ref().1.peer_certificates())?;
     Ok(TransportStream::Tls(Box::new(stream)))
 }
@@ -438,12 +462,12 @@ impl AsyncRead for IncomingConnection {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.revalidate_client_cert()?;
-        let before = buf.filled().len();
-        let read = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
+        let filled_before = buf.filled().len();
+        let result = this.requests.poll_read(Pin::new(&mut this.stream), cx, buf);
         if this.place.is_clients {
-            stats::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - before) as u64);
+            stats::CLIENT_BYTES_RECEIVED.add((buf.filled().len() - filled_before) as u64);
         }
-        read
+        result
     }
 }
 

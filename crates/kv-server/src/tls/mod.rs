@@ -1,9 +1,10 @@
-//! TLS of the listeners and between members: rustls, from files that are read again when they
-//! change, so that a certificate is renewed without a restart.
+//! TLS for client and peer connections, with rustls. The files are reloaded when they change, so
+//! that certificates can be renewed without a restart.
 //!
-//! [`load_or_create_from_flags`] makes sense of the flags; [`ReloadingTls`] is a set of files and what was made of
-//! them. [`require_https_cert_or_loopback`] decides what a listener uses, and [`ConnectionListener`] accepts clients or members,
-//! in the clear or with TLS; [`PeerConnector`] opens connections to members.
+//! [`load_or_create_from_flags`] turns the flags into a [`ReloadingTls`], which holds the paths and
+//! the rustls configurations. [`require_https_cert_or_loopback`] decides whether a listener uses
+//! TLS. [`ConnectionListener`] accepts connections, and [`PeerConnector`] opens them to other
+//! members.
 
 mod cert_names;
 mod connector;
@@ -40,60 +41,65 @@ pub use revalidation::{CertNameAndRevokingAuthRole, ClientAllowedPredicate};
 
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 
-/// How often open connections have the files looked at, in milliseconds.
+/// How often open connections check the TLS files for changes, in milliseconds.
 const RELOAD_CHECK_INTERVAL_MILLIS: u64 = 200;
 
-/// The files of one side, clients or members, as etcd's flags name them.
+/// The TLS files and rules for either client or peer connections, from etcd's flags.
 #[derive(Debug, Clone, Default)]
 pub struct TlsPathsAndPolicy {
-    /// The certificate, with those between it and the CA behind it (`--cert-file`).
+    /// The certificate, followed by any intermediates (`--cert-file`).
     pub cert: PathBuf,
-    /// Its private key (`--key-file`).
+    /// The certificate's private key (`--key-file`).
     pub key: PathBuf,
-    /// The certificate and the key to dial with, if others (`--peer-client-cert-file`).
+    /// A separate certificate and key for outgoing connections (`--peer-client-cert-file`); `None`
+    /// uses `cert` and `key`.
     pub dialling: Option<(PathBuf, PathBuf)>,
-    /// The CAs that the others' certificates must come from (`--trusted-ca-file`); with it, each
-    /// must present one.
+    /// The CAs that must have signed the remote side's certificate (`--trusted-ca-file`). If set, a
+    /// client certificate is required.
     pub trusted_ca: Option<PathBuf>,
-    /// Revoked certificates (`--client-crl-file`).
+    /// The certificate revocation list (`--client-crl-file`).
     pub revoked: Option<PathBuf>,
-    /// The common names that the others' certificates may have; any, if there are none
+    /// The common names allowed in the remote side's certificate; empty allows any
     /// (`--peer-cert-allowed-cn`).
     pub allowed_cn: Vec<String>,
-    /// The names or addresses of which the others' certificates must be for one; any, if there
-    /// are none (`--peer-cert-allowed-hostname`).
+    /// The host names or addresses, of which the remote side's certificate must match one; empty
+    /// allows any (`--peer-cert-allowed-hostname`).
     pub allowed_hostname: Vec<String>,
     pub terms: TlsVersionsAndCiphers,
-    /// Whether the certificate is one that a member made for itself (`--peer-auto-tls`): it cannot
-    /// be checked, so members that connect accept any.
+    /// Whether outgoing connections accept any server certificate, because the members'
+    /// certificates are self-signed (`--peer-auto-tls`).
     pub unchecked: bool,
 }
 
-/// The TLS of one side. Its answers follow the current files.
+/// The TLS configuration for client or peer connections, reloaded when its files change.
 #[derive(Debug)]
 pub struct ReloadingTls {
     files: TlsPathsAndPolicy,
     current: Mutex<LoadedTlsState>,
     refused: HandshakeFailureLog,
-    /// It rises with each reload.
+    /// Incremented by each successful reload.
     edition: AtomicU64,
     loaded: Instant,
-    /// The last period of [`RELOAD_CHECK_INTERVAL_MILLIS`] since `loaded` in which the files were looked at.
+    /// The last interval of [`RELOAD_CHECK_INTERVAL_MILLIS`], counted from `created_at`, in which
+    /// the files were checked.
     looked: AtomicU64,
 }
 
 #[derive(Debug)]
 struct LoadedTlsState {
     made: RustlsConfigs,
-    /// The state of the last files read, whatever the result was.
+    /// The files' stamps at the last attempt to read them, even if it failed.
     stamp: TlsFileChangeStamps,
 }
 
 impl ReloadingTls {
     pub fn load(files: TlsPathsAndPolicy) -> Result<Arc<Self>> {
         let stamp = TlsFileChangeStamps::stat_files(&files);
-        let made = RustlsConfigs::read(&files)?;
-        let current = Mutex::new(LoadedTlsState { made, stamp });
+        let configs = RustlsConfigs::read(&files)?;
+        let current = Mutex::new(LoadedTlsState {
+            made: configs,
+            stamp,
+        });
         Ok(Arc::new(Self {
             files,
             current,
@@ -104,26 +110,30 @@ impl ReloadingTls {
         }))
     }
 
-    /// The configuration for accepted connections.
+    /// Returns the current configuration for incoming connections, reloading the files if they
+    /// changed.
     pub fn reload_and_get_server_config(&self) -> Arc<rustls::ServerConfig> {
-        self.with_reloaded_configs(|made| Arc::clone(&made.server))
+        self.with_reloaded_configs(|configs| Arc::clone(&configs.server))
     }
 
-    /// The configuration for connections to members.
+    /// Returns the current configuration for outgoing connections to members, reloading the files
+    /// if they changed.
     pub fn reload_and_get_client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
-        self.with_reloaded_configs(|made| made.client.clone())
+        self.with_reloaded_configs(|configs| configs.client.clone())
             .ok_or_else(|| {
                 Error::usage("there is no CA to check the other members against")
                     .with_hint("pass --peer-trusted-ca-file")
             })
     }
 
-    /// Whether the other side may be who it is, by its certificate that the handshake checked.
+    /// Checks the remote side's verified certificate against the allowed common names and host
+    /// names.
     pub fn check_allowed_names(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<()> {
         cert_names::require_allowed_cn_and_hostname(&self.files, chain)
     }
 
-    /// The number of reloads so far. It is cheap enough for each read and write of a connection.
+    /// Returns the number of reloads so far. Checks the files at most once per interval, so it is
+    /// cheap enough for every read and write.
     fn refresh_and_get_generation(&self) -> u64 {
         let period = self.loaded.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
         if self.looked.load(Ordering::Relaxed) < period
@@ -134,30 +144,34 @@ impl ReloadingTls {
         self.edition.load(Ordering::Acquire)
     }
 
-    /// Whether the current files would have let in a client with this chain at that time.
-    fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> bool {
-        let verifier = self.with_reloaded_configs(|made| Arc::clone(&made.clients));
-        let verified = |(own, between)| verifier.verify_client_cert(own, between, at).is_ok();
-        chain.split_first().is_some_and(verified)
+    /// Returns whether the current files would have accepted a client with this chain at `time`.
+    fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
+        let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.clients));
+        let is_verified = |(end_entity, intermediates)| {
+            verifier
+                .verify_client_cert(end_entity, intermediates, time)
+                .is_ok()
+        };
+        chain.split_first().is_some_and(is_verified)
     }
 
-    /// Notes on the log why a handshake failed; returns that.
-    fn log_handshake_failure(&self, why: Error) -> Error {
-        self.refused.log_rate_limited(&why);
-        why
+    /// Logs a failed handshake, with rate limiting, and returns the error.
+    fn log_handshake_failure(&self, error: Error) -> Error {
+        self.refused.log_rate_limited(&error);
+        error
     }
 
-    /// Reads the files again if they changed. If the new ones are broken, as while they are
-    /// being written, the former ones stay in use.
-    fn with_reloaded_configs<T>(&self, work: impl FnOnce(&RustlsConfigs) -> T) -> T {
+    /// Reloads the files if they have changed, and runs `read` on the configurations. If the new
+    /// files are invalid, for example half written, the old configurations stay in use.
+    fn with_reloaded_configs<T>(&self, read: impl FnOnce(&RustlsConfigs) -> T) -> T {
         let mut current = lock_ignoring_poison(&self.current);
         let stamp = TlsFileChangeStamps::stat_files(&self.files);
         if stamp != current.stamp {
             current.stamp = stamp;
             let cert = self.files.cert.display();
             match RustlsConfigs::read(&self.files) {
-                Ok(made) => {
-                    current.made = made;
+                Ok(configs) => {
+                    current.made = configs;
                     self.edition.fetch_add(1, Ordering::Release);
                     tracing::info!("reloaded the certificate {cert}");
                 }
@@ -168,6 +182,7 @@ impl ReloadingTls {
                 }
             }
         }
-        work(&current.made)
+
+        read(&current.made)
     }
 }

@@ -1,4 +1,4 @@
-//! Which versions and ciphers of TLS are spoken.
+//! The allowed TLS versions and cipher suites.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio_rustls::rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProto
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
-/// The versions and ciphers that a handshake may end with.
+/// The TLS versions and cipher suites that a handshake may negotiate.
 #[derive(Debug, Clone)]
 pub struct TlsVersionsAndCiphers {
     pub(super) versions: Vec<&'static SupportedProtocolVersion>,
@@ -25,37 +25,39 @@ impl Default for TlsVersionsAndCiphers {
 }
 
 impl TlsVersionsAndCiphers {
-    /// Interprets `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. As with etcd,
-    /// ciphers are chosen for TLS 1.2 alone; empty is all. This server supports only ciphers with
-    /// forward secrecy and authentication.
-    pub fn new(least: &str, most: &str, ciphers: &[String]) -> Result<Self> {
-        let all = Self::default();
-        let least = parse_tls_version(least, "TLS1.2")?;
-        let most = parse_tls_version(most, "TLS1.3")?;
-        if least > most {
+    /// Parses `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. As in etcd, the
+    /// cipher list applies only to TLS 1.2, and empty means all. Only ciphers with forward secrecy
+    /// and authenticated encryption are supported.
+    pub fn new(min_version: &str, max_version: &str, ciphers: &[String]) -> Result<Self> {
+        let defaults = Self::default();
+        let min_version = parse_tls_version(min_version, "TLS1.2")?;
+        let max_version = parse_tls_version(max_version, "TLS1.3")?;
+        if min_version > max_version {
             return Err(Error::usage(format!(
-                "min version ({least}) is greater than max version ({most})"
+                "min version ({min_version}) is greater than max version ({max_version})"
             ))
             .with_hint("leave out --tls-max-version"));
         }
-        let within = |version: &&SupportedProtocolVersion| {
+
+        let is_in_range = |version: &&SupportedProtocolVersion| {
             let name = if version.version == ProtocolVersion::TLSv1_3 {
                 "TLS1.3"
             } else {
                 "TLS1.2"
             };
-            (least..=most).contains(&name)
+            (min_version..=max_version).contains(&name)
         };
-        let versions: Vec<_> = all.versions.into_iter().filter(within).collect();
-        if least == "TLS1.3" && !ciphers.is_empty() {
+        let versions: Vec<_> = defaults.versions.into_iter().filter(is_in_range).collect();
+        if min_version == "TLS1.3" && !ciphers.is_empty() {
             return Err(Error::usage(
                 "cipher suites cannot be configured when only TLS1.3 is enabled",
             )
             .with_hint("leave out the cipher suites"));
         }
+
         let provider = match ciphers {
             [] => ring::default_provider(),
-            some => build_provider_with_ciphers(some)?,
+            names => build_provider_with_ciphers(names)?,
         };
         Ok(Self {
             versions,
@@ -64,7 +66,7 @@ impl TlsVersionsAndCiphers {
     }
 }
 
-/// Leaves of the ciphers for TLS 1.2 those that are named.
+/// Builds a crypto provider whose TLS 1.2 cipher suites are limited to `ciphers`.
 fn build_provider_with_ciphers(ciphers: &[String]) -> Result<CryptoProvider> {
     if let Some(name) = ciphers.iter().find(|name| !is_go_cipher_suite_name(name)) {
         return Err(Error::usage(format!(
@@ -72,31 +74,32 @@ fn build_provider_with_ciphers(ciphers: &[String]) -> Result<CryptoProvider> {
             escape_and_truncate(name)
         )));
     }
+
     let mut provider = ring::default_provider();
-    let older = |suite: &SupportedCipherSuite| suite.tls13().is_none();
+    let is_tls12 = |suite: &SupportedCipherSuite| suite.tls13().is_none();
     provider.cipher_suites.retain(|suite| {
-        !older(suite) || ciphers.iter().any(|name| matches_cipher_name(suite, name))
+        !is_tls12(suite) || ciphers.iter().any(|name| matches_cipher_name(suite, name))
     });
-    if !provider.cipher_suites.iter().any(older) {
+    if !provider.cipher_suites.iter().any(is_tls12) {
         return Err(no_supported_cipher_error(ciphers));
     }
     Ok(provider)
 }
 
-fn parse_tls_version(given: &str, default: &'static str) -> Result<&'static str> {
-    match given {
+fn parse_tls_version(text: &str, default: &'static str) -> Result<&'static str> {
+    match text {
         "" => Ok(default),
         "TLS1.2" => Ok("TLS1.2"),
         "TLS1.3" => Ok("TLS1.3"),
         _ => Err(Error::usage(format!(
             "unexpected TLS version \"{}\" (must be one of: TLS1.2, TLS1.3)",
-            escape_and_truncate(given)
+            escape_and_truncate(text)
         ))),
     }
 }
 
-/// Go's other ciphers, which are weak: they are known and not spoken (`crypto/tls`). Those of TLS
-/// 1.3 are always spoken.
+/// The other cipher names that Go's `crypto/tls` knows, which are accepted but have no effect: TLS
+/// 1.3 suites are always enabled, and the rest are weak.
 const OTHER_GO_CIPHER_NAMES: &str = "\
     TLS_AES_128_GCM_SHA256 TLS_AES_256_GCM_SHA384 TLS_CHACHA20_POLY1305_SHA256 \
     TLS_RSA_WITH_RC4_128_SHA TLS_RSA_WITH_3DES_EDE_CBC_SHA TLS_RSA_WITH_AES_128_CBC_SHA \
@@ -107,71 +110,84 @@ const OTHER_GO_CIPHER_NAMES: &str = "\
     TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA \
     TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256 TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256";
 
-/// Whether Go has a cipher of this name.
+/// Returns whether Go knows a cipher suite by this name.
 fn is_go_cipher_suite_name(name: &str) -> bool {
-    let spoken = ring::default_provider().cipher_suites;
-    OTHER_GO_CIPHER_NAMES.split(' ').any(|other| other == name)
-        || spoken.iter().any(|suite| matches_cipher_name(suite, name))
+    let supported = ring::default_provider().cipher_suites;
+    OTHER_GO_CIPHER_NAMES
+        .split(' ')
+        .any(|go_name| go_name == name)
+        || supported
+            .iter()
+            .any(|suite| matches_cipher_name(suite, name))
 }
 
-/// Whether a cipher has this name, in which Go lets the hash be left out of some.
+/// Returns whether `name` names `suite`. Go allows some names without the `_SHA256` suffix.
 fn matches_cipher_name(suite: &SupportedCipherSuite, name: &str) -> bool {
-    let known = format!("{:?}", suite.suite());
-    known == name || known.strip_suffix("_SHA256") == Some(name)
+    let suite_name = format!("{:?}", suite.suite());
+    suite_name == name || suite_name.strip_suffix("_SHA256") == Some(name)
 }
 
 fn no_supported_cipher_error(ciphers: &[String]) -> Error {
-    let spoken = ring::default_provider().cipher_suites.into_iter();
-    let spoken = spoken.filter(|suite| suite.tls13().is_none());
-    let spoken: Vec<_> = spoken.map(|suite| format!("{:?}", suite.suite())).collect();
+    let supported: Vec<_> = ring::default_provider()
+        .cipher_suites
+        .into_iter()
+        .filter(|suite| suite.tls13().is_none())
+        .map(|suite| format!("{:?}", suite.suite()))
+        .collect();
     Error::usage(format!(
         "none of the cipher suites `{}` is supported",
         escape_and_truncate(&ciphers.join(","))
     ))
-    .with_hint(format!("choose from {}", spoken.join(", ")))
+    .with_hint(format!("choose from {}", supported.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn count_cipher_suites(terms: &TlsVersionsAndCiphers) -> usize {
-        terms.provider.cipher_suites.len()
+    fn count_cipher_suites(policy: &TlsVersionsAndCiphers) -> usize {
+        policy.provider.cipher_suites.len()
     }
 
     #[test]
     fn what_is_named_is_left() {
-        let all = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
-        assert_eq!((all.versions.len(), count_cipher_suites(&all)), (2, 9));
-        let newest = TlsVersionsAndCiphers::new("TLS1.3", "TLS1.3", &[]).unwrap();
-        assert_eq!(newest.versions, [&TLS13]);
-        let older = TlsVersionsAndCiphers::new("", "TLS1.2", &[]).unwrap();
-        assert_eq!(older.versions, [&TLS12]);
-        let named = [
+        let defaults = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
+        assert_eq!(
+            (defaults.versions.len(), count_cipher_suites(&defaults)),
+            (2, 9)
+        );
+
+        let tls13_only = TlsVersionsAndCiphers::new("TLS1.3", "TLS1.3", &[]).unwrap();
+        assert_eq!(tls13_only.versions, [&TLS13]);
+
+        let tls12_only = TlsVersionsAndCiphers::new("", "TLS1.2", &[]).unwrap();
+        assert_eq!(tls12_only.versions, [&TLS12]);
+
+        let names = [
             "TLS_RSA_WITH_AES_128_CBC_SHA",
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
         ];
-        let some = TlsVersionsAndCiphers::new("", "", &named.map(str::to_owned)).unwrap();
-        assert_eq!(count_cipher_suites(&some), 3 + 2);
+        let restricted = TlsVersionsAndCiphers::new("", "", &names.map(str::to_owned)).unwrap();
+        assert_eq!(count_cipher_suites(&restricted), 3 + 2);
     }
 
     #[test]
     fn what_leaves_nothing_is_refused() {
-        let none = ["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
-        let good = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".to_owned()];
-        let misspelt = [good[0].clone(), good[0].replace("GCM", "GMC")];
-        for (least, most, ciphers) in [
+        let unsupported = ["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
+        let supported = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".to_owned()];
+        let misspelt = [supported[0].clone(), supported[0].replace("GCM", "GMC")];
+        for (min_version, max_version, ciphers) in [
             ("TLS1.1", "", &[][..]),
             ("", "1.3", &[]),
             ("TLS1.3", "TLS1.2", &[]),
-            ("", "", &none),
-            ("TLS1.3", "", &good),
+            ("", "", &unsupported),
+            ("TLS1.3", "", &supported),
             ("", "", &misspelt),
         ] {
             assert!(
-                TlsVersionsAndCiphers::new(least, most, ciphers).is_err(),
-                "{least} {most}"
+                TlsVersionsAndCiphers::new(min_version, max_version, ciphers).is_err(),
+                "{min_version} {max_version}"
             );
         }
     }

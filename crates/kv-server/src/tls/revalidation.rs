@@ -1,4 +1,4 @@
-//! Ends an open connection when the other side would no longer be let in.
+//! Closes an open connection once its client certificate would no longer be accepted.
 
 use std::fmt;
 use std::io;
@@ -10,10 +10,10 @@ use webpki::EndEntityCert;
 use super::ReloadingTls;
 use netpipe_store::local_member::revoked_key_marker_role_name;
 
-/// A client, as its certificate describes it.
+/// A client's identity, taken from its certificate.
 pub struct CertNameAndRevokingAuthRole {
     pub name: Arc<str>,
-    /// The role whose existence revokes the certificate's key.
+    /// The name of the marker role that, if it exists, revokes the certificate's key.
     pub revocation: String,
 }
 
@@ -21,12 +21,15 @@ impl CertNameAndRevokingAuthRole {
     pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain
             .first()
-            .and_then(|it| EndEntityCert::try_from(it).ok());
-        let info = certificate.map(|it| it.subject_public_key_info());
-        // The point of a P-256 key, by whose digest a fabric knows a host.
-        let point = info.as_ref().and_then(|it| it.last_chunk::<65>());
-        let digest = ring::digest::digest(&ring::digest::SHA256, point.map_or(&[], |it| it));
+            .and_then(|der| EndEntityCert::try_from(der).ok());
+        let info = certificate.map(|certificate| certificate.subject_public_key_info());
+
+        // The last 65 bytes are a P-256 key's public point, whose SHA-256 identifies a host in a
+        // fabric.
+        let point = info.as_ref().and_then(|info| info.last_chunk::<65>());
+        let digest = ring::digest::digest(&ring::digest::SHA256, point.map_or(&[], |point| point));
         let hex = Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
+
         Self {
             name,
             revocation: revoked_key_marker_role_name(&hex.concat()),
@@ -34,7 +37,7 @@ impl CertNameAndRevokingAuthRole {
     }
 }
 
-/// Tells whether a client is still welcome.
+/// Decides whether a client may stay connected.
 #[derive(Clone)]
 pub struct ClientAllowedPredicate(
     pub Arc<dyn Fn(&CertNameAndRevokingAuthRole) -> bool + Send + Sync>,
@@ -46,31 +49,34 @@ impl fmt::Debug for ClientAllowedPredicate {
     }
 }
 
-/// What an accepted connection was let in by.
+/// The certificate chain with which a client connected, kept so that it can be checked again.
 pub(super) struct ClientCertRevalidator {
     pub tls: Arc<ReloadingTls>,
     pub chain: Vec<CertificateDer<'static>>,
-    /// The time of the handshake. A certificate that expires later does not end its connections.
+    /// The time of the handshake. The chain is verified as of this time, so that expiry does not
+    /// close open connections.
     pub since: UnixTime,
-    /// The edition of the files by which the chain was verified last.
+    /// The generation of the TLS files against which the chain was last verified.
     pub edition: u64,
     pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
 }
 
 impl ClientCertRevalidator {
-    /// To be called before each read and write.
+    /// Fails if the client's certificate is no longer trusted or allowed. Call this before each
+    /// read and write.
     pub(super) fn revalidate(&mut self) -> io::Result<()> {
-        let refused = |why| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
-        let edition = self.tls.refresh_and_get_generation();
-        if edition != self.edition {
+        let reject = |reason| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+        let generation = self.tls.refresh_and_get_generation();
+        if generation != self.edition {
             if !self.tls.is_client_chain_trusted(&self.chain, self.since) {
-                return refused("its certificate is no longer trusted");
+                return reject("its certificate is no longer trusted");
             }
-            self.edition = edition;
+            self.edition = generation;
         }
+
         match &self.client {
-            Some((client, welcome)) if !welcome.0(client) => {
-                refused("its certificate names no user, or is revoked")
+            Some((client, is_allowed)) if !is_allowed.0(client) => {
+                reject("its certificate names no user, or is revoked")
             }
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! A member's state and its log, without a network.
+//! Tests of a member's state machine and Raft log, without a network.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

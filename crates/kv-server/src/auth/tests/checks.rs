@@ -11,14 +11,15 @@ fn empty_lease_keys(_: i64) -> EtcdResult<Vec<Vec<u8>>> {
 #[test]
 fn everything_is_allowed_while_authentication_is_off() {
     let state = AuthState::default();
-    let nobody = UserIdentity::anonymous();
-    assert_eq!(state.check_admin(&nobody), Ok(()));
-    assert_eq!(state.check_authenticated(&nobody), Ok(()));
+    let anonymous = UserIdentity::anonymous();
+
+    assert_eq!(state.check_admin(&anonymous), Ok(()));
+    assert_eq!(state.check_authenticated(&anonymous), Ok(()));
     assert_eq!(
-        state.check_range(&nobody, b"a", b"", PermissionType::ReadWrite),
+        state.check_range(&anonymous, b"a", b"", PermissionType::ReadWrite),
         Ok(())
     );
-    assert_eq!(state.user_list(&nobody), Ok(Vec::new()));
+    assert_eq!(state.user_list(&anonymous), Ok(Vec::new()));
 }
 
 #[test]
@@ -27,6 +28,7 @@ fn a_range_needs_the_right_for_all_of_it() {
     let state = sample_enabled_state();
     let alice = build_identity(&state, "alice");
     let denied = Err(EtcdError::PermissionDenied);
+
     for (key, end, access, allowed) in [
         ("a", "", Read, true),
         ("a", "", Write, false),
@@ -46,20 +48,23 @@ fn a_range_needs_the_right_for_all_of_it() {
         ("k\0", "", Read, false),
         ("z", "", Read, false),
     ] {
-        let found = state.check_range(&alice, key.as_bytes(), end.as_bytes(), access);
+        let result = state.check_range(&alice, key.as_bytes(), end.as_bytes(), access);
         let expected = if allowed { Ok(()) } else { denied.clone() };
-        assert_eq!(found, expected, "{key:?} {end:?} {access:?}");
+        assert_eq!(result, expected, "{key:?} {end:?} {access:?}");
     }
+
     let root = build_identity(&state, "root");
     assert_eq!(
         state.check_range(&root, b"\0", b"\0", PermissionType::ReadWrite),
         Ok(())
     );
+
     let bob = build_identity(&state, "bob");
     assert_eq!(state.check_range(&bob, b"a", b"", Read), denied);
-    let nobody = UserIdentity::anonymous();
+
+    let anonymous = UserIdentity::anonymous();
     assert_eq!(
-        state.check_range(&nobody, b"a", b"", Read),
+        state.check_range(&anonymous, b"a", b"", Read),
         Err(EtcdError::UserEmpty)
     );
     assert_eq!(
@@ -72,8 +77,10 @@ fn a_range_needs_the_right_for_all_of_it() {
 fn rights_are_as_of_the_moment_they_are_used() {
     let mut state = sample_enabled_state();
     let alice = build_identity(&state, "alice");
-    let read = |state: &AuthState, who| state.check_range(who, b"a", b"", PermissionType::Read);
+    let read =
+        |state: &AuthState, identity| state.check_range(identity, b"a", b"", PermissionType::Read);
     assert_eq!(read(&state, &alice), Ok(()));
+
     apply_commands(&mut state, [add_user_command("bob")]);
     assert_eq!(read(&state, &alice), Err(EtcdError::AuthOldRevision));
     assert_eq!(
@@ -82,6 +89,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
     );
     let alice = build_identity(&state, "alice");
     assert_eq!(read(&state, &alice), Ok(()));
+
     let revoke = AuthCommand::RoleRevokePermission {
         role: "reader".to_owned(),
         key: b"a".to_vec(),
@@ -92,15 +100,17 @@ fn rights_are_as_of_the_moment_they_are_used() {
         read(&state, &build_identity(&state, "alice")),
         Err(EtcdError::PermissionDenied)
     );
+
     let narrow = grant_permission_command("writer", PermissionType::Read, "k", "");
     apply_commands(&mut state, [narrow]);
     let alice = build_identity(&state, "alice");
     let write = state.check_range(&alice, b"k", b"", PermissionType::Write);
     assert_eq!(write, Err(EtcdError::PermissionDenied));
-    let gone = AuthCommand::RoleDelete {
+
+    let delete_role = AuthCommand::RoleDelete {
         name: "writer".to_owned(),
     };
-    apply_commands(&mut state, [gone]);
+    apply_commands(&mut state, [delete_role]);
     let alice = build_identity(&state, "alice");
     assert_eq!(
         state.user_get(&alice, "alice"),
@@ -116,6 +126,7 @@ fn a_transaction_needs_the_rights_of_both_branches() {
     let alice = build_identity(&state, "alice");
     let check = |txn: &Txn| state.check_txn(&alice, txn, &empty_lease_keys);
     let denied = Err(EtcdError::PermissionDenied);
+
     assert_eq!(
         check(&Txn::when([Compare::key_exists("a")]).then([Op::put("b", "")])),
         Ok(())
@@ -136,15 +147,17 @@ fn a_transaction_needs_the_rights_of_both_branches() {
         check(&Txn::unconditional([Op::delete_range("b", "e")])),
         denied
     );
-    let within = Txn::unconditional([Op::Txn(Txn::unconditional([Op::get("a"), Op::get("z")]))]);
-    assert_eq!(check(&within), denied);
-    // The request also reads the previous value.
+    let nested = Txn::unconditional([Op::Txn(Txn::unconditional([Op::get("a"), Op::get("z")]))]);
+    assert_eq!(check(&nested), denied);
+
+    // With `prev_kv`, a put also needs read access.
     let put = PutRequest {
         key: b"c".to_vec(),
         prev_kv: true,
         ..PutRequest::default()
     };
     assert_eq!(check(&Txn::unconditional([Op::Put(put)])), denied);
+
     let delete = DeleteRequest {
         key: b"c".to_vec(),
         prev_kv: true,
@@ -154,11 +167,15 @@ fn a_transaction_needs_the_rights_of_both_branches() {
         check(&Txn::unconditional([Op::DeleteRange(delete.clone())])),
         denied
     );
-    let blind = DeleteRequest {
+
+    let without_prev_kv = DeleteRequest {
         prev_kv: false,
         ..delete
     };
-    assert_eq!(check(&Txn::unconditional([Op::DeleteRange(blind)])), Ok(()));
+    assert_eq!(
+        check(&Txn::unconditional([Op::DeleteRange(without_prev_kv)])),
+        Ok(())
+    );
 }
 
 #[test]
@@ -177,6 +194,7 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
     let attach =
         |lease| StateMachineOperation::Txn(Txn::unconditional([Op::put_leased("b", "", lease)]));
     let revoke = StateMachineOperation::LeaseRevoke;
+
     for (change, allowed) in [
         (attach(1), true),
         (attach(2), false),
@@ -197,25 +215,27 @@ fn a_lease_is_for_those_who_may_write_its_keys() {
             "{change:?}"
         );
     }
-    let nobody = UserIdentity::anonymous();
+
+    let anonymous = UserIdentity::anonymous();
     for change in [
         revoke(3),
         StateMachineOperation::LeaseGrant { id: 7, ttl: 9 },
         StateMachineOperation::Compact(2),
     ] {
-        let refused = state.check_change(&nobody, &change, &leases);
-        assert_eq!(refused, Err(EtcdError::UserEmpty), "{change:?}");
-        let member = UserIdentity::internal();
+        let result = state.check_change(&anonymous, &change, &leases);
+        assert_eq!(result, Err(EtcdError::UserEmpty), "{change:?}");
+        let internal = UserIdentity::internal();
         assert_eq!(
-            state.check_change(&member, &change, &leases),
+            state.check_change(&internal, &change, &leases),
             Ok(()),
             "{change:?}"
         );
     }
+
     let compact = state.check_change(&alice, &StateMachineOperation::Compact(2), &leases);
     assert_eq!(compact, denied);
-    let shown = state.check_lease_read(&alice, &[b"a".to_vec(), b"c".to_vec()]);
-    assert_eq!(shown, denied);
+    let read_result = state.check_lease_read(&alice, &[b"a".to_vec(), b"c".to_vec()]);
+    assert_eq!(read_result, denied);
 }
 
 #[test]
@@ -224,6 +244,7 @@ fn users_may_look_at_themselves() {
     let alice = build_identity(&state, "alice");
     let root = build_identity(&state, "root");
     let denied = EtcdError::PermissionDenied;
+
     assert!(state.user_get(&alice, "alice").is_ok());
     assert_eq!(state.user_get(&alice, "root"), Err(denied.clone()));
     assert!(state.role_get(&alice, "reader").is_ok());

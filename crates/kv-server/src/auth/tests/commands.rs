@@ -5,8 +5,9 @@ use super::*;
 #[test]
 fn only_root_with_the_role_turns_it_on() {
     let mut state = AuthState::default();
-    let nobody = UserIdentity::anonymous();
-    let enable = |state: &mut AuthState| state.apply(1, &nobody, &AuthCommand::Enable);
+    let anonymous = UserIdentity::anonymous();
+    let enable = |state: &mut AuthState| state.apply(1, &anonymous, &AuthCommand::Enable);
+
     assert_eq!(enable(&mut state), Err(EtcdError::RootUserNotExist));
     apply_commands(&mut state, [add_user_command("root")]);
     assert_eq!(enable(&mut state), Err(EtcdError::RootRoleNotExist));
@@ -14,15 +15,19 @@ fn only_root_with_the_role_turns_it_on() {
     let revision = state.revision();
     assert_eq!(enable(&mut state).unwrap().rows.len(), 1);
     assert_eq!(state.revision(), revision);
-    // And nobody else turns it off.
-    let off = AuthCommand::Disable;
-    assert_eq!(state.apply(2, &nobody, &off), Err(EtcdError::UserEmpty));
+
+    // An anonymous client cannot turn authentication off.
+    let disable = AuthCommand::Disable;
+    assert_eq!(
+        state.apply(2, &anonymous, &disable),
+        Err(EtcdError::UserEmpty)
+    );
     let root = build_identity(&state, "root");
-    state.apply(2, &root, &off).unwrap();
+    state.apply(2, &root, &disable).unwrap();
     assert_eq!((state.enabled(), state.revision()), (false, revision + 1));
 }
 
-/// Commands that an administrator is refused, and the reasons.
+/// Returns commands that fail even for an administrator, each with its expected error.
 fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
     let name = |name: &str| name.to_owned();
     vec![
@@ -105,12 +110,14 @@ fn a_refused_command_changes_nothing() {
     let before = state.to_rows();
     let alice = build_identity(&state, "alice");
     let root = build_identity(&state, "root");
-    let add = state.apply(1, &alice, &add_user_command("bob"));
-    assert_eq!(add, Err(EtcdError::PermissionDenied));
-    for (command, refusal) in invalid_command_cases() {
-        assert_eq!(state.apply(1, &root, &command), Err(refusal), "{command:?}");
+
+    let result = state.apply(1, &alice, &add_user_command("bob"));
+    assert_eq!(result, Err(EtcdError::PermissionDenied));
+    for (command, error) in invalid_command_cases() {
+        assert_eq!(state.apply(1, &root, &command), Err(error), "{command:?}");
     }
-    // An existing object is not an error, and not a change.
+
+    // Repeating a grant or enabling authentication again succeeds and changes nothing.
     for command in [grant_role_command("alice", "reader"), AuthCommand::Enable] {
         assert_eq!(
             state.apply(1, &root, &command),
@@ -118,14 +125,16 @@ fn a_refused_command_changes_nothing() {
             "{command:?}"
         );
     }
+
     assert_eq!(state.to_rows(), before);
 }
 
 #[test]
 fn the_rows_are_the_state() {
-    let mut stored = std::collections::BTreeMap::new();
+    let mut stored_rows = std::collections::BTreeMap::new();
     let mut state = AuthState::default();
     assert_eq!(AuthState::from_rows::<&[u8], &[u8]>([]).unwrap(), state);
+
     let no_password = AuthCommand::UserAdd {
         name: "bob".to_owned(),
         hash: None,
@@ -133,6 +142,7 @@ fn the_rows_are_the_state() {
     let delete = |name: &str| AuthCommand::UserDelete {
         name: name.to_owned(),
     };
+
     for command in [
         add_user_command("root"),
         grant_role_command("root", "root"),
@@ -149,21 +159,28 @@ fn the_rows_are_the_state() {
             name: "r".to_owned(),
         },
     ] {
-        let applied = state.apply(1, &UserIdentity::internal(), &command).unwrap();
-        for (key, value) in applied.rows {
+        let result = state.apply(1, &UserIdentity::internal(), &command).unwrap();
+        for (key, value) in result.rows {
             match value {
-                Some(value) => stored.insert(key, value),
-                None => stored.remove(&key),
+                Some(value) => stored_rows.insert(key, value),
+                None => stored_rows.remove(&key),
             };
         }
-        // The rows of the single commands are those of a snapshot, and both are read back.
+
+        // The rows written command by command must equal a snapshot's rows, and load back into an
+        // equal state.
         assert_eq!(
             state.to_rows(),
-            stored.clone().into_iter().collect::<Vec<_>>(),
+            stored_rows.clone().into_iter().collect::<Vec<_>>(),
             "{command:?}"
         );
-        assert_eq!(AuthState::from_rows(&stored).unwrap(), state, "{command:?}");
+        assert_eq!(
+            AuthState::from_rows(&stored_rows).unwrap(),
+            state,
+            "{command:?}"
+        );
     }
+
     for (key, value) in [
         (&b"user/x"[..], &b"\xff"[..]),
         (b"settings", b""),

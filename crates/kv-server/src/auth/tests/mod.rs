@@ -1,4 +1,4 @@
-//! Users and roles, from commands to checks.
+//! Tests of users and roles, and their shared helpers.
 
 mod checks;
 mod commands;
@@ -55,7 +55,8 @@ fn grant_permission_command(
     }
 }
 
-/// With the user root, and alice, who reads `[a, c)`, writes `[b, d)` and has all of `k`.
+/// Returns a state with authentication on, and the users root and alice. Alice may read `[a, c)`,
+/// write `[b, d)`, and read and write `k`.
 fn sample_enabled_state() -> AuthState {
     let mut state = AuthState::default();
     apply_commands(

@@ -1,5 +1,5 @@
-//! etcd's JSON gateway: POST of a message as JSON to `/v3/…` makes the call of gRPC, in the
-//! process (grpc-gateway).
+//! etcd's JSON gateway (grpc-gateway): turns a POST of JSON to `/v3/…` into an in-process gRPC
+//! call.
 
 mod codec;
 mod request_body;
@@ -33,41 +33,47 @@ pub struct JsonGateway {
 
 impl JsonGateway {
     pub fn new() -> netpipe_base::Result<Self> {
-        let interface = DescriptorPool::decode(FILE_DESCRIPTOR_SET)
+        let descriptors = DescriptorPool::decode(FILE_DESCRIPTOR_SET)
             .or_fail_with(|| "cannot read the description of etcd's interface".into())?;
-        Ok(Self { interface })
+        Ok(Self {
+            interface: descriptors,
+        })
     }
 
-    /// Answers a request by the call of gRPC that its path stands for; none has more than `longest` bytes.
+    /// Handles an HTTP request by making the gRPC call that its path maps to. `max_message_bytes`
+    /// limits each message.
     pub async fn handle_request<S: InProcessGrpcService>(
         &self,
         service: &S,
-        longest: usize,
+        max_message_bytes: usize,
         request: http::Request<Body>,
     ) -> RouterHttpResponse {
-        let Some(call) = routes::http_path_to_grpc_method(request.uri().path()) else {
+        let Some(grpc_path) = routes::http_path_to_grpc_method(request.uri().path()) else {
             return grpc_status_to_json_response(&Status::not_found("Not Found"));
         };
         if request.method() != http::Method::POST {
             return grpc_status_to_json_response(&Status::unimplemented("Method Not Allowed"));
         }
-        let Some(method) = self.find_method(call) else {
+        let Some(method) = self.find_method(grpc_path) else {
             return grpc_status_to_json_response(&Status::not_found("Not Found"));
         };
-        match call_grpc_with_json_request(service, longest, call, &method, request).await {
-            Ok(answer) => answer,
+
+        match call_grpc_with_json_request(service, max_message_bytes, grpc_path, &method, request)
+            .await
+        {
+            Ok(response) => response,
             Err(status) => grpc_status_to_json_response(&status),
         }
     }
 
-    pub fn find_method(&self, call: &str) -> Option<MethodDescriptor> {
-        let (service, name) = call.get(1..)?.split_once('/')?;
+    pub fn find_method(&self, grpc_path: &str) -> Option<MethodDescriptor> {
+        let (service, name) = grpc_path.get(1..)?.split_once('/')?;
         let service = self.interface.get_service_by_name(service)?;
         service.methods().find(|method| method.name() == name)
     }
 }
 
-/// Whoever answers calls of gRPC in this process.
+/// A service that handles gRPC calls in this process.
 pub trait InProcessGrpcService:
     Service<http::Request<Body>, Response = RouterHttpResponse, Error = Infallible, Future: Send>
     + Clone
@@ -90,53 +96,62 @@ impl<S> InProcessGrpcService for S where
 
 async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     service: &S,
-    longest: usize,
-    call: &'static str,
+    max_message_bytes: usize,
+    grpc_path: &'static str,
     method: &MethodDescriptor,
     request: http::Request<Body>,
 ) -> Result<RouterHttpResponse, Status> {
     let (head, body) = request.into_parts();
-    // In base64, and with names around it.
-    let most = 2 * longest;
-    let mut source = JsonMessageReader::new(body, method.input(), most);
-    let first = poll_fn(|cx| source.poll_message(cx)).await;
+    // Allow twice the size: JSON adds base64 encoding and field names.
+    let max_json_bytes = 2 * max_message_bytes;
+    let mut reader = JsonMessageReader::new(body, method.input(), max_json_bytes);
+    let first_message = poll_fn(|cx| reader.poll_message(cx)).await;
+
     let mut client = Grpc::new(service.clone()).max_decoding_message_size(usize::MAX);
-    let path = PathAndQuery::from_static(call);
+    let path = PathAndQuery::from_static(grpc_path);
     let codec = DynamicCodec {
         reads: method.output(),
     };
+
     if method.is_client_streaming() {
-        // The message of an error is Go's there, and no status.
-        let first = first.map_err(Status::unknown)?;
-        let messages = futures_util::stream::iter(first).chain(source);
-        let answers =
+        // For streams, etcd's gateway returns a plain Go error, which maps to `Unknown`.
+        let first_message = first_message.map_err(Status::unknown)?;
+        let messages = futures_util::stream::iter(first_message).chain(reader);
+        let responses =
             client.streaming(grpc_request_with_auth_headers(messages, &head), path, codec);
-        return Ok(build_streaming_response(answers.await?.into_inner()).await);
+        return Ok(build_streaming_response(responses.await?.into_inner()).await);
     }
-    let message = first
+
+    let message = first_message
         .map_err(Status::invalid_argument)?
         .unwrap_or_else(|| DynamicMessage::new(method.input()));
     if method.is_server_streaming() {
-        let answers =
+        let responses =
             client.server_streaming(grpc_request_with_auth_headers(message, &head), path, codec);
-        return Ok(build_streaming_response(answers.await?.into_inner()).await);
+        return Ok(build_streaming_response(responses.await?.into_inner()).await);
     }
-    let answer = client
+
+    let response = client
         .unary(grpc_request_with_auth_headers(message, &head), path, codec)
         .await?;
     Ok(json_response(
         StatusCode::OK,
-        message_to_json(answer.get_ref())?,
+        message_to_json(response.get_ref())?,
     ))
 }
 
-/// A call with what the request's head says of who asks: the token, and the connection.
+/// Builds a gRPC request with the HTTP request's token headers and connection information.
 fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) -> Request<T> {
     let mut request = Request::new(message);
     *request.extensions_mut() = head.extensions.clone();
-    // The connection's certificate is then not taken for that of who asks.
-    let through = tonic::metadata::MetadataValue::from_static("*/*");
-    request.metadata_mut().insert("grpcgateway-accept", through);
+
+    // Mark the call as coming from the gateway, so that the connection's certificate does not
+    // identify the user.
+    let any_media_type = tonic::metadata::MetadataValue::from_static("*/*");
+    request
+        .metadata_mut()
+        .insert("grpcgateway-accept", any_media_type);
+
     for name in ["authorization", "token"] {
         let value = head.headers.get(name).and_then(|value| value.to_str().ok());
         if let Some(value) = value.and_then(|value| value.parse().ok()) {
@@ -146,24 +161,29 @@ fn grpc_request_with_auth_headers<T>(message: T, head: &http::request::Parts) ->
     request
 }
 
-/// The head of the answer comes with the first message, and tells if that is an error.
+/// Builds the response to a streaming call. Waits for the first message, so that an immediate error
+/// sets the HTTP status.
 async fn build_streaming_response(
-    mut answers: tonic::Streaming<DynamicMessage>,
+    mut responses: tonic::Streaming<DynamicMessage>,
 ) -> RouterHttpResponse {
-    let first = answers.message().await;
-    let status = match &first {
-        Err(refused) => grpc_code_to_http_status(refused.code()),
+    let first_message = responses.message().await;
+    let status = match &first_message {
+        Err(error) => grpc_code_to_http_status(error.code()),
         Ok(_) => StatusCode::OK,
     };
-    let mut answer = RouterHttpResponse::new(Body::new(JsonLinesBody::new(first, answers)));
-    *answer.status_mut() = status;
-    let json = header::HeaderValue::from_static("application/json");
-    answer.headers_mut().insert(header::CONTENT_TYPE, json);
-    answer
+
+    let mut response =
+        RouterHttpResponse::new(Body::new(JsonLinesBody::new(first_message, responses)));
+    *response.status_mut() = status;
+    let content_type = header::HeaderValue::from_static("application/json");
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
+    response
 }
 
-/// An error as grpc-gateway writes it: version 1, which etcd 3.4 has, has the text twice, and
-/// version 2 has it once.
+/// The JSON body of an error. It has the message in two fields, to suit clients of both
+/// grpc-gateway 1 (etcd 3.4) and grpc-gateway 2.
 #[derive(Serialize)]
 struct JsonErrorBody<'a> {
     error: &'a str,
@@ -183,7 +203,7 @@ fn grpc_status_to_json_response(status: &Status) -> RouterHttpResponse {
     )
 }
 
-/// The status of HTTP that stands for a code (grpc-gateway: `HTTPStatusFromCode`).
+/// Maps a gRPC code to an HTTP status (grpc-gateway: `HTTPStatusFromCode`).
 fn grpc_code_to_http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -211,15 +231,17 @@ pub fn text_response(status: StatusCode, body: impl Into<String>) -> RouterHttpR
     response_with_content_type(status, "text/plain; charset=utf-8", body.into())
 }
 
-/// An answer whose body is there as a whole.
+/// Builds a response with a complete, non-streaming body.
 pub fn response_with_content_type(
     status: StatusCode,
-    kind: &'static str,
+    content_type: &'static str,
     body: String,
 ) -> RouterHttpResponse {
-    let mut answer = RouterHttpResponse::new(Body::new(body));
-    *answer.status_mut() = status;
-    let kind = header::HeaderValue::from_static(kind);
-    answer.headers_mut().insert(header::CONTENT_TYPE, kind);
-    answer
+    let mut response = RouterHttpResponse::new(Body::new(body));
+    *response.status_mut() = status;
+    let content_type = header::HeaderValue::from_static(content_type);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
+    response
 }

@@ -1,4 +1,4 @@
-//! The JSON values that a client sends, one after the other in the body of its request.
+//! Parses a request body as a sequence of JSON messages.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,7 +9,8 @@ use serde::de::IgnoredAny;
 use tonic::body::Body;
 use tonic::codegen::Body as _;
 
-/// The messages in a body. Ends at what is no message, as etcd's gateway does.
+/// Reads protobuf messages from the JSON values in a body. As in etcd's gateway, the stream ends at
+/// the first invalid value.
 pub struct JsonMessageReader {
     body: Body,
     ended: bool,
@@ -19,21 +20,23 @@ pub struct JsonMessageReader {
     most: usize,
 }
 
-/// Looks for the end of the first value, at each byte once: a large one comes in many frames.
+/// Finds the end of the first JSON value incrementally, so that a value that arrives in many frames
+/// is scanned only once.
 #[derive(Default)]
 struct JsonValueScanner {
     at: usize,
-    /// How many objects and arrays are open there.
+    /// The number of objects and arrays open at `offset`.
     depth: usize,
     in_text: bool,
 }
 
 impl JsonValueScanner {
-    /// Whether a value may be complete. One that is neither object, array nor text may always be.
+    /// Scans the new bytes, and returns whether the value may be complete. A number or literal may
+    /// be complete after any byte.
     fn scan_to_value_end(&mut self, bytes: &[u8]) -> bool {
         while let Some(byte) = bytes.get(self.at) {
             match byte {
-                // The next byte is part of the text, whatever it is.
+                // Skip the escaped byte, which may be a quote.
                 b'\\' if self.in_text => self.at += 1,
                 b'"' => self.in_text = !self.in_text,
                 _ if self.in_text => {}
@@ -51,15 +54,16 @@ impl JsonValueScanner {
 }
 
 impl JsonMessageReader {
-    /// The messages of a type in a body, each of so many bytes at most.
-    pub fn new(body: Body, kind: MessageDescriptor, most: usize) -> Self {
+    /// Creates a reader for messages of `message_type`, each of at most `max_message_bytes` of
+    /// JSON.
+    pub fn new(body: Body, message_type: MessageDescriptor, max_message_bytes: usize) -> Self {
         Self {
             body,
             ended: false,
             bytes: Vec::new(),
             end: JsonValueScanner::default(),
-            kind,
-            most,
+            kind: message_type,
+            most: max_message_bytes,
         }
     }
 
@@ -79,6 +83,7 @@ impl JsonMessageReader {
             if self.bytes.len() > self.most {
                 return Poll::Ready(Err("the request is too large".into()));
             }
+
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => self.ended = true,
                 Some(Err(status)) => return Poll::Ready(Err(status.message().to_owned())),
@@ -91,9 +96,8 @@ impl JsonMessageReader {
         }
     }
 
-    /// The length of the first value, with what is before it, if all of it is there. A value that
-    /// is neither object, array nor text ends where something else begins, so at the body's end
-    /// at the latest.
+    /// Returns the length of the first JSON value, including leading whitespace, or `None` if the
+    /// value is incomplete.
     fn first_value_len(&self) -> Result<Option<usize>, String> {
         let mut values =
             serde_json::Deserializer::from_slice(&self.bytes).into_iter::<IgnoredAny>();
@@ -109,13 +113,14 @@ impl JsonMessageReader {
         let rest = self.bytes.split_off(length);
         let value = std::mem::replace(&mut self.bytes, rest);
         self.end = JsonValueScanner::default();
+
         let mut json = serde_json::Deserializer::from_slice(&value);
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         DynamicMessage::deserialize_with_options(self.kind.clone(), &mut json, &options)
             .map_err(|error| error.to_string())
     }
 
-    /// The result at the end of the body, when no value is left.
+    /// Called at the end of the body. Fails if anything but whitespace remains.
     fn check_no_trailing_data(&self) -> Result<Option<DynamicMessage>, String> {
         if self.bytes.iter().all(u8::is_ascii_whitespace) {
             Ok(None)
@@ -144,10 +149,15 @@ mod tests {
             r#""text with \" in it""#,
             "[]",
         ] {
-            let mut end = JsonValueScanner::default();
+            let mut scanner = JsonValueScanner::default();
             let bytes = value.as_bytes();
-            let near = (1..=bytes.len()).filter(|length| end.scan_to_value_end(&bytes[..*length]));
-            assert_eq!(near.collect::<Vec<_>>(), [bytes.len()], "{value}");
+            let complete_lengths =
+                (1..=bytes.len()).filter(|length| scanner.scan_to_value_end(&bytes[..*length]));
+            assert_eq!(
+                complete_lengths.collect::<Vec<_>>(),
+                [bytes.len()],
+                "{value}"
+            );
         }
         assert!(
             JsonValueScanner::default().scan_to_value_end(b" 12"),

@@ -1,4 +1,4 @@
-//! The body of an answer that is a stream.
+//! The JSON body of a streaming response.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -13,20 +13,22 @@ use tonic::{Status, Streaming};
 
 use super::codec::message_to_json;
 
-/// A line of JSON for each message: `{"result":…}`, and at last `{"error":…}` if the call failed.
+/// A body with one line of JSON per message: `{"result":…}`, and a final `{"error":…}` if the call
+/// fails.
 pub struct JsonLinesBody {
     first: Option<Result<DynamicMessage, Status>>,
     answers: Option<Streaming<DynamicMessage>>,
 }
 
 impl JsonLinesBody {
-    /// Those of the first message, which was waited for, and of all that follow.
+    /// Creates a body from the first message, which the caller has already received, and the rest
+    /// of the stream.
     pub fn new(
         first: Result<Option<DynamicMessage>, Status>,
-        answers: Streaming<DynamicMessage>,
+        responses: Streaming<DynamicMessage>,
     ) -> Self {
         Self {
-            answers: matches!(first, Ok(Some(_))).then_some(answers),
+            answers: matches!(first, Ok(Some(_))).then_some(responses),
             first: first.transpose(),
         }
     }
@@ -42,13 +44,14 @@ impl Body for JsonLinesBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match (self.first.take(), &mut self.answers) {
             (Some(first), _) => Some(first),
-            (None, Some(answers)) => ready!(Pin::new(answers).poll_next(cx)),
+            (None, Some(responses)) => ready!(Pin::new(responses).poll_next(cx)),
             (None, None) => None,
         };
         let Some(next) = next else {
             self.answers = None;
             return Poll::Ready(None);
         };
+
         let line = match next.and_then(|message| message_to_json(&message)) {
             Ok(message) => format!("{{\"result\":{message}}}\n"),
             Err(status) => {
@@ -60,7 +63,7 @@ impl Body for JsonLinesBody {
     }
 }
 
-/// grpc-gateway 2: `handleForwardResponseStreamError`.
+/// Formats an error like grpc-gateway 2's `handleForwardResponseStreamError`.
 fn format_error_line(status: &Status) -> String {
     let error = json!({"code": status.code() as i32, "message": status.message()});
     format!("{{\"error\":{error}}}\n")

@@ -1,5 +1,5 @@
-//! Which path is which call (etcd: the `google.api.http` options of `api/etcdserverpb/rpc.proto`,
-//! `v3lock.proto` and `v3election.proto`).
+//! Maps the gateway's HTTP paths to gRPC methods (etcd: the `google.api.http` options of
+//! `api/etcdserverpb/rpc.proto`, `v3lock.proto` and `v3election.proto`).
 
 macro_rules! build_route_table {
     ($($package:ident { $($path:literal = $call:literal,)* })*) => {
@@ -7,7 +7,7 @@ macro_rules! build_route_table {
     };
 }
 
-/// The paths below `/v3/`, all of them for POST, with the call that each makes.
+/// The HTTP paths under `/v3/`, all for POST, with their gRPC methods.
 const ROUTES: &[(&str, &str)] = build_route_table! {
     etcdserverpb {
         "kv/range" = "KV/Range",
@@ -68,14 +68,14 @@ const ROUTES: &[(&str, &str)] = build_route_table! {
     }
 };
 
-/// The gRPC path of a call, by its path of HTTP; `/v3beta/` is as good as `/v3/`.
+/// Returns the gRPC method for an HTTP path under `/v3/` or `/v3beta/`.
 pub fn http_path_to_grpc_method(path: &str) -> Option<&'static str> {
-    let below = path
+    let relative_path = path
         .strip_prefix("/v3/")
         .or_else(|| path.strip_prefix("/v3beta/"))?;
     ROUTES
         .iter()
-        .find(|(route, _)| *route == below)
+        .find(|(route, _)| *route == relative_path)
         .map(|(_, call)| *call)
 }
 
@@ -93,13 +93,17 @@ mod tests {
             .services()
             .flat_map(|service| {
                 let name = service.full_name().to_owned();
-                let methods: Vec<_> = service.methods().map(|m| m.name().to_owned()).collect();
+                let methods: Vec<_> = service
+                    .methods()
+                    .map(|method| method.name().to_owned())
+                    .collect();
                 methods
                     .into_iter()
                     .map(move |method| format!("/{name}/{method}"))
             })
             .collect();
         let mut routed: Vec<String> = ROUTES.iter().map(|(_, call)| (*call).to_owned()).collect();
+
         described.sort();
         routed.sort();
         routed.dedup();

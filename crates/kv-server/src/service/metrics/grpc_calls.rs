@@ -1,4 +1,4 @@
-//! How many calls there were, and how they ended.
+//! Counts gRPC calls by method and status code.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
 use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
-/// The codes of gRPC, by their number, as Prometheus' library for Go writes them.
+/// The names of the gRPC codes, indexed by number, as Prometheus's Go library writes them.
 const GRPC_CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -41,7 +41,7 @@ pub struct GrpcMethodCounters {
     service: String,
     name: String,
     kind: &'static str,
-    /// Whether its answer is a stream, which can fail after it has begun.
+    /// Whether the response is a stream, which can fail after it has started.
     pub streams: bool,
     started: AtomicU64,
     handled: [AtomicU64; GRPC_CODE_NAMES.len()],
@@ -61,12 +61,12 @@ impl GrpcMethodCounters {
 
 impl GrpcCallCounters {
     pub fn new() -> Self {
-        // A description that cannot be read is refused where it is needed.
+        // Ignore a decoding error here: `JsonGateway::new` reports it.
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap_or_default();
         let mut methods = HashMap::new();
         for method in pool
             .services()
-            .flat_map(|s| s.methods().collect::<Vec<_>>())
+            .flat_map(|service| service.methods().collect::<Vec<_>>())
         {
             let service = method.parent_service().full_name().to_owned();
             let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
@@ -75,8 +75,9 @@ impl GrpcCallCounters {
                 (false, true) => "server_stream",
                 (false, false) => "unary",
             };
+
             let path = format!("/{service}/{}", method.name());
-            let counts = GrpcMethodCounters {
+            let counters = GrpcMethodCounters {
                 service,
                 name: method.name().to_owned(),
                 kind,
@@ -84,7 +85,7 @@ impl GrpcCallCounters {
                 started: AtomicU64::new(0),
                 handled: Default::default(),
             };
-            methods.insert(path, Arc::new(counts));
+            methods.insert(path, Arc::new(counters));
         }
         Self(methods)
     }
@@ -93,7 +94,7 @@ impl GrpcCallCounters {
         self.0.get(path).map(Arc::clone)
     }
 
-    /// A body whose end is the end of a call.
+    /// Wraps a streaming body, so that the call's status is counted when the body ends.
     pub fn wrap_in_metered_body(
         body: tonic::body::Body,
         method: Arc<GrpcMethodCounters>,
@@ -104,7 +105,7 @@ impl GrpcCallCounters {
         }
     }
 
-    pub fn write_metrics(&self, to: &mut MetricsTextBuilder) {
+    pub fn write_metrics(&self, text: &mut MetricsTextBuilder) {
         let mut methods: Vec<_> = self.0.values().collect();
         methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
         let labels = |code: &str, method: &GrpcMethodCounters| {
@@ -115,7 +116,8 @@ impl GrpcCallCounters {
                 ("grpc_type", method.kind),
             ])
         };
-        to.write_header(
+
+        text.write_header(
             MetricKind::Counter,
             "grpc_server_handled_total",
             "Total number of RPCs completed on the server, regardless of success or failure.",
@@ -123,22 +125,23 @@ impl GrpcCallCounters {
         for method in &methods {
             for (code, count) in GRPC_CODE_NAMES.iter().zip(&method.handled) {
                 let count = count.load(Ordering::Relaxed);
-                to.write_sample("grpc_server_handled_total", &labels(code, method), count);
+                text.write_sample("grpc_server_handled_total", &labels(code, method), count);
             }
         }
-        to.write_header(
+
+        text.write_header(
             MetricKind::Counter,
             "grpc_server_started_total",
             "Total number of RPCs started on the server.",
         );
         for method in methods {
             let count = method.started.load(Ordering::Relaxed);
-            to.write_sample("grpc_server_started_total", &labels("", method), count);
+            text.write_sample("grpc_server_started_total", &labels("", method), count);
         }
     }
 }
 
-/// The body of a stream: counts how it ends, a client that leaves included.
+/// A streaming body that counts its final status. A client that disconnects counts as `Canceled`.
 struct MeteredStreamBody {
     body: tonic::body::Body,
     method: Option<Arc<GrpcMethodCounters>>,

@@ -1,4 +1,4 @@
-//! The counters of this module, and the values that the parts of a member report.
+//! Collects a member's metrics, and formats them for Prometheus.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,7 +8,7 @@ use super::text::{write_histogram, write_scalar_metrics};
 use crate::service::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
 use crate::stats;
 
-/// Counters that nothing else keeps.
+/// The numbers of successful and failed `/health` checks.
 #[derive(Default)]
 pub struct HealthCheckCounters {
     healthy: AtomicU64,
@@ -39,7 +39,8 @@ impl EtcdServices {
         text.into_string()
     }
 
-    /// Which server it is, in labels, as Prometheus has what is no number.
+    /// Writes the versions and the member id. Prometheus values are numbers, so these strings go
+    /// into labels.
     fn write_version_and_id_metrics(&self, text: &mut MetricsTextBuilder) {
         text.write_labelled_gauge(
             "etcd_cluster_version",
@@ -66,15 +67,16 @@ impl EtcdServices {
 
     fn write_raft_and_health_metrics(&self, text: &mut MetricsTextBuilder) {
         let leader = self.node.leader();
-        let leads = leader == Some(self.node.id());
+        let is_leader = leader == Some(self.node.id());
         write_scalar_metrics! { text:
             Gauge "etcd_server_has_leader" = u8::from(leader.is_some()),
                 "Whether or not a leader exists. 1 is existence, 0 is not.";
-            Gauge "etcd_server_is_leader" = u8::from(leads),
+            Gauge "etcd_server_is_leader" = u8::from(is_leader),
                 "Whether or not this member is a leader. 1 if is, 0 otherwise.";
             Gauge "etcd_server_is_learner" = u8::from(self.is_learner()),
                 "Whether or not this member is a learner. 1 if is, 0 otherwise.";
         }
+
         let raft_status = self.node.raft_status();
         write_scalar_metrics! { text:
             Gauge "etcd_server_proposals_committed_total" = raft_status.committed,
@@ -99,6 +101,7 @@ impl EtcdServices {
             Gauge "etcd_debugging_mvcc_compact_revision" = compacted,
                 "The revision of the last compaction in store.";
         }
+
         let (streams, watchers) = self.hub.count_streams_and_watchers();
         write_scalar_metrics! { text:
             Gauge "etcd_debugging_mvcc_watch_stream_total" = streams,
@@ -145,7 +148,7 @@ fn write_raft_and_client_counters(text: &mut MetricsTextBuilder) {
 }
 
 fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
-    for (name, help, times) in [
+    for (name, help, histogram) in [
         (
             "etcd_disk_wal_fsync_duration_seconds",
             "The latency distributions of fsync called by WAL.",
@@ -158,11 +161,12 @@ fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
         ),
     ] {
         text.write_header(MetricKind::Histogram, name, help);
-        write_histogram(text, name, &MetricLabels::default(), times);
+        write_histogram(text, name, &MetricLabels::default(), histogram);
     }
+
     let name = "etcd_network_peer_round_trip_time_seconds";
     let mut is_first = true;
-    stats::for_each_peer_rtt_histogram(|to, times| {
+    stats::for_each_peer_rtt_histogram(|peer, histogram| {
         if std::mem::take(&mut is_first) {
             text.write_header(
                 MetricKind::Histogram,
@@ -173,8 +177,8 @@ fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
         write_histogram(
             text,
             name,
-            &MetricLabels::from_pairs(&[("To", &format!("{to:x}"))]),
-            times,
+            &MetricLabels::from_pairs(&[("To", &format!("{peer:x}"))]),
+            histogram,
         );
     });
 }

@@ -1,4 +1,4 @@
-//! Shorthands for a member's metrics.
+//! Helpers for writing metrics in Prometheus's text format.
 
 use netpipe_store::prometheus::{MetricLabels, MetricsTextBuilder};
 
@@ -18,14 +18,18 @@ pub fn write_histogram(
     text: &mut MetricsTextBuilder,
     name: &str,
     labels: &MetricLabels,
-    times: &LatencyHistogram,
+    histogram: &LatencyHistogram,
 ) {
-    let (bounds, sum, all) = times.snapshot();
-    let bucket = format!("{name}_bucket");
-    for (bound, count) in bounds {
-        text.write_sample(&bucket, &labels.with_label("le", &bound.to_string()), count);
+    let (buckets, sum, total_count) = histogram.snapshot();
+    let bucket_name = format!("{name}_bucket");
+    for (bound, count) in buckets {
+        text.write_sample(
+            &bucket_name,
+            &labels.with_label("le", &bound.to_string()),
+            count,
+        );
     }
-    text.write_sample(&bucket, &labels.with_label("le", "+Inf"), all);
+    text.write_sample(&bucket_name, &labels.with_label("le", "+Inf"), total_count);
     text.write_sample(&format!("{name}_sum"), labels, sum);
-    text.write_sample(&format!("{name}_count"), labels, all);
+    text.write_sample(&format!("{name}_count"), labels, total_count);
 }

@@ -1,12 +1,12 @@
-//! Where what happens meets those who watch.
+//! Dispatches the state machine's events to watchers.
 //!
-//! As in etcd (`server/storage/mvcc/watchable_store.go`), a watcher is *synced* if all that
-//! happens is put into its stream's queue at once, and *unsynced* while it reads the past from
-//! the tables: because it asked for it, or because its stream's queue was full. No watcher holds
-//! the others up, and what a stream keeps in memory is bounded.
+//! As in etcd (`server/storage/mvcc/watchable_store.go`), a *synced* watcher has new events put
+//! straight into its stream's queue. An *unsynced* watcher reads history from the tables, because
+//! it started at an old revision or its stream's queue was full. No watcher blocks the others, and
+//! each stream's memory is bounded.
 //!
-//! The machine calls while it holds its lock; so what is done within its `read` is either before
-//! a change or after it. Locks are taken in the order machine, hub, stream.
+//! The state machine calls the dispatcher while holding its lock, so code in `with_reader` runs
+//! entirely before or after a change. The lock order is state machine, dispatcher, stream.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,21 +20,21 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_store::Revision;
 use netpipe_store::state::KvEvent;
 
-/// All that happened in one revision.
+/// The events of one revision.
 #[derive(Debug, Clone)]
 pub struct RevisionEvents {
     pub revision: Revision,
     pub events: Arc<[KvEvent]>,
 }
 
-/// Which of a batch's events are meant.
+/// Which events of a revision match a watcher.
 #[derive(Debug, Clone)]
 pub enum SelectedEventIndexes {
     All,
     Some(Vec<usize>),
 }
 
-/// A stream's number, and the watcher's id there.
+/// A stream's id, and the watcher's id within that stream.
 type WatcherId = (u64, i64);
 
 #[derive(Default)]
@@ -70,45 +70,53 @@ impl WatchDispatcher {
         inner
             .streams
             .values()
-            .map(|s| s.lock_state().unsynced.len())
+            .map(|stream| stream.lock_state().unsynced.len())
             .sum()
     }
 
     pub fn create_stream(&self) -> Arc<SharedWatchStream> {
         let mut inner = lock_ignoring_poison(&self.inner);
-        let number = inner.next_stream;
+        let stream_id = inner.next_stream;
         inner.next_stream += 1;
-        let stream = SharedWatchStream::new(number);
-        inner.streams.insert(number, Arc::clone(&stream));
+        let stream = SharedWatchStream::new(stream_id);
+        inner.streams.insert(stream_id, Arc::clone(&stream));
         stream
     }
 
     pub fn remove_stream(
         &self,
-        number: u64,
+        stream_id: u64,
         watchers: impl ExactSizeIterator<Item = (i64, Arc<WatchedKeyRange>)>,
     ) {
         let mut inner = lock_ignoring_poison(&self.inner);
-        inner.streams.remove(&number);
+        inner.streams.remove(&stream_id);
         self.watchers.fetch_sub(watchers.len(), Ordering::Release);
-        for (id, span) in watchers {
-            inner.watchers.remove(&span, &(number, id));
+        for (id, key_range) in watchers {
+            inner.watchers.remove(&key_range, &(stream_id, id));
         }
     }
 
-    /// Adds a watcher; to be called while the machine is read.
-    pub fn add_watcher(&self, stream: &Arc<SharedWatchStream>, id: i64, span: &WatchedKeyRange) {
+    /// Adds a watcher. Call this inside the state machine's `with_reader`, so that no event is
+    /// missed.
+    pub fn add_watcher(
+        &self,
+        stream: &Arc<SharedWatchStream>,
+        id: i64,
+        key_range: &WatchedKeyRange,
+    ) {
         self.watchers.fetch_add(1, Ordering::Release);
-        let place = (stream.stream_id(), id);
+        let watcher_id = (stream.stream_id(), id);
         let mut inner = lock_ignoring_poison(&self.inner);
-        inner.watchers.insert(span, place, Arc::clone(stream));
+        inner
+            .watchers
+            .insert(key_range, watcher_id, Arc::clone(stream));
     }
 
-    pub fn remove_watcher(&self, number: u64, id: i64, span: &WatchedKeyRange) {
+    pub fn remove_watcher(&self, stream_id: u64, id: i64, key_range: &WatchedKeyRange) {
         self.watchers.fetch_sub(1, Ordering::Release);
         lock_ignoring_poison(&self.inner)
             .watchers
-            .remove(span, &(number, id));
+            .remove(key_range, &(stream_id, id));
     }
 }
 
@@ -127,6 +135,7 @@ impl ApplyObserver for WatchDispatcher {
         let inner = lock_ignoring_poison(&self.inner);
         let events = Arc::clone(events);
         let batch = RevisionEvents { revision, events };
+
         if let [event] = &*batch.events {
             return inner
                 .watchers
@@ -134,22 +143,24 @@ impl ApplyObserver for WatchDispatcher {
                     stream.queue_events_or_mark_unsynced(*id, &batch, &SelectedEventIndexes::All);
                 });
         }
-        let mut picked: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
-        for (place, event) in batch.events.iter().enumerate() {
+
+        let mut matches: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
+        for (index, event) in batch.events.iter().enumerate() {
             inner
                 .watchers
                 .for_each_watcher_of_key(&event.kv.key, |watcher, stream| {
-                    let (_, places) = picked.entry(*watcher).or_insert((stream, Vec::new()));
-                    places.push(place);
+                    let (_, indexes) = matches.entry(*watcher).or_insert((stream, Vec::new()));
+                    indexes.push(index);
                 });
         }
-        for ((_, id), (stream, places)) in picked {
-            let picked = if places.len() == batch.events.len() {
+
+        for ((_, id), (stream, indexes)) in matches {
+            let matches = if indexes.len() == batch.events.len() {
                 SelectedEventIndexes::All
             } else {
-                SelectedEventIndexes::Some(places)
+                SelectedEventIndexes::Some(indexes)
             };
-            stream.queue_events_or_mark_unsynced(id, &batch, &picked);
+            stream.queue_events_or_mark_unsynced(id, &batch, &matches);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Which watchers a changed key concerns.
+//! An index that finds the watchers of a changed key.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,13 +8,13 @@ use netpipe_store::prefix_range_end;
 pub enum WatchedKeyRange {
     Key(Vec<u8>),
     Prefix(Vec<u8>),
-    /// From the first to before the second; without a second, to the end.
+    /// The keys from a start (inclusive) to an end (exclusive); unbounded if the end is `None`.
     Range(Vec<u8>, Option<Vec<u8>>),
 }
 
 impl WatchedKeyRange {
-    /// The span of a request for a watch; `None` if it holds no key (etcd: an empty key is the
-    /// first there can be, a range end of `\0` is the end of all keys).
+    /// Converts a watch request's `key` and `range_end`. Returns `None` if the range is empty. As
+    /// in etcd, an empty key means the lowest key, and a range end of `\0` means unbounded.
     pub fn new(mut key: Vec<u8>, range_end: Vec<u8>) -> Option<Self> {
         if key.is_empty() {
             key = vec![0];
@@ -30,10 +30,10 @@ impl WatchedKeyRange {
 
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Self::Key(only) => only == key,
+            Self::Key(watched_key) => watched_key == key,
             Self::Prefix(prefix) => key.starts_with(prefix),
-            Self::Range(first, end) => {
-                first.as_slice() <= key && end.as_ref().is_none_or(|end| key < end.as_slice())
+            Self::Range(start, end) => {
+                start.as_slice() <= key && end.as_ref().is_none_or(|end| key < end.as_slice())
             }
         }
     }
@@ -41,19 +41,20 @@ impl WatchedKeyRange {
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Key(key) | Self::Prefix(key) => key.len(),
-            Self::Range(first, end) => first.len() + end.as_ref().map_or(0, Vec::len),
+            Self::Range(start, end) => start.len() + end.as_ref().map_or(0, Vec::len),
         }
     }
 }
 
-/// The first key of a range, and its end; none for all that follow.
+/// The start of a range, and its exclusive end, or `None` if unbounded.
 type KeyRangeBounds = (Vec<u8>, Option<Vec<u8>>);
 
-/// Watchers by span. The cost of finding those of a key does not depend on the number of others,
-/// unless they watch ranges that are not prefixes.
+/// Watchers, indexed by key range. A lookup's cost does not depend on the number of unrelated
+/// watchers, except for ranges that are neither a key nor a prefix.
 pub struct WatcherIndex<Id, Watcher> {
     keys: HashMap<Vec<u8>, HashMap<Id, Watcher>>,
-    /// By length, for a key has as many prefixes as there are lengths.
+    /// Prefix watchers by prefix length, so that a lookup checks one prefix of the key for each
+    /// length in use.
     prefixes: BTreeMap<usize, HashMap<Vec<u8>, HashMap<Id, Watcher>>>,
     ranges: BTreeMap<KeyRangeBounds, HashMap<Id, Watcher>>,
 }
@@ -67,35 +68,35 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
         }
     }
 
-    pub fn insert(&mut self, span: &WatchedKeyRange, id: Id, watcher: Watcher) {
-        match span.clone() {
+    pub fn insert(&mut self, key_range: &WatchedKeyRange, id: Id, watcher: Watcher) {
+        match key_range.clone() {
             WatchedKeyRange::Key(key) => self.keys.entry(key).or_default(),
             WatchedKeyRange::Prefix(prefix) => {
-                let same = self.prefixes.entry(prefix.len()).or_default();
-                same.entry(prefix).or_default()
+                let same_length = self.prefixes.entry(prefix.len()).or_default();
+                same_length.entry(prefix).or_default()
             }
-            WatchedKeyRange::Range(first, end) => self.ranges.entry((first, end)).or_default(),
+            WatchedKeyRange::Range(start, end) => self.ranges.entry((start, end)).or_default(),
         }
         .insert(id, watcher);
     }
 
-    pub fn remove(&mut self, span: &WatchedKeyRange, id: &Id) {
-        match span {
+    pub fn remove(&mut self, key_range: &WatchedKeyRange, id: &Id) {
+        match key_range {
             WatchedKeyRange::Key(key) => remove_watcher_from_map(&mut self.keys, key, id),
             WatchedKeyRange::Prefix(prefix) => {
-                if let Some(same) = self.prefixes.get_mut(&prefix.len()) {
-                    remove_watcher_from_map(same, prefix, id);
-                    if same.is_empty() {
+                if let Some(same_length) = self.prefixes.get_mut(&prefix.len()) {
+                    remove_watcher_from_map(same_length, prefix, id);
+                    if same_length.is_empty() {
                         self.prefixes.remove(&prefix.len());
                     }
                 }
             }
-            WatchedKeyRange::Range(first, end) => {
-                let place = (first.clone(), end.clone());
-                if let Some(watchers) = self.ranges.get_mut(&place) {
+            WatchedKeyRange::Range(start, end) => {
+                let bounds = (start.clone(), end.clone());
+                if let Some(watchers) = self.ranges.get_mut(&bounds) {
                     watchers.remove(id);
                     if watchers.is_empty() {
-                        self.ranges.remove(&place);
+                        self.ranges.remove(&bounds);
                     }
                 }
             }
@@ -105,39 +106,45 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
     pub fn for_each_watcher_of_key<'a>(
         &'a self,
         key: &[u8],
-        mut found: impl FnMut(&Id, &'a Watcher),
+        mut visit: impl FnMut(&Id, &'a Watcher),
     ) {
-        let mut each = |watchers: &'a HashMap<Id, Watcher>| {
-            watchers.iter().for_each(|(id, watcher)| found(id, watcher));
+        let mut visit_all = |watchers: &'a HashMap<Id, Watcher>| {
+            for (id, watcher) in watchers {
+                visit(id, watcher);
+            }
         };
+
         if let Some(watchers) = self.keys.get(key) {
-            each(watchers);
+            visit_all(watchers);
         }
-        for (length, same) in self.prefixes.range(..=key.len()) {
-            if let Some(watchers) = key.get(..*length).and_then(|prefix| same.get(prefix)) {
-                each(watchers);
+        for (length, same_length) in self.prefixes.range(..=key.len()) {
+            if let Some(watchers) = key
+                .get(..*length)
+                .and_then(|prefix| same_length.get(prefix))
+            {
+                visit_all(watchers);
             }
         }
-        for ((first, end), watchers) in &self.ranges {
-            if first.as_slice() > key {
+        for ((start, end), watchers) in &self.ranges {
+            if start.as_slice() > key {
                 break;
             }
             if end.as_ref().is_none_or(|end| key < end.as_slice()) {
-                each(watchers);
+                visit_all(watchers);
             }
         }
     }
 }
 
 fn remove_watcher_from_map<Id: std::hash::Hash + Eq, Watcher>(
-    from: &mut HashMap<Vec<u8>, HashMap<Id, Watcher>>,
-    place: &[u8],
+    watchers_by_key: &mut HashMap<Vec<u8>, HashMap<Id, Watcher>>,
+    key: &[u8],
     id: &Id,
 ) {
-    if let Some(watchers) = from.get_mut(place) {
+    if let Some(watchers) = watchers_by_key.get_mut(key) {
         watchers.remove(id);
         if watchers.is_empty() {
-            from.remove(place);
+            watchers_by_key.remove(key);
         }
     }
 }
@@ -179,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_key_concerns_those_whose_span_has_it_and_no_other() {
-        let spans = [
+        let ranges = [
             ("a", ""),
             ("a", "b"),
             ("ab", "ac"),
@@ -189,23 +196,25 @@ mod tests {
             ("b", ""),
         ];
         let mut index = WatcherIndex::new();
-        for (id, (key, end)) in spans.iter().enumerate() {
+        for (id, (key, end)) in ranges.iter().enumerate() {
             index.insert(&build_key_range(key, end).unwrap(), id, ());
         }
+
         for key in ["a", "aa", "ab", "abc", "b", "c", "d", "\0"] {
-            let mut found = Vec::new();
-            index.for_each_watcher_of_key(key.as_bytes(), |id, ()| found.push(*id));
-            found.sort_unstable();
-            let expected: Vec<_> = (0..spans.len())
+            let mut matched = Vec::new();
+            index.for_each_watcher_of_key(key.as_bytes(), |id, ()| matched.push(*id));
+            matched.sort_unstable();
+            let expected: Vec<_> = (0..ranges.len())
                 .filter(|id| {
-                    build_key_range(spans[*id].0, spans[*id].1)
+                    build_key_range(ranges[*id].0, ranges[*id].1)
                         .unwrap()
                         .contains(key.as_bytes())
                 })
                 .collect();
-            assert_eq!(found, expected, "{key}");
+            assert_eq!(matched, expected, "{key}");
         }
-        for (id, (key, end)) in spans.iter().enumerate() {
+
+        for (id, (key, end)) in ranges.iter().enumerate() {
             index.remove(&build_key_range(key, end).unwrap(), &id);
         }
         assert!(index.keys.is_empty() && index.prefixes.is_empty() && index.ranges.is_empty());

@@ -24,7 +24,7 @@ use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::etcdserverpb::watch_server::Watch;
 use netpipe_store::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
-/// The id of no watch (etcd: `clientv3.InvalidWatchID`).
+/// The watch id in responses that belong to no single watch (etcd: `clientv3.InvalidWatchID`).
 const INVALID_WATCH_ID: i64 = -1;
 
 #[tonic::async_trait]
@@ -35,19 +35,20 @@ impl Watch for EtcdServices {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> GrpcResult<WatchResponseStream> {
-        let reader = WatchRequestHandler {
+        let handler = WatchRequestHandler {
             claim: self.extract_credentials(&request),
             shared: self.hub.create_stream(),
             services: self.clone(),
         };
-        let shared = Arc::clone(&reader.shared);
-        let reading = tokio::spawn(reader.serve_requests(request.into_inner()));
-        let output = WatchResponseStream::new(self.clone(), shared, Some(reading.abort_handle()));
-        Ok(Response::new(output))
+        let shared = Arc::clone(&handler.shared);
+        let request_task = tokio::spawn(handler.serve_requests(request.into_inner()));
+        let responses =
+            WatchResponseStream::new(self.clone(), shared, Some(request_task.abort_handle()));
+        Ok(Response::new(responses))
     }
 }
 
-/// The reader of the client's requests.
+/// Handles the requests on one client's watch stream.
 struct WatchRequestHandler {
     services: EtcdServices,
     shared: Arc<SharedWatchStream>,
@@ -55,27 +56,28 @@ struct WatchRequestHandler {
 }
 
 impl WatchRequestHandler {
-    /// Reads until the client says no more; its watchers go on then, as etcd's do.
+    /// Handles requests until the client closes its side. As in etcd, its watchers keep running
+    /// after that.
     async fn serve_requests(self, mut requests: Streaming<WatchRequest>) {
         loop {
             self.shared.wait_for_queue_space().await;
-            let asked = match requests.message().await {
+            let result = match requests.message().await {
                 Ok(Some(request)) => self.handle_request(request).await,
                 Ok(None) => return,
                 Err(status) => Err(too_large_error_to_grpc_go(&status).unwrap_or(status)),
             };
-            if let Err(status) = asked {
+            if let Err(status) = result {
                 return self.shared.end_with_error(status);
             }
         }
     }
 
     async fn handle_request(&self, request: WatchRequest) -> Result<(), Status> {
-        let hub = &self.services.hub;
+        let dispatcher = &self.services.hub;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => return self.create_watch(create).await,
             Some(RequestUnion::CancelRequest(cancel))
-                if self.shared.cancel_watcher(hub, cancel.watch_id) =>
+                if self.shared.cancel_watcher(dispatcher, cancel.watch_id) =>
             {
                 self.shared
                     .lock_state()
@@ -91,7 +93,7 @@ impl WatchRequestHandler {
                 state.progress_asked = true;
                 state.wake();
             }
-            // There was no such watch, which etcd passes over.
+            // As in etcd, cancelling an unknown watch is ignored.
             Some(RequestUnion::CancelRequest(_)) | None => {}
         }
         Ok(())
@@ -103,30 +105,37 @@ impl WatchRequestHandler {
             return Ok(());
         }
         if let Err(error) = self.check_read_permission(&create).await {
-            // Go's text of a status, as etcd sends it here.
+            // etcd sends the status in Go's text format here.
             let code = go_grpc_code_name(&error);
             let text = error.text();
             self.send_create_rejection(format!("rpc error: code = {code} desc = {text}"));
             return Ok(());
         }
+
         let id = create.watch_id;
-        let progress = create.progress_notify;
-        let Some(wanted) = request_to_watch_spec(create) else {
+        let progress_notify = create.progress_notify;
+        let Some(spec) = request_to_watch_spec(create) else {
             self.send_create_rejection("mvcc: watcher range is empty".to_owned());
             return Ok(());
         };
-        let hub = &self.services.hub;
+
+        let dispatcher = &self.services.hub;
         let machine = self.services.node.state_machine();
-        let created = |watch_id, revision| WatchResponse {
+        let created_response = |watch_id, revision| WatchResponse {
             header: self.services.response_header(revision),
             watch_id,
             created: true,
             ..WatchResponse::default()
         };
-        let made = self
-            .shared
-            .create_watcher(hub, machine, id, wanted, progress, created)?;
-        if let Err(reason) = made {
+        let result = self.shared.create_watcher(
+            dispatcher,
+            machine,
+            id,
+            spec,
+            progress_notify,
+            created_response,
+        )?;
+        if let Err(reason) = result {
             self.send_create_rejection(reason.to_owned());
         }
         Ok(())
@@ -137,10 +146,11 @@ impl WatchRequestHandler {
         if !auth.enabled() {
             return Ok(());
         }
-        let who = auth.identify_user(&self.claim).await?;
+
+        let identity = auth.identify_user(&self.claim).await?;
         let key = normalize_empty_key(&create.key);
         auth.state()
-            .check_range(&who, &key, &create.range_end, PermissionType::Read)
+            .check_range(&identity, &key, &create.range_end, PermissionType::Read)
     }
 
     fn revision(&self) -> Revision {
@@ -161,12 +171,12 @@ impl WatchRequestHandler {
     }
 }
 
-/// The range of a watcher; none if no key can be in it.
+/// Converts a create request to a `WatchSpec`. Returns `None` if its key range is empty.
 fn request_to_watch_spec(create: WatchCreateRequest) -> Option<WatchSpec> {
-    let filters = |kind: FilterType| create.filters.contains(&i32::from(kind));
+    let has_filter = |kind: FilterType| create.filters.contains(&i32::from(kind));
     Some(WatchSpec {
-        no_put: filters(FilterType::Noput),
-        no_delete: filters(FilterType::Nodelete),
+        no_put: has_filter(FilterType::Noput),
+        no_delete: has_filter(FilterType::Nodelete),
         prev_kv: create.prev_kv,
         fragment: create.fragment,
         start: create.start_revision,
@@ -175,7 +185,7 @@ fn request_to_watch_spec(create: WatchCreateRequest) -> Option<WatchSpec> {
     })
 }
 
-/// An empty key is the first there can be.
+/// Replaces an empty key with `\0`, the lowest possible key.
 fn normalize_empty_key(key: &[u8]) -> Vec<u8> {
     if key.is_empty() {
         vec![0]
@@ -184,7 +194,7 @@ fn normalize_empty_key(key: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Go's name of an error code.
+/// Returns the name that Go's gRPC library uses for an auth error's code.
 fn go_grpc_code_name(error: &EtcdError) -> &'static str {
     match error.code() {
         tonic::Code::Unauthenticated => "Unauthenticated",

@@ -1,4 +1,5 @@
-//! The end of a stream that is sent to the client: pulled as fast as the client reads.
+//! The response side of a watch stream, which produces responses only as fast as the client reads
+//! them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,9 +15,7 @@ use tonic::Status;
 
 use super::INVALID_WATCH_ID;
 use super::index::WatchedKeyRange;
-use super::stream_state::{
-    SharedWatchStream, WatchQueueItem, WatchSpec, Watcher, estimate_event_bytes,
-};
+use super::stream_state::{SharedWatchStream, WatchQueueItem, WatchSpec, estimate_event_bytes};
 use crate::EtcdError;
 use crate::service::EtcdServices;
 use netpipe_store::proto::etcdserverpb::WatchResponse;
@@ -24,24 +23,26 @@ use netpipe_store::proto::mvccpb;
 use netpipe_store::state::{EventHistoryRequest, KvEvent, KvEventKind, MvccReader};
 use netpipe_store::{KvError, Revision, prefix_range_end};
 
-/// How many revisions an answer has at most (etcd: `watchBatchMaxRevs`).
+/// The maximum number of revisions in one response (etcd: `watchBatchMaxRevs`).
 const MAX_REVISIONS_PER_RESPONSE: usize = 1000;
 
-/// How many bytes of the past are put into one answer, if there is more than one revision.
+/// The size in bytes at which a response with historical events takes no further revisions.
 const MAX_HISTORY_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// How many changes are read at once: each may have a value of the largest size.
+/// The number of events read from the tables at once; small, because each value may have the
+/// maximum size.
 const HISTORY_EVENTS_PER_READ: usize = 64;
 
-/// About how many changes are looked at before others get their turn.
+/// The approximate number of historical events scanned before yielding to other tasks.
 const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
 
 pub struct WatchResponseStream {
     services: EtcdServices,
     shared: Arc<SharedWatchStream>,
-    /// Pieces of an answer that are still to be sent.
+    /// Responses that are ready to send: the remaining fragments of a response, or progress
+    /// notifications.
     pieces: VecDeque<WatchResponse>,
-    /// The reader of the client's requests.
+    /// The task that handles the client's requests; aborted when this stream is dropped.
     reader: Option<AbortHandle>,
     tick: Option<Pin<Box<Sleep>>>,
     ended: bool,
@@ -51,19 +52,19 @@ impl WatchResponseStream {
     pub fn new(
         services: EtcdServices,
         shared: Arc<SharedWatchStream>,
-        reader: Option<AbortHandle>,
+        request_task: Option<AbortHandle>,
     ) -> Self {
         Self {
             services,
             shared,
             pieces: VecDeque::new(),
-            reader,
+            reader: request_task,
             tick: None,
             ended: false,
         }
     }
 
-    /// The events of a key from a revision on, for a part of this member.
+    /// Watches one key from the revision `start`, for internal use by locks and elections.
     pub fn watch_key(
         services: &EtcdServices,
         key: Vec<u8>,
@@ -72,7 +73,7 @@ impl WatchResponseStream {
         Self::watch_range(services, key, Vec::new(), start)
     }
 
-    /// As [`WatchResponseStream::watch_key`], of all keys that start with `prefix`.
+    /// Like [`WatchResponseStream::watch_key`], but watches all keys that start with `prefix`.
     pub fn watch_prefix(
         services: &EtcdServices,
         prefix: Vec<u8>,
@@ -88,9 +89,9 @@ impl WatchResponseStream {
         range_end: Vec<u8>,
         start: Revision,
     ) -> Result<Self, Status> {
-        let span = WatchedKeyRange::new(key.clone(), range_end.clone());
-        let wanted = WatchSpec {
-            span: Arc::new(span.ok_or_else(|| Status::from(EtcdError::EmptyKey))?),
+        let key_range = WatchedKeyRange::new(key.clone(), range_end.clone());
+        let spec = WatchSpec {
+            span: Arc::new(key_range.ok_or_else(|| Status::from(EtcdError::EmptyKey))?),
             range: (key, range_end),
             no_put: false,
             no_delete: false,
@@ -98,21 +99,23 @@ impl WatchResponseStream {
             fragment: false,
             start,
         };
-        let output = Self::new(services.clone(), services.hub.create_stream(), None);
-        let hub = &services.hub;
+
+        let responses = Self::new(services.clone(), services.hub.create_stream(), None);
+        let dispatcher = &services.hub;
         let machine = services.node.state_machine();
-        let created = |_, _| WatchResponse::default();
-        let made = output
+        let created_response = |_, _| WatchResponse::default();
+        responses
             .shared
-            .create_watcher(hub, machine, 0, wanted, false, created)?;
-        made.map_err(Status::unknown)?;
-        Ok(output)
+            .create_watcher(dispatcher, machine, 0, spec, false, created_response)?
+            .map_err(Status::unknown)?;
+        Ok(responses)
     }
 
     fn pop_queued_response(&mut self) -> Option<WatchResponse> {
-        if let Some(piece) = self.pieces.pop_front() {
-            return Some(piece);
+        if let Some(response) = self.pieces.pop_front() {
+            return Some(response);
         }
+
         let mut state = self.shared.lock_state();
         loop {
             match state.pop_queued_item()? {
@@ -120,22 +123,22 @@ impl WatchResponseStream {
                     self.shared.notify_queue_space(&state);
                     return Some(response);
                 }
-                WatchQueueItem::Events(id, batch, picked) => {
+                WatchQueueItem::Events(id, batch, selection) => {
                     let Some(watcher) = state.watchers.get_mut(&id) else {
                         continue;
                     };
                     watcher.progress = watcher.progress.map(|_| false);
-                    let wanted = Arc::clone(&watcher.wanted);
+                    let spec = Arc::clone(&watcher.wanted);
                     drop(state);
                     let events = batch
-                        .selected_events(&picked)
-                        .map(|event| event_to_proto(event, &wanted))
+                        .selected_events(&selection)
+                        .map(|event| event_to_proto(event, &spec))
                         .collect();
                     return Some(self.build_response_queue_fragments(
                         id,
                         batch.revision,
                         events,
-                        &wanted,
+                        &spec,
                     ));
                 }
             }
@@ -147,7 +150,7 @@ impl WatchResponseStream {
         watch_id: i64,
         revision: Revision,
         events: Vec<mvccpb::Event>,
-        wanted: &WatchSpec,
+        spec: &WatchSpec,
     ) -> WatchResponse {
         let response = WatchResponse {
             header: self.services.response_header(revision),
@@ -155,18 +158,19 @@ impl WatchResponseStream {
             events,
             ..WatchResponse::default()
         };
-        let most = self.services.max_message_bytes();
-        if !wanted.fragment || response.encoded_len() < most {
+
+        let max_bytes = self.services.max_message_bytes();
+        if !spec.fragment || response.encoded_len() < max_bytes {
             return response;
         }
-        self.pieces = split_into_fragments(response, most);
+        self.pieces = split_into_fragments(response, max_bytes);
         self.pieces.pop_front().unwrap_or_default()
     }
 
-    /// Reads some of the past for the watcher whose turn it is. Returns what it found, if it is
-    /// to be sent; `None` if all watchers are synced.
+    /// Reads a batch of history for the next unsynced watcher. Returns `None` if all watchers are
+    /// synced, and `Some(None)` if the batch produced no response.
     fn catch_up_next_watcher(&mut self) -> Option<Option<WatchResponse>> {
-        let (id, wanted, from) = {
+        let (id, spec, start_revision) = {
             let mut state = self.shared.lock_state();
             let id = state.unsynced.pop_front()?;
             let Some(watcher) = state.watchers.get(&id) else {
@@ -174,28 +178,30 @@ impl WatchResponseStream {
             };
             (id, Arc::clone(&watcher.wanted), watcher.next)
         };
-        let read = self.services.node.state_machine().with_reader(|reader| {
-            let past = read_past_events_batch(reader, &wanted, from)?;
+
+        let result = self.services.node.state_machine().with_reader(|reader| {
+            let history = read_past_events_batch(reader, &spec, start_revision)?;
             let mut state = self.shared.lock_state();
             if let Some(watcher) = state.watchers.get_mut(&id) {
-                watcher.next = past.next;
-                watcher.synced = past.next > past.revision;
-                if !past.events.is_empty() {
+                watcher.next = history.next;
+                watcher.synced = history.next > history.revision;
+                if !history.events.is_empty() {
                     watcher.progress = watcher.progress.map(|_| false);
                 }
                 if !watcher.synced {
                     state.unsynced.push_back(id);
                 }
             }
-            Ok(past)
+            Ok(history)
         });
-        match read {
-            Ok(past) if past.events.is_empty() => Some(None),
-            Ok(past) => Some(Some(self.build_response_queue_fragments(
+
+        match result {
+            Ok(history) if history.events.is_empty() => Some(None),
+            Ok(history) => Some(Some(self.build_response_queue_fragments(
                 id,
-                past.revision,
-                past.events,
-                &wanted,
+                history.revision,
+                history.events,
+                &spec,
             ))),
             Err(KvError::Compacted) => Some(self.cancel_compacted_watcher(id)),
             Err(error) => {
@@ -205,23 +211,26 @@ impl WatchResponseStream {
         }
     }
 
-    /// A watcher's start is gone: it is told, and is no more (etcd: `watcherGroup.chooseAll`).
+    /// Cancels a watcher whose next revision has been compacted, and returns the response that
+    /// tells the client (etcd: `watcherGroup.chooseAll`).
     fn cancel_compacted_watcher(&mut self, id: i64) -> Option<WatchResponse> {
-        let compacted = |reader: &MvccReader<'_>| Ok(reader.compacted_revision());
+        let read_compacted_revision = |reader: &MvccReader<'_>| Ok(reader.compacted_revision());
         let compact_revision = self
             .services
             .node
             .state_machine()
-            .with_reader(compacted)
+            .with_reader(read_compacted_revision)
             .unwrap_or(0);
+
         let mut state = self.shared.lock_state();
         let watcher = state.watchers.get_mut(&id)?;
         (watcher.compacted, watcher.progress) = (true, None);
-        let span = Arc::clone(&watcher.wanted.span);
+        let key_range = Arc::clone(&watcher.wanted.span);
         drop(state);
         self.services
             .hub
-            .remove_watcher(self.shared.stream_id(), id, &span);
+            .remove_watcher(self.shared.stream_id(), id, &key_range);
+
         Some(WatchResponse {
             header: self.services.response_header(0),
             watch_id: id,
@@ -231,26 +240,30 @@ impl WatchResponseStream {
         })
     }
 
-    /// Tells the client how far all its watchers are, if it asked; `None` if it did not, or if
-    /// one of them is to begin in the future.
+    /// Returns the response to a pending progress request. Returns `None` if there is no request,
+    /// events are still outstanding, no watcher is active, or a watcher starts at a future
+    /// revision.
     fn take_requested_progress(&mut self) -> Option<WatchResponse> {
         if !self.shared.lock_state().progress_asked {
             return None;
         }
-        let told = self.services.node.state_machine().with_reader(|reader| {
+
+        let result = self.services.node.state_machine().with_reader(|reader| {
             let mut state = self.shared.lock_state();
             if !state.is_idle() {
                 return Ok(None);
             }
             state.progress_asked = false;
-            let mut live = state.watchers.values().filter(|watcher| !watcher.compacted);
             let revision = reader.revision();
-            let future = |watcher: &Watcher| watcher.wanted.start > revision;
-            let any = live.next().is_some();
-            let future = state.watchers.values().any(future);
-            Ok((any && !future).then_some(revision))
+            let has_active_watcher = state.watchers.values().any(|watcher| !watcher.compacted);
+            let starts_in_future = state
+                .watchers
+                .values()
+                .any(|watcher| watcher.wanted.start > revision);
+            Ok((has_active_watcher && !starts_in_future).then_some(revision))
         });
-        told.ok()
+        result
+            .ok()
             .flatten()
             .map(|revision| self.progress_response(INVALID_WATCH_ID, revision))
     }
@@ -263,43 +276,47 @@ impl WatchResponseStream {
         }
     }
 
-    /// Tells the watchers that want to know it now and then how far they are, if it is time to.
+    /// Queues progress notifications for the watchers that want them and had no events in the last
+    /// interval. Returns whether the timer has fired.
     fn queue_periodic_progress(&mut self, cx: &mut Context<'_>) -> bool {
-        let every = self.services.node.config().watch_progress;
-        let tick = self.tick.get_or_insert_with(|| Box::pin(sleep(every)));
-        if tick.as_mut().poll(cx).is_pending() {
+        let interval = self.services.node.config().watch_progress;
+        let timer = self.tick.get_or_insert_with(|| Box::pin(sleep(interval)));
+        if timer.as_mut().poll(cx).is_pending() {
             return false;
         }
+
         self.tick = Some(Box::pin(sleep(interval_with_jitter(
-            every,
+            interval,
             self.shared.stream_id(),
         ))));
-        let told = self.services.node.state_machine().with_reader(|reader| {
+
+        let result = self.services.node.state_machine().with_reader(|reader| {
             let revision = reader.revision();
             let mut state = self.shared.lock_state();
             let idle = state.is_idle();
-            let mut due = Vec::new();
+            let mut due_ids = Vec::new();
             for (id, watcher) in &mut state.watchers {
                 if idle && watcher.progress == Some(true) && watcher.wanted.start <= revision {
-                    due.push(*id);
+                    due_ids.push(*id);
                 }
                 watcher.progress = watcher.progress.map(|_| true);
             }
-            Ok((revision, due))
+            Ok((revision, due_ids))
         });
-        if let Ok((revision, due)) = told {
-            let told = due
+
+        if let Ok((revision, due_ids)) = result {
+            self.pieces = due_ids
                 .into_iter()
-                .map(|id| self.progress_response(id, revision));
-            self.pieces = told.collect();
+                .map(|id| self.progress_response(id, revision))
+                .collect();
         }
         true
     }
 }
 
-/// Up to a tenth longer, so that not all streams have the same moment.
-fn interval_with_jitter(every: Duration, stream: u64) -> Duration {
-    every + every / 1000 * u32::try_from(stream % 100).unwrap_or(0)
+/// Lengthens `interval` by up to a tenth, so that the streams' timers do not all fire at once.
+fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
+    interval + interval / 1000 * u32::try_from(stream_id % 100).unwrap_or(0)
 }
 
 #[derive(Default)]
@@ -309,54 +326,61 @@ struct HistoryBatch {
     revision: Revision,
 }
 
-/// Reads the past from a revision on, as much as goes into one answer.
+/// Reads the events from `start_revision` on, up to the limits of one response.
 fn read_past_events_batch(
     reader: &MvccReader<'_>,
-    wanted: &WatchSpec,
-    from: Revision,
+    spec: &WatchSpec,
+    start_revision: Revision,
 ) -> Result<HistoryBatch, KvError> {
-    let mut past = HistoryBatch {
-        next: from,
+    let mut history = HistoryBatch {
+        next: start_revision,
         ..HistoryBatch::default()
     };
     let mut revisions = 0;
     let mut bytes = 0;
-    let mut looked = 0;
-    let mut last = 0;
+    let mut scanned = 0;
+    let mut last_revision = 0;
+
     loop {
-        let found = reader.read_events(&EventHistoryRequest {
-            key: wanted.range.0.clone(),
-            range_end: wanted.range.1.clone(),
-            from: past.next,
-            prev_kv: wanted.prev_kv,
+        let batch = reader.read_events(&EventHistoryRequest {
+            key: spec.range.0.clone(),
+            range_end: spec.range.1.clone(),
+            from: history.next,
+            prev_kv: spec.prev_kv,
             limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revisions),
         })?;
-        for event in found
+        for event in batch
             .events
             .iter()
-            .filter(|event| wanted.matches_event_filter(event))
+            .filter(|event| spec.matches_event_filter(event))
         {
             let revision = event.kv.mod_revision;
-            revisions += usize::from(revision != last);
-            last = revision;
+            revisions += usize::from(revision != last_revision);
+            last_revision = revision;
             bytes += estimate_event_bytes(event);
-            past.events.push(event_to_proto(event, wanted));
+            history.events.push(event_to_proto(event, spec));
         }
-        (past.next, past.revision) = (found.next, found.revision);
-        looked += HISTORY_EVENTS_PER_READ;
-        let enough = revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
-        if past.next > past.revision || enough || looked >= MAX_EVENTS_SCANNED_PER_POLL {
-            return Ok(past);
+
+        (history.next, history.revision) = (batch.next, batch.revision);
+        scanned += HISTORY_EVENTS_PER_READ;
+        let is_full =
+            revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
+        if history.next > history.revision || is_full || scanned >= MAX_EVENTS_SCANNED_PER_POLL {
+            return Ok(history);
         }
     }
 }
 
-fn event_to_proto(event: &KvEvent, wanted: &WatchSpec) -> mvccpb::Event {
+fn event_to_proto(event: &KvEvent, spec: &WatchSpec) -> mvccpb::Event {
     let kind = match event.kind {
         KvEventKind::Put => mvccpb::event::EventType::Put,
         KvEventKind::Delete => mvccpb::event::EventType::Delete,
     };
-    let prev_kv = event.prev_kv.as_ref().filter(|_| wanted.prev_kv);
+    let prev_kv = if spec.prev_kv {
+        event.prev_kv.as_ref()
+    } else {
+        None
+    };
     mvccpb::Event {
         r#type: kind.into(),
         kv: Some(event.kv.clone().into()),
@@ -364,35 +388,40 @@ fn event_to_proto(event: &KvEvent, wanted: &WatchSpec) -> mvccpb::Event {
     }
 }
 
-/// Cuts an answer into pieces that a client takes, each of one event at least (etcd:
+/// Splits a response into fragments smaller than `max_bytes`, each with at least one event (etcd:
 /// `sendFragments`).
-pub fn split_into_fragments(mut response: WatchResponse, most: usize) -> VecDeque<WatchResponse> {
+pub fn split_into_fragments(
+    mut response: WatchResponse,
+    max_bytes: usize,
+) -> VecDeque<WatchResponse> {
     let events = std::mem::take(&mut response.events);
-    let empty = response.encoded_len();
-    let mut pieces: VecDeque<WatchResponse> = VecDeque::new();
+    let empty_len = response.encoded_len();
+    let mut fragments: VecDeque<WatchResponse> = VecDeque::new();
     let mut bytes = usize::MAX;
+
     for event in events {
-        // A tag and a length of up to 5 bytes come before it.
+        // Add the field's tag and its length prefix of up to 5 bytes.
         let length = event.encoded_len() + 6;
-        match pieces.back_mut() {
-            Some(piece) if bytes + length < most => piece.events.push(event),
+        match fragments.back_mut() {
+            Some(current) if bytes + length < max_bytes => current.events.push(event),
             _ => {
                 let events = vec![event];
                 let fragment = true;
-                pieces.push_back(WatchResponse {
+                fragments.push_back(WatchResponse {
                     events,
                     fragment,
                     ..response.clone()
                 });
-                bytes = empty;
+                bytes = empty_len;
             }
         }
         bytes += length;
     }
-    if let Some(last) = pieces.back_mut() {
-        last.fragment = false;
+
+    if let Some(last_fragment) = fragments.back_mut() {
+        last_fragment.fragment = false;
     }
-    pieces
+    fragments
 }
 
 impl Stream for WatchResponseStream {
@@ -403,6 +432,7 @@ impl Stream for WatchResponseStream {
         if this.ended {
             return Poll::Ready(None);
         }
+
         loop {
             if let Some(response) = this.pop_queued_response() {
                 return Poll::Ready(Some(Ok(response)));
@@ -410,7 +440,7 @@ impl Stream for WatchResponseStream {
             match this.catch_up_next_watcher() {
                 Some(Some(response)) => return Poll::Ready(Some(Ok(response))),
                 Some(None) => {
-                    // Others first: the past may be long.
+                    // Yield to other tasks between batches, because the history may be long.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
@@ -419,18 +449,19 @@ impl Stream for WatchResponseStream {
             if let Some(response) = this.take_requested_progress() {
                 return Poll::Ready(Some(Ok(response)));
             }
+
             let mut state = this.shared.lock_state();
             if let Some(status) = state.failed.take() {
                 this.ended = true;
                 return Poll::Ready(Some(Err(status)));
             }
             let idle = state.is_idle();
-            let watched = state.has_progress_notify_watcher();
+            let wants_progress = state.has_progress_notify_watcher();
             if idle {
                 state.register_waker(cx.waker());
             }
             drop(state);
-            if idle && !(watched && this.queue_periodic_progress(cx)) {
+            if idle && !(wants_progress && this.queue_periodic_progress(cx)) {
                 return Poll::Pending;
             }
         }

@@ -1,4 +1,4 @@
-//! One client's stream of watches: what it watches, and what is to be sent to it.
+//! The state of one client's watch stream: its watchers, and the queue of responses to send.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,57 +16,63 @@ use netpipe_store::proto::etcdserverpb::WatchResponse;
 use netpipe_store::state::{KvEvent, KvEventKind};
 use netpipe_store::{KeyValue, Revision};
 
-/// How many bytes of events wait for a stream at most; a watcher whose events do not fit reads
-/// them from the tables, when there is room again.
+/// The maximum bytes of events queued for a stream. A watcher whose events do not fit becomes
+/// unsynced, and reads them from the tables later.
 const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 
-/// How many answers to what the client asked wait for it to read them, before more of what it
-/// asks is read (etcd: `ctrlStreamBufLen`).
+/// The number of queued control responses (created, cancelled) at which the stream stops reading
+/// requests (etcd: `ctrlStreamBufLen`).
 const MAX_QUEUED_CONTROL_RESPONSES: usize = 64;
 
-/// How many bytes of keys a stream may watch.
+/// The maximum total bytes of the keys that one stream watches, including each watcher's overhead.
 const MAX_KEY_BYTES_PER_STREAM: usize = 16 * 1024 * 1024;
 
-/// The memory of a watcher besides its key.
+/// The approximate memory of a watcher in bytes, besides its key.
 const WATCHER_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
     pub span: Arc<WatchedKeyRange>,
-    /// The (first) key and the range end, as they were asked for.
+    /// The request's `key` and `range_end`, for reading history.
     pub range: (Vec<u8>, Vec<u8>),
     pub no_put: bool,
     pub no_delete: bool,
     pub prev_kv: bool,
-    /// A long answer in pieces.
+    /// Whether a large response may be split into fragments.
     pub fragment: bool,
-    /// From where on; 0: from now.
+    /// The first revision to report; 0 means the next change.
     pub start: Revision,
 }
 
 #[derive(Debug)]
 pub struct Watcher {
     pub wanted: Arc<WatchSpec>,
-    /// The first revision that is not in the queue, and was not sent.
+    /// The first revision that has been neither queued nor sent.
     pub next: Revision,
-    /// Whether what happens is put into the queue as it happens.
+    /// Whether new events are queued directly; otherwise the watcher is still reading history.
     pub synced: bool,
-    /// Told that its start is compacted: all that is left of it is its id.
+    /// Whether the watcher was cancelled because of compaction. It stays in the map only to reserve
+    /// its id.
     pub compacted: bool,
-    /// Whether to tell now and then how far it is, and whether it is time to.
+    /// Whether a progress notification is due at the next tick; `None` if the client did not ask
+    /// for notifications.
     pub progress: Option<bool>,
 }
 
 impl Watcher {
-    /// A watcher that begins when the store is at revision `now`.
-    fn new(wanted: WatchSpec, now: Revision, progress: bool) -> Self {
-        let from_now = wanted.start == 0;
+    /// Creates a watcher while the store is at `current_revision`.
+    fn new(spec: WatchSpec, current_revision: Revision, progress_notify: bool) -> Self {
+        let from_now = spec.start == 0;
         Self {
-            next: if from_now { now + 1 } else { wanted.start },
-            synced: from_now || wanted.start > now,
-            wanted: Arc::new(wanted),
+            next: if from_now {
+                current_revision + 1
+            } else {
+                spec.start
+            },
+            synced: from_now || spec.start > current_revision,
+            wanted: Arc::new(spec),
             compacted: false,
-            progress: progress.then_some(true),
+            progress: progress_notify.then_some(true),
         }
     }
 }
@@ -74,7 +80,7 @@ impl Watcher {
 #[derive(Debug)]
 pub enum WatchQueueItem {
     Answer(WatchResponse),
-    /// The events for a watcher.
+    /// The events of one revision for the watcher with this id.
     Events(i64, RevisionEvents, SelectedEventIndexes),
 }
 
@@ -86,11 +92,11 @@ pub struct WatchStreamState {
     pub queue: VecDeque<WatchQueueItem>,
     queue_bytes: usize,
     answers: usize,
-    /// The watchers that are not synced, in the order in which they get their turn.
+    /// The ids of the unsynced watchers, in the order in which they read history.
     pub unsynced: VecDeque<i64>,
-    /// The client asked how far it is, and is not told yet.
+    /// Whether the client has sent a progress request that is not answered yet.
     pub progress_asked: bool,
-    /// Why it ends, once all that is queued is sent.
+    /// The error that ends the stream once the queue has been sent.
     pub failed: Option<Status>,
     waker: Option<Waker>,
     closed: bool,
@@ -107,8 +113,8 @@ impl WatchStreamState {
         let item = self.queue.pop_front()?;
         match &item {
             WatchQueueItem::Answer(_) => self.answers -= 1,
-            WatchQueueItem::Events(_, batch, picked) => {
-                self.queue_bytes -= batch.selected_size_bytes(picked);
+            WatchQueueItem::Events(_, batch, selection) => {
+                self.queue_bytes -= batch.selected_size_bytes(selection);
             }
         }
         Some(item)
@@ -118,10 +124,11 @@ impl WatchStreamState {
         self.queue.is_empty() && self.unsynced.is_empty()
     }
 
-    /// Whether a watcher gets progress notifications.
+    /// Returns whether any watcher wants periodic progress notifications.
     pub fn has_progress_notify_watcher(&self) -> bool {
-        let mut watchers = self.watchers.values();
-        watchers.any(|watcher| watcher.progress.is_some())
+        self.watchers
+            .values()
+            .any(|watcher| watcher.progress.is_some())
     }
 
     pub fn wake(&mut self) {
@@ -134,11 +141,13 @@ impl WatchStreamState {
         self.waker = Some(waker.clone());
     }
 
-    /// The id for a new watcher: the one that was asked for, if it is free, or any for 0.
-    fn allocate_watch_id(&mut self, asked: i64) -> Option<i64> {
-        if asked != 0 {
-            return (!self.watchers.contains_key(&asked)).then_some(asked);
+    /// Returns `requested_id` if it is free, or the next free id if it is 0. Returns `None` for a
+    /// duplicate.
+    fn allocate_watch_id(&mut self, requested_id: i64) -> Option<i64> {
+        if requested_id != 0 {
+            return (!self.watchers.contains_key(&requested_id)).then_some(requested_id);
         }
+
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -150,10 +159,11 @@ impl WatchStreamState {
         let watcher = self.watchers.remove(&id)?;
         self.key_bytes -= watcher.wanted.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
         self.unsynced.retain(|other| *other != id);
+
         let queue_bytes = &mut self.queue_bytes;
         self.queue.retain(|item| match item {
-            WatchQueueItem::Events(of, batch, picked) if *of == id => {
-                *queue_bytes -= batch.selected_size_bytes(picked);
+            WatchQueueItem::Events(watcher_id, batch, selection) if *watcher_id == id => {
+                *queue_bytes -= batch.selected_size_bytes(selection);
                 false
             }
             _ => true,
@@ -162,24 +172,24 @@ impl WatchStreamState {
     }
 }
 
-/// A stream, as the hub and its two ends share it.
+/// A watch stream's state, shared by the dispatcher, the request handler and the response stream.
 pub struct SharedWatchStream {
     number: u64,
     state: Mutex<WatchStreamState>,
-    /// Told when answers were sent.
+    /// Notified when control responses have been sent, so that the queue has space again.
     room: Notify,
 }
 
 impl SharedWatchStream {
-    pub fn new(number: u64) -> Arc<Self> {
+    pub fn new(stream_id: u64) -> Arc<Self> {
         Arc::new(Self {
-            number,
+            number: stream_id,
             state: Mutex::default(),
             room: Notify::new(),
         })
     }
 
-    /// The number that the hub knows it by.
+    /// Returns the stream's id in the dispatcher.
     pub fn stream_id(&self) -> u64 {
         self.number
     }
@@ -190,37 +200,39 @@ impl SharedWatchStream {
 
     pub async fn wait_for_queue_space(&self) {
         loop {
-            let room = self.room.notified();
+            let notified = self.room.notified();
             if self.lock_state().answers < MAX_QUEUED_CONTROL_RESPONSES {
                 return;
             }
-            room.await;
+            notified.await;
         }
     }
 
-    /// Lets what the client asks be read again, if there is room now.
+    /// Wakes the request handler if the queue has space for control responses again.
     pub fn notify_queue_space(&self, state: &WatchStreamState) {
         if state.answers < MAX_QUEUED_CONTROL_RESPONSES {
             self.room.notify_one();
         }
     }
 
-    /// Adds a watcher, and queues the answer that it is `created`; returns its id, or why there is
-    /// none (etcd: `watchStream.Watch`). An id of 0 is chosen here.
+    /// Adds a watcher, and queues the response built by `created_response`. Returns the watcher's
+    /// id, or the reason for rejecting it (etcd: `watchStream.Watch`). If `id` is 0, a free id is
+    /// chosen.
     ///
     /// # Errors
-    /// The outer one ends the stream.
+    ///
+    /// The stream has too many watchers, or the store has failed. The caller must end the stream.
     pub fn create_watcher(
         self: &Arc<Self>,
-        hub: &WatchDispatcher,
+        dispatcher: &WatchDispatcher,
         machine: &StateMachine,
         id: i64,
-        wanted: WatchSpec,
-        progress: bool,
-        created: impl FnOnce(i64, Revision) -> WatchResponse,
+        spec: WatchSpec,
+        progress_notify: bool,
+        created_response: impl FnOnce(i64, Revision) -> WatchResponse,
     ) -> Result<Result<i64, &'static str>, Status> {
         let mut state = self.lock_state();
-        let bytes = wanted.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        let bytes = spec.span.size_bytes() + WATCHER_OVERHEAD_BYTES;
         if state.key_bytes + bytes > MAX_KEY_BYTES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -228,42 +240,44 @@ impl SharedWatchStream {
             return Ok(Err("mvcc: duplicate watch ID provided on the WatchStream"));
         };
         drop(state);
-        let span = Arc::clone(&wanted.span);
-        let added = machine.with_reader(|reader| {
+
+        let key_range = Arc::clone(&spec.span);
+        let result = machine.with_reader(|reader| {
             let revision = reader.revision();
-            hub.add_watcher(self, id, &span);
+            dispatcher.add_watcher(self, id, &key_range);
             let mut state = self.lock_state();
-            let watcher = Watcher::new(wanted, revision, progress);
+            let watcher = Watcher::new(spec, revision, progress_notify);
             if !watcher.synced {
                 state.unsynced.push_back(id);
             }
             state.key_bytes += bytes;
             state.watchers.insert(id, watcher);
-            state.queue_control_response(created(id, revision));
+            state.queue_control_response(created_response(id, revision));
             Ok(())
         });
-        added.map_err(|error| Status::from(EtcdError::from(error)))?;
+        result.map_err(|error| Status::from(EtcdError::from(error)))?;
         Ok(Ok(id))
     }
 
-    pub fn cancel_watcher(&self, hub: &WatchDispatcher, id: i64) -> bool {
+    pub fn cancel_watcher(&self, dispatcher: &WatchDispatcher, id: i64) -> bool {
         let removed = self.lock_state().remove_watcher(id);
         let Some(watcher) = removed else { return false };
         if !watcher.compacted {
-            hub.remove_watcher(self.number, id, &watcher.wanted.span);
+            dispatcher.remove_watcher(self.number, id, &watcher.wanted.span);
         }
         true
     }
 
-    /// Queues what happened for a watcher, if it wants it; what does not fit it will read later.
+    /// Queues the events that pass a watcher's filters. If the queue is full, marks the watcher as
+    /// unsynced, so that it reads them from history later.
     pub fn queue_events_or_mark_unsynced(
         &self,
         id: i64,
         batch: &RevisionEvents,
-        picked: &SelectedEventIndexes,
+        selection: &SelectedEventIndexes,
     ) {
         let mut state = self.lock_state();
-        let full = state.queue_bytes >= MAX_QUEUE_BYTES;
+        let queue_full = state.queue_bytes >= MAX_QUEUE_BYTES;
         let WatchStreamState {
             watchers, unsynced, ..
         } = &mut *state;
@@ -273,25 +287,27 @@ impl SharedWatchStream {
         if !watcher.synced || batch.revision < watcher.next {
             return;
         }
-        let Some(picked) = batch.filter_selection(picked, &watcher.wanted) else {
+
+        let Some(selection) = batch.filter_selection(selection, &watcher.wanted) else {
             watcher.next = batch.revision + 1;
             return;
         };
-        if full {
+        if queue_full {
             watcher.synced = false;
             watcher.next = batch.revision;
             unsynced.push_back(id);
             return;
         }
+
         watcher.next = batch.revision + 1;
-        state.queue_bytes += batch.selected_size_bytes(&picked);
+        state.queue_bytes += batch.selected_size_bytes(&selection);
         state
             .queue
-            .push_back(WatchQueueItem::Events(id, batch.clone(), picked));
+            .push_back(WatchQueueItem::Events(id, batch.clone(), selection));
         state.wake();
     }
 
-    /// Has all watchers read from the tables what they did not get yet.
+    /// Marks all watchers as unsynced, so that they read any missed events from the tables.
     pub fn mark_all_unsynced(&self) {
         let mut state = self.lock_state();
         let WatchStreamState {
@@ -312,66 +328,76 @@ impl SharedWatchStream {
         state.wake();
     }
 
-    pub fn close(&self, hub: &WatchDispatcher) {
+    pub fn close(&self, dispatcher: &WatchDispatcher) {
         let mut state = self.lock_state();
         state.closed = true;
         let watchers = std::mem::take(&mut state.watchers);
         state.queue.clear();
         drop(state);
-        // Those that were told of a compaction have left already.
-        let spans: Vec<_> = watchers
+
+        // Watchers cancelled by compaction have already been removed from the dispatcher.
+        let key_ranges: Vec<_> = watchers
             .into_iter()
             .filter(|(_, watcher)| !watcher.compacted)
             .map(|(id, watcher)| (id, Arc::clone(&watcher.wanted.span)))
             .collect();
-        hub.remove_stream(self.number, spans.into_iter());
+        dispatcher.remove_stream(self.number, key_ranges.into_iter());
     }
 }
 
 impl RevisionEvents {
     pub fn selected_events<'a>(
         &'a self,
-        picked: &'a SelectedEventIndexes,
+        selection: &'a SelectedEventIndexes,
     ) -> impl Iterator<Item = &'a KvEvent> {
-        let (all, some) = match picked {
+        let (all_events, selected) = match selection {
             SelectedEventIndexes::All => (&*self.events, &[][..]),
-            SelectedEventIndexes::Some(places) => (&[][..], places.as_slice()),
+            SelectedEventIndexes::Some(selected_indexes) => (&[][..], selected_indexes.as_slice()),
         };
-        let some = some.iter().filter_map(|place| self.events.get(*place));
-        all.iter().chain(some)
+        let selected = selected.iter().filter_map(|index| self.events.get(*index));
+        all_events.iter().chain(selected)
     }
 
-    /// About how many bytes its picked events have.
-    fn selected_size_bytes(&self, picked: &SelectedEventIndexes) -> usize {
-        self.selected_events(picked).map(estimate_event_bytes).sum()
+    /// Returns the approximate size of the selected events, in bytes.
+    fn selected_size_bytes(&self, selection: &SelectedEventIndexes) -> usize {
+        self.selected_events(selection)
+            .map(estimate_event_bytes)
+            .sum()
     }
 
-    /// The picked events that pass a watcher's filters; `None` if none does.
+    /// Narrows `selection` to the events that pass a watcher's filters. Returns `None` if no event
+    /// passes.
     fn filter_selection(
         &self,
-        picked: &SelectedEventIndexes,
-        wanted: &WatchSpec,
+        selection: &SelectedEventIndexes,
+        spec: &WatchSpec,
     ) -> Option<SelectedEventIndexes> {
-        if !wanted.no_put && !wanted.no_delete {
-            return Some(picked.clone());
+        if !spec.no_put && !spec.no_delete {
+            return Some(selection.clone());
         }
-        let passes = |place: &usize| {
+        let passes_filter = |index: &usize| {
             self.events
-                .get(*place)
-                .is_some_and(|e| wanted.matches_event_filter(e))
+                .get(*index)
+                .is_some_and(|event| spec.matches_event_filter(event))
         };
-        let left: Vec<_> = match picked {
-            SelectedEventIndexes::All => (0..self.events.len()).filter(passes).collect(),
-            SelectedEventIndexes::Some(places) => places.iter().copied().filter(passes).collect(),
+
+        let indexes: Vec<_> = match selection {
+            SelectedEventIndexes::All => (0..self.events.len()).filter(passes_filter).collect(),
+            SelectedEventIndexes::Some(selected_indexes) => selected_indexes
+                .iter()
+                .copied()
+                .filter(passes_filter)
+                .collect(),
         };
-        (!left.is_empty()).then_some(SelectedEventIndexes::Some(left))
+        (!indexes.is_empty()).then_some(SelectedEventIndexes::Some(indexes))
     }
 }
 
 pub fn estimate_event_bytes(event: &KvEvent) -> usize {
     const KV_METADATA_BYTES: usize = 32;
-    let kv = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
-    kv(&event.kv) + event.prev_kv.as_ref().map_or(0, kv)
+    let kv_bytes =
+        |kv_bytes: &KeyValue| KV_METADATA_BYTES + kv_bytes.key.len() + kv_bytes.value.len();
+    kv_bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, kv_bytes)
 }
 
 impl WatchSpec {

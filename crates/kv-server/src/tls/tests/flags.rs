@@ -1,4 +1,4 @@
-//! TLS as the command line asks for it.
+//! Tests of the TLS flags.
 
 use std::net::SocketAddr;
 
@@ -12,25 +12,25 @@ fn plain_text_is_for_the_loopback() {
     };
     assert!(check("127.0.0.1:2379", false) && check("127.9.9.9:1", false));
     assert!(check("[::1]:2379", false) && check("[::ffff:127.0.0.1]:2379", false));
-    for open in [
+    for address in [
         "0.0.0.0:2379",
         "[::]:2379",
         "10.0.0.1:2379",
         "[fd00::1]:2379",
     ] {
-        assert!(!check(open, false), "{open}");
-        assert!(check(open, true), "{open}");
+        assert!(!check(address, false), "{address}");
+        assert!(check(address, true), "{address}");
     }
 }
 
-/// The configuration that a side's flags request, in a directory of certificates.
+/// Loads the TLS configuration from `flags`, with any self-signed certificate in `directory`.
 fn load_tls_from_flags(
-    side: TlsListenerKind,
+    kind: TlsListenerKind,
     directory: &Path,
     flags: &MemberTlsConfig,
 ) -> Result<Option<Arc<ReloadingTls>>> {
     load_or_create_from_flags(
-        side,
+        kind,
         flags,
         &TlsVersionsAndCiphers::default(),
         directory,
@@ -38,7 +38,7 @@ fn load_tls_from_flags(
     )
 }
 
-/// The flags of a side that has all it needs.
+/// Returns a complete, valid set of TLS flags.
 fn build_complete_flags(pki: &Path) -> MemberTlsConfig {
     let file = |name: &str| Some(pki.join(name));
     MemberTlsConfig {
@@ -54,53 +54,62 @@ fn build_complete_flags(pki: &Path) -> MemberTlsConfig {
 fn flags_are_given_together() {
     let pki = create_temp_pki();
     let pki = pki.path();
-    let whole = build_complete_flags(pki);
+    let complete = build_complete_flags(pki);
+
     assert!(
         load_tls_from_flags(TlsListenerKind::Client, pki, &MemberTlsConfig::default())
             .unwrap()
             .is_none()
     );
     assert!(
-        load_tls_from_flags(TlsListenerKind::Client, pki, &whole)
+        load_tls_from_flags(TlsListenerKind::Client, pki, &complete)
             .unwrap()
             .is_some()
     );
+
     type FlagsMutation = fn(&mut MemberTlsConfig);
     let changes: [(FlagsMutation, &str); 7] = [
         (
-            |it| it.cert = None,
+            |flags| flags.cert = None,
             "--peer-key-file needs --peer-cert-file",
         ),
-        (|it| it.key = None, "--peer-cert-file needs --peer-key-file"),
         (
-            |it| it.ca = None,
+            |flags| flags.key = None,
+            "--peer-cert-file needs --peer-key-file",
+        ),
+        (
+            |flags| flags.ca = None,
             "--peer-client-cert-auth needs --peer-trusted-ca-file",
         ),
         (
-            |it| (it.cert, it.key) = (None, None),
+            |flags| (flags.cert, flags.key) = (None, None),
             "--peer-client-cert-auth needs --peer-cert-file",
         ),
         (
-            |it| (it.cert, it.key, it.client_auth) = (None, None, false),
+            |flags| (flags.cert, flags.key, flags.client_auth) = (None, None, false),
             "--peer-trusted-ca-file needs --peer-cert-file",
         ),
         (
-            |it| {
-                (it.ca, it.client_auth) = (None, false);
-                it.allowed_names = vec!["x".into()];
+            |flags| {
+                (flags.ca, flags.client_auth) = (None, false);
+                flags.allowed_names = vec!["x".into()];
             },
             "--peer-cert-allowed-… needs --peer-trusted-ca-file",
         ),
         (
-            |it| it.client_cert = Some("x".into()),
+            |flags| flags.client_cert = Some("x".into()),
             "--peer-client-cert-file needs --peer-client-key-file",
         ),
     ];
-    for (change, text) in changes {
-        let mut flags = whole.clone();
+
+    for (change, message) in changes {
+        let mut flags = complete.clone();
         change(&mut flags);
         let error = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags).unwrap_err();
-        assert_eq!((error.to_string().as_str(), error.exit_code()), (text, 2));
+        assert_eq!(
+            (error.to_string().as_str(), error.exit_code()),
+            (message, 2)
+        );
     }
 }
 
@@ -113,6 +122,7 @@ fn a_member_may_dial_with_another_certificate() {
         client_key: Some(pki.join("client.key")),
         ..build_complete_flags(pki)
     };
+
     block_on_with_timeout(async {
         let tls = load_tls_from_flags(TlsListenerKind::Peer, pki, &flags)
             .unwrap()
@@ -126,18 +136,20 @@ fn a_member_may_dial_with_another_certificate() {
 #[test]
 fn members_without_certificates_make_their_own() {
     let directory = tempfile::tempdir().unwrap();
-    let own = |name: &str| {
+    let self_signed_tls = |name: &str| {
         let flags = MemberTlsConfig {
             auto: Some(365),
             ..MemberTlsConfig::default()
         };
-        let made = load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags);
-        made.unwrap().unwrap()
+        let result =
+            load_tls_from_flags(TlsListenerKind::Peer, &directory.path().join(name), &flags);
+        result.unwrap().unwrap()
     };
+
     block_on_with_timeout(async {
-        let mut server = TestTlsServer::start(&own("one")).await;
+        let mut server = TestTlsServer::start(&self_signed_tls("one")).await;
         let info = server
-            .try_connect_client(own("two").files.clone())
+            .try_connect_client(self_signed_tls("two").files.clone())
             .await
             .unwrap();
         assert!(info.encrypted && info.common_name.is_none());
@@ -148,14 +160,19 @@ fn members_without_certificates_make_their_own() {
 fn a_listener_has_the_tls_that_its_url_asks_for() {
     let pki = create_temp_pki();
     let tls = ReloadingTls::load(build_tls_options(pki.path(), "server")).unwrap();
-    let open: SocketAddr = "0.0.0.0:2379".parse().unwrap();
-    let here: SocketAddr = "127.0.0.1:2379".parse().unwrap();
+    let wildcard: SocketAddr = "0.0.0.0:2379".parse().unwrap();
+    let loopback: SocketAddr = "127.0.0.1:2379".parse().unwrap();
     let listen = |https, address, tls: Option<&Arc<ReloadingTls>>, insecure| {
         require_https_cert_or_loopback("--listen-client-urls", https, address, tls, insecure)
     };
-    assert!(listen(true, open, Some(&tls), false).unwrap().is_some());
-    assert!(listen(true, here, None, true).is_err());
-    assert!(listen(false, here, Some(&tls), false).unwrap().is_none());
-    assert!(listen(false, open, Some(&tls), false).is_err());
-    assert!(listen(false, open, None, true).unwrap().is_none());
+
+    assert!(listen(true, wildcard, Some(&tls), false).unwrap().is_some());
+    assert!(listen(true, loopback, None, true).is_err());
+    assert!(
+        listen(false, loopback, Some(&tls), false)
+            .unwrap()
+            .is_none()
+    );
+    assert!(listen(false, wildcard, Some(&tls), false).is_err());
+    assert!(listen(false, wildcard, None, true).unwrap().is_none());
 }

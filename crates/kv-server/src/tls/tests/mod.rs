@@ -1,4 +1,4 @@
-//! TLS between real sockets.
+//! Tests of TLS connections over real loopback sockets.
 
 mod flags;
 
@@ -26,23 +26,23 @@ fn block_on_with_timeout<T>(work: impl Future<Output = T>) -> T {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let bound = std::time::Duration::from_secs(60);
-        tokio::time::timeout(bound, work).await.unwrap()
+        let timeout = std::time::Duration::from_secs(60);
+        tokio::time::timeout(timeout, work).await.unwrap()
     })
 }
 
 fn create_certs(directory: &Path, users: &[&str]) {
-    let request = CertGenerationOptions {
+    let options = CertGenerationOptions {
         directory: directory.to_owned(),
         hosts: vec!["db1.example.net".to_owned()],
         users: users.iter().map(|user| (*user).to_owned()).collect(),
         days: 1,
         force: true,
     };
-    certs::create_certificates(&request).unwrap();
+    certs::create_certificates(&options).unwrap();
 }
 
-/// The files of one certificate of a directory; the CA is trusted.
+/// Returns the TLS paths for the certificate `name` in `directory`, trusting that directory's CA.
 fn build_tls_options(directory: &Path, name: &str) -> TlsPathsAndPolicy {
     TlsPathsAndPolicy {
         cert: directory.join(format!("{name}.crt")),
@@ -58,7 +58,7 @@ fn create_temp_pki() -> TempDir {
     directory
 }
 
-/// A server, and what it accepts.
+/// A TLS listener, and its stream of accepted connections.
 struct TestTlsServer {
     port: u16,
     accepted: std::pin::Pin<Box<dyn Stream<Item = std::io::Result<IncomingConnection>>>>,
@@ -74,24 +74,24 @@ impl TestTlsServer {
         }
     }
 
-    /// Connects with these files, and returns who the server says it is; none if one side
-    /// refused the other.
+    /// Connects with the `client` files. Returns the client's identity as the server sees it, or
+    /// `None` if either side rejects the other.
     async fn try_connect_client(
         &mut self,
         client: TlsPathsAndPolicy,
     ) -> Option<RemoteAddrAndTlsInfo> {
         let connector = PeerConnector::new(Some(ReloadingTls::load(client).unwrap()));
-        let mut opened = connector.connect("127.0.0.1", self.port).await.ok()?;
-        // A client of TLS 1.3 is told only afterwards that it is refused.
+        let mut client_stream = connector.connect("127.0.0.1", self.port).await.ok()?;
+        // In TLS 1.3, a client learns of its rejection only on its first read.
         tokio::select! {
             accepted = self.accepted.next() => {
                 let mut connection = accepted.unwrap().unwrap();
                 connection.write_all(b"x").await.unwrap();
                 connection.flush().await.unwrap();
-                assert_eq!(opened.read_u8().await.unwrap(), b'x');
+                assert_eq!(client_stream.read_u8().await.unwrap(), b'x');
                 Some(connection.connect_info())
             }
-            end = opened.read_u8() => {
+            end = client_stream.read_u8() => {
                 assert!(end.is_err());
                 None
             }
@@ -101,49 +101,61 @@ impl TestTlsServer {
 
 #[test]
 fn who_has_a_certificate_of_the_ca_gets_in() {
-    let ours = create_temp_pki();
-    let others = create_temp_pki();
-    let ours = ours.path();
-    let others = others.path();
-    create_certs(ours, &["alice"]);
+    let trusted_pki = create_temp_pki();
+    let foreign_pki = create_temp_pki();
+    let trusted_pki = trusted_pki.path();
+    let foreign_pki = foreign_pki.path();
+    create_certs(trusted_pki, &["alice"]);
+
     block_on_with_timeout(async {
-        let mut server =
-            TestTlsServer::start(&ReloadingTls::load(build_tls_options(ours, "server")).unwrap())
-                .await;
+        let mut server = TestTlsServer::start(
+            &ReloadingTls::load(build_tls_options(trusted_pki, "server")).unwrap(),
+        )
+        .await;
         let alice = server
-            .try_connect_client(build_tls_options(ours, "client-alice"))
+            .try_connect_client(build_tls_options(trusted_pki, "client-alice"))
             .await
             .unwrap();
         assert_eq!(alice.common_name.as_deref(), Some("alice"));
         assert!(alice.encrypted && alice.address.unwrap().ip().is_loopback());
+
         let root = server
-            .try_connect_client(build_tls_options(ours, "client"))
+            .try_connect_client(build_tls_options(trusted_pki, "client"))
             .await
             .unwrap();
         assert_eq!(root.common_name.as_deref(), Some("root"));
+
         let only_13 = TlsPathsAndPolicy {
             terms: TlsVersionsAndCiphers::new("TLS1.3", "", &[]).unwrap(),
-            ..build_tls_options(ours, "peer")
+            ..build_tls_options(trusted_pki, "peer")
         };
         assert!(server.try_connect_client(only_13).await.is_some());
-        // One of another CA, that trusts this one.
-        let stranger = TlsPathsAndPolicy {
-            trusted_ca: Some(ours.join("ca.crt")),
-            ..build_tls_options(others, "client")
+
+        // A client that trusts the server, but whose certificate is from another CA.
+        let foreign_client = TlsPathsAndPolicy {
+            trusted_ca: Some(trusted_pki.join("ca.crt")),
+            ..build_tls_options(foreign_pki, "client")
         };
-        assert!(server.try_connect_client(stranger).await.is_none());
-        // And one that does not trust this server.
-        let wary = TlsPathsAndPolicy {
-            trusted_ca: Some(others.join("ca.crt")),
-            ..build_tls_options(ours, "client")
+        assert!(server.try_connect_client(foreign_client).await.is_none());
+
+        // A client that does not trust the server's CA.
+        let distrusting_client = TlsPathsAndPolicy {
+            trusted_ca: Some(foreign_pki.join("ca.crt")),
+            ..build_tls_options(trusted_pki, "client")
         };
-        assert!(server.try_connect_client(wary.clone()).await.is_none());
-        // Unless it trusts anybody.
-        let trusting = TlsPathsAndPolicy {
+        assert!(
+            server
+                .try_connect_client(distrusting_client.clone())
+                .await
+                .is_none()
+        );
+
+        // The distrusting client connects if it skips server verification.
+        let unverified_client = TlsPathsAndPolicy {
             unchecked: true,
-            ..wary
+            ..distrusting_client
         };
-        assert!(server.try_connect_client(trusting).await.is_some());
+        assert!(server.try_connect_client(unverified_client).await.is_some());
     });
 }
 
@@ -155,32 +167,35 @@ fn plain_text_and_no_certificate_are_refused() {
             &ReloadingTls::load(build_tls_options(pki.path(), "server")).unwrap(),
         )
         .await;
+
         let address = (Ipv4Addr::LOCALHOST, server.port);
         let mut plain = TcpStream::connect(address).await.unwrap();
         plain
             .write_all(b"GET /health HTTP/1.1\r\n\r\n")
             .await
             .unwrap();
-        let mut answer = Vec::new();
-        plain.read_to_end(&mut answer).await.unwrap();
-        // An alert of TLS (RFC 8446, section 6), and nothing else.
-        assert_eq!((answer[0], answer.len()), (21, 7));
+        let mut response = Vec::new();
+        plain.read_to_end(&mut response).await.unwrap();
+        // The server sends only a TLS alert (RFC 8446, section 6).
+        assert_eq!((response[0], response.len()), (21, 7));
+
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(pki.path().join("ca.crt")).unwrap();
         roots.add(ca).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let nameless = ClientConfig::builder_with_provider(provider)
+        let without_certificate = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
         let stream = TcpStream::connect(address).await.unwrap();
         let name = "db1.example.net".try_into().unwrap();
-        let opened = TlsConnector::from(Arc::new(nameless))
+        let handshake = TlsConnector::from(Arc::new(without_certificate))
             .connect(name, stream)
             .await;
-        assert!(opened.unwrap().read_u8().await.is_err());
-        // Nobody of them was let in: the first is this one.
+        assert!(handshake.unwrap().read_u8().await.is_err());
+
+        // Neither attempt was accepted: the first accepted connection is this valid client's.
         let root = server
             .try_connect_client(build_tls_options(pki.path(), "client"))
             .await
@@ -189,12 +204,17 @@ fn plain_text_and_no_certificate_are_refused() {
     });
 }
 
-/// Signs with the CA of a directory, as nobody should.
-fn write_ca_signed_cert(directory: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) {
+/// Writes a certificate signed by the CA in `directory`, after `customize` has changed its
+/// parameters.
+fn write_ca_signed_cert(
+    directory: &Path,
+    name: &str,
+    customize: impl FnOnce(&mut CertificateParams),
+) {
     let read = |file: &str| std::fs::read_to_string(directory.join(file)).unwrap();
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-    change(&mut params);
+    customize(&mut params);
     let cert = params
         .signed_by(&key, &load_ca_issuer(directory, &read("ca.key")))
         .unwrap();
@@ -220,6 +240,7 @@ fn what_ran_out_is_refused_on_both_sides() {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
     write_ca_signed_cert(pki, "current", |_| {});
+
     block_on_with_timeout(async {
         let mut server =
             TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "server")).unwrap())
@@ -236,6 +257,7 @@ fn what_ran_out_is_refused_on_both_sides() {
                 .await
                 .is_none()
         );
+
         let mut server =
             TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "current")).unwrap())
                 .await;
@@ -245,6 +267,7 @@ fn what_ran_out_is_refused_on_both_sides() {
                 .await
                 .is_some()
         );
+
         let mut server =
             TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "expired")).unwrap())
                 .await;
@@ -257,16 +280,16 @@ fn what_ran_out_is_refused_on_both_sides() {
     });
 }
 
-/// A certificate that is its own CA, as `openssl req -x509` makes one.
+/// Writes a certificate that is its own CA, like those from `openssl req -x509`.
 fn write_self_signed_cert(
     directory: &Path,
     name: &str,
-    change: impl FnOnce(&mut CertificateParams),
+    customize: impl FnOnce(&mut CertificateParams),
 ) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    change(&mut params);
+    customize(&mut params);
     let cert = params.self_signed(&key).unwrap();
     std::fs::write(directory.join(format!("{name}.crt")), cert.pem()).unwrap();
     std::fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).unwrap();
@@ -284,30 +307,31 @@ fn a_certificate_may_be_its_own_ca() {
     write_self_signed_cert(directory, "expired", |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     });
-    let trusting = |name: &str, ca: &str| TlsPathsAndPolicy {
-        trusted_ca: Some(directory.join(format!("{ca}.crt"))),
+
+    let tls_trusting = |name: &str, client_ca: &str| TlsPathsAndPolicy {
+        trusted_ca: Some(directory.join(format!("{client_ca}.crt"))),
         ..build_tls_options(directory, name)
     };
     block_on_with_timeout(async {
-        for (server, its_ca, client, ca, works) in [
+        for (server, server_ca, client, client_ca, should_connect) in [
             ("own", "own", "own", "own", true),
             ("own", "other", "other", "own", true),
-            // Not the one that is trusted, though it says the same of itself.
+            // The certificate has the trusted certificate's subject, but a different key.
             ("own", "own", "other", "own", false),
             ("own", "own", "own", "other", false),
-            // Only a server has to have the right name.
+            // Only the server's certificate must match the address that was dialled.
             ("own", "elsewhere", "elsewhere", "own", true),
             ("elsewhere", "own", "own", "elsewhere", false),
             ("own", "expired", "expired", "own", false),
             ("expired", "own", "own", "expired", false),
         ] {
-            let tls = ReloadingTls::load(trusting(server, its_ca)).unwrap();
-            let met = TestTlsServer::start(&tls)
+            let tls = ReloadingTls::load(tls_trusting(server, server_ca)).unwrap();
+            let connection = TestTlsServer::start(&tls)
                 .await
-                .try_connect_client(trusting(client, ca))
+                .try_connect_client(tls_trusting(client, client_ca))
                 .await;
-            let case = format!("{server} trusts {its_ca}, {client} trusts {ca}");
-            assert_eq!(met.is_some(), works, "{case}");
+            let case = format!("{server} trusts {server_ca}, {client} trusts {client_ca}");
+            assert_eq!(connection.is_some(), should_connect, "{case}");
         }
     });
 }
@@ -322,7 +346,8 @@ fn revoked_certificates_are_refused() {
     write_ca_signed_cert(pki, "bad", |params| {
         params.serial_number = Some(8_u64.into());
     });
-    let list = CertificateRevocationListParams {
+
+    let crl = CertificateRevocationListParams {
         this_update: rcgen::date_time_ymd(2020, 1, 1),
         next_update: rcgen::date_time_ymd(4000, 1, 1),
         crl_number: 1_u64.into(),
@@ -336,18 +361,19 @@ fn revoked_certificates_are_refused() {
         key_identifier_method: KeyIdMethod::Sha256,
     };
     let key = std::fs::read_to_string(pki.join("ca.key")).unwrap();
-    let list = list.signed_by(&load_ca_issuer(pki, &key)).unwrap();
+    let crl = crl.signed_by(&load_ca_issuer(pki, &key)).unwrap();
+
     block_on_with_timeout(async {
         for (file, bytes) in [
-            ("list.pem", list.pem().unwrap().into()),
-            ("list.der", list.der().to_vec()),
+            ("list.pem", crl.pem().unwrap().into()),
+            ("list.der", crl.der().to_vec()),
         ] {
             std::fs::write(pki.join(file), bytes).unwrap();
-            let with_list = TlsPathsAndPolicy {
+            let with_crl = TlsPathsAndPolicy {
                 revoked: Some(pki.join(file)),
                 ..build_tls_options(pki, "server")
             };
-            let mut server = TestTlsServer::start(&ReloadingTls::load(with_list).unwrap()).await;
+            let mut server = TestTlsServer::start(&ReloadingTls::load(with_crl).unwrap()).await;
             assert!(
                 server
                     .try_connect_client(build_tls_options(pki, "good"))
@@ -369,49 +395,66 @@ fn revoked_certificates_are_refused() {
 #[test]
 fn certificates_are_read_again_when_they_change() {
     let pki = create_temp_pki();
-    let other = create_temp_pki();
+    let other_pki = create_temp_pki();
     let pki = pki.path();
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
         let mut server = TestTlsServer::start(&tls).await;
-        let first = server
+        let connection = server
             .try_connect_client(build_tls_options(pki, "client"))
             .await
             .unwrap();
-        assert!(first.encrypted);
-        // Half of the new pair, or nothing that makes sense: the former pair stays.
-        let good = tls.reload_and_get_server_config();
-        let new = other.path().join("server.crt");
-        std::fs::copy(&new, pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
+        assert!(connection.encrypted);
+
+        // With a mismatched key, a broken file or a missing file, the old configuration stays in
+        // use.
+        let original_config = tls.reload_and_get_server_config();
+        let new_cert = other_pki.path().join("server.crt");
+        std::fs::copy(&new_cert, pki.join("server.crt")).unwrap();
+        assert!(Arc::ptr_eq(
+            &tls.reload_and_get_server_config(),
+            &original_config
+        ));
         std::fs::write(pki.join("server.crt"), "broken").unwrap();
-        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
+        assert!(Arc::ptr_eq(
+            &tls.reload_and_get_server_config(),
+            &original_config
+        ));
         std::fs::remove_file(pki.join("server.crt")).unwrap();
-        assert!(Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
+        assert!(Arc::ptr_eq(
+            &tls.reload_and_get_server_config(),
+            &original_config
+        ));
         assert!(
             server
                 .try_connect_client(build_tls_options(pki, "client"))
                 .await
                 .is_some()
         );
-        // All of another CA: who was let in is not any more, and the other way round.
-        let stranger = tempfile::tempdir().unwrap();
+
+        // After all files change to another CA, the old client is rejected and the new CA's client
+        // is accepted.
+        let old_client_dir = tempfile::tempdir().unwrap();
         for file in ["client.crt", "client.key", "ca.crt"] {
-            std::fs::copy(pki.join(file), stranger.path().join(file)).unwrap();
+            std::fs::copy(pki.join(file), old_client_dir.path().join(file)).unwrap();
         }
         for file in ["server.crt", "server.key", "ca.crt"] {
-            std::fs::copy(other.path().join(file), pki.join(file)).unwrap();
+            std::fs::copy(other_pki.path().join(file), pki.join(file)).unwrap();
         }
-        assert!(!Arc::ptr_eq(&tls.reload_and_get_server_config(), &good));
+
+        assert!(!Arc::ptr_eq(
+            &tls.reload_and_get_server_config(),
+            &original_config
+        ));
         assert!(
             server
-                .try_connect_client(build_tls_options(stranger.path(), "client"))
+                .try_connect_client(build_tls_options(old_client_dir.path(), "client"))
                 .await
                 .is_none()
         );
         assert!(
             server
-                .try_connect_client(build_tls_options(other.path(), "client"))
+                .try_connect_client(build_tls_options(other_pki.path(), "client"))
                 .await
                 .is_some()
         );
@@ -421,7 +464,7 @@ fn certificates_are_read_again_when_they_change() {
 #[test]
 fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
     let pki = create_temp_pki();
-    let other = create_temp_pki();
+    let other_pki = create_temp_pki();
     let pki = pki.path();
     let tls = ReloadingTls::load(build_tls_options(pki, "server")).unwrap();
     block_on_with_timeout(async {
@@ -431,11 +474,13 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
         ));
         let _opened = connector.connect("127.0.0.1", server.port).await.unwrap();
         let mut connection = server.accepted.next().await.unwrap().unwrap();
-        let [own, new] = [pki, other.path()].map(|it| std::fs::read(it.join("ca.crt")).unwrap());
-        for (trusted, stays) in [([own, new.clone()].concat(), true), (new, false)] {
+
+        let [old_ca, new_ca] =
+            [pki, other_pki.path()].map(|dir| std::fs::read(dir.join("ca.crt")).unwrap());
+        for (trusted, stays_open) in [([old_ca, new_ca.clone()].concat(), true), (new_ca, false)] {
             std::fs::write(pki.join("ca.crt"), trusted).unwrap();
             tls.reload_and_get_server_config();
-            assert_eq!(connection.write_all(b"x").await.is_ok(), stays);
+            assert_eq!(connection.write_all(b"x").await.is_ok(), stays_open);
         }
     });
 }
@@ -444,40 +489,43 @@ fn an_open_connection_outlasts_a_reload_only_while_its_ca_is_trusted() {
 fn names_can_be_asked_for() {
     let pki = create_temp_pki();
     let pki = pki.path();
-    let named = |name: &str, cn: &[&str], hosts: &[&str]| TlsPathsAndPolicy {
+    let with_allowed_names = |name: &str, cn: &[&str], hosts: &[&str]| TlsPathsAndPolicy {
         allowed_cn: cn.iter().map(|name| (*name).to_owned()).collect(),
         allowed_hostname: hosts.iter().map(|name| (*name).to_owned()).collect(),
         ..build_tls_options(pki, name)
     };
     block_on_with_timeout(async {
-        for (cn, hosts, peer, client) in [
+        for (cn, hosts, peer_allowed, client_allowed) in [
             (&["netpipe-peer"][..], &[][..], true, false),
             (&["other", "root"], &[], false, true),
             (&[], &["db1.example.net"], true, false),
             (&[], &["10.0.0.1", "127.0.0.1"], true, false),
             (&[], &["db2.example.net"], false, false),
         ] {
-            let mut server =
-                TestTlsServer::start(&ReloadingTls::load(named("peer", cn, hosts)).unwrap()).await;
-            let got_in = server
+            let mut server = TestTlsServer::start(
+                &ReloadingTls::load(with_allowed_names("peer", cn, hosts)).unwrap(),
+            )
+            .await;
+            let connected = server
                 .try_connect_client(build_tls_options(pki, "peer"))
                 .await
                 .is_some();
-            assert_eq!(got_in, peer, "{cn:?} {hosts:?}");
-            let got_in = server
+            assert_eq!(connected, peer_allowed, "{cn:?} {hosts:?}");
+            let connected = server
                 .try_connect_client(build_tls_options(pki, "client"))
                 .await
                 .is_some();
-            assert_eq!(got_in, client, "{cn:?} {hosts:?}");
-            // The dialling side requires the same.
+            assert_eq!(connected, client_allowed, "{cn:?} {hosts:?}");
+
+            // The connecting side applies the name checks to the server's certificate too.
             let mut server =
                 TestTlsServer::start(&ReloadingTls::load(build_tls_options(pki, "peer")).unwrap())
                     .await;
-            let dialled = server
-                .try_connect_client(named("peer", cn, hosts))
+            let connected_out = server
+                .try_connect_client(with_allowed_names("peer", cn, hosts))
                 .await
                 .is_some();
-            assert_eq!(dialled, peer, "{cn:?} {hosts:?}");
+            assert_eq!(connected_out, peer_allowed, "{cn:?} {hosts:?}");
         }
     });
 }
@@ -506,27 +554,30 @@ fn a_server_must_be_the_one_that_was_dialled() {
 fn broken_files_are_named_at_the_start() {
     let pki = create_temp_pki();
     let pki = pki.path();
-    let error = |files| ReloadingTls::load(files).unwrap_err().to_string();
-    let crossed = TlsPathsAndPolicy {
+    let load_error = |files| ReloadingTls::load(files).unwrap_err().to_string();
+
+    let mismatched_key = TlsPathsAndPolicy {
         key: pki.join("peer.key"),
         ..build_tls_options(pki, "server")
     };
-    assert!(error(crossed).contains("server.crt"));
-    assert!(error(build_tls_options(pki, "missing")).contains("missing.crt"));
+    assert!(load_error(mismatched_key).contains("server.crt"));
+    assert!(load_error(build_tls_options(pki, "missing")).contains("missing.crt"));
+
     std::fs::write(pki.join("empty.crt"), "").unwrap();
     std::fs::write(pki.join("empty.key"), "").unwrap();
-    assert!(error(build_tls_options(pki, "empty")).contains("no certificate in"));
-    let no_ca = TlsPathsAndPolicy {
+    assert!(load_error(build_tls_options(pki, "empty")).contains("no certificate in"));
+    let empty_ca = TlsPathsAndPolicy {
         trusted_ca: Some(pki.join("empty.crt")),
         ..build_tls_options(pki, "server")
     };
-    assert!(error(no_ca).contains("empty.crt"));
-    let alone = TlsPathsAndPolicy {
+    assert!(load_error(empty_ca).contains("empty.crt"));
+
+    let without_ca = TlsPathsAndPolicy {
         trusted_ca: None,
         ..build_tls_options(pki, "server")
     };
     assert!(
-        ReloadingTls::load(alone)
+        ReloadingTls::load(without_ca)
             .unwrap()
             .reload_and_get_client_config()
             .is_err()
@@ -538,13 +589,17 @@ fn a_url_says_whether_there_is_tls() {
     let pki = create_temp_pki();
     let tls = ReloadingTls::load(build_tls_options(pki.path(), "peer")).unwrap();
     block_on_with_timeout(async {
-        let with = PeerConnector::new(Some(tls));
-        let without = PeerConnector::new(None);
-        assert!(with.lazy_grpc_channel("https://10.0.0.1:2380").is_ok());
-        assert!(with.lazy_grpc_channel("http://127.0.0.1:2380").is_ok());
-        assert!(without.lazy_grpc_channel("http://[::1]:2380").is_ok());
-        assert!(without.lazy_grpc_channel("https://10.0.0.1:2380").is_err());
-        assert!(with.lazy_grpc_channel("10.0.0.1:2380").is_err());
-        assert!(with.lazy_grpc_channel("https://a b").is_err());
+        let with_tls = PeerConnector::new(Some(tls));
+        let without_tls = PeerConnector::new(None);
+        assert!(with_tls.lazy_grpc_channel("https://10.0.0.1:2380").is_ok());
+        assert!(with_tls.lazy_grpc_channel("http://127.0.0.1:2380").is_ok());
+        assert!(without_tls.lazy_grpc_channel("http://[::1]:2380").is_ok());
+        assert!(
+            without_tls
+                .lazy_grpc_channel("https://10.0.0.1:2380")
+                .is_err()
+        );
+        assert!(with_tls.lazy_grpc_channel("10.0.0.1:2380").is_err());
+        assert!(with_tls.lazy_grpc_channel("https://a b").is_err());
     });
 }

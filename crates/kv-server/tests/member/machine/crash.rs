@@ -1,5 +1,4 @@
-//! Power cuts and full disks while the state is checkpointed into its image, and bits that flip in
-//! it.
+//! Tests of power cuts and full disks during checkpoints, and of flipped bits in the database.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +13,24 @@ use crate::disk::FaultDisk;
 
 const ENTRIES_PER_CHECKPOINT: u64 = 12;
 
-/// Applies a log, with a checkpoint after each few entries, until the disk dies; returns up to
-/// where there must be checkpoints.
-async fn apply_until_disk_fails(disk: &FaultDisk, log: &mut RandomCommandLog, to: u64) -> u64 {
+/// Applies `log` up to `last_index` with regular checkpoints, until the disk fails. Returns the
+/// index of the last successful checkpoint.
+async fn apply_until_disk_fails(
+    disk: &FaultDisk,
+    log: &mut RandomCommandLog,
+    last_index: u64,
+) -> u64 {
     let options = QuotaAndAuthConfig::default();
     let Ok(machine) = StateMachine::open_on_disk(std::sync::Arc::new(disk.clone()), &options)
     else {
         return 0;
     };
+
     let mut checkpointed = applied_index(&machine);
-    while checkpointed < to {
+    while checkpointed < last_index {
         for index in checkpointed + 1..=checkpointed + ENTRIES_PER_CHECKPOINT {
             let change = log.changes[index as usize - 1].clone();
-            // A compaction begins a checkpoint of its own, which may be the one that fails.
+            // A compaction starts its own checkpoint, so applying a command can fail too.
             if try_apply_change(&machine, index, change).await.is_err() {
                 return checkpointed;
             }
@@ -45,51 +49,64 @@ async fn apply_until_disk_fails(disk: &FaultDisk, log: &mut RandomCommandLog, to
 
 #[tokio::test]
 async fn a_power_cut_anywhere_in_a_checkpoint_costs_nothing_that_is_in_the_log() {
-    let to = 4 * ENTRIES_PER_CHECKPOINT;
-    let mut log = RandomCommandLog::with_length(3, to as usize);
-    // The hash at each place where a checkpoint may be.
+    let last_index = 4 * ENTRIES_PER_CHECKPOINT;
+    let mut log = RandomCommandLog::with_length(3, last_index as usize);
+
+    // Record the state's hash at every index, because a checkpoint may be at any of them.
     let mut hashes = BTreeMap::new();
-    let whole = FaultDisk::default();
+    let healthy_disk = FaultDisk::default();
     let reference = open_on_disk(&FaultDisk::default());
     hashes.insert(0, hash_state(&reference));
-    for index in 1..=to {
+    for index in 1..=last_index {
         log.apply_range(&reference, index, index).await;
         hashes.insert(index, hash_state(&reference));
     }
-    let wanted = format_full_state(&reference);
-    assert_eq!(apply_until_disk_fails(&whole, &mut log, to).await, to);
-    let operations = whole.op_count();
-    let mut seen = std::collections::BTreeSet::new();
+    let expected = format_full_state(&reference);
+
+    assert_eq!(
+        apply_until_disk_fails(&healthy_disk, &mut log, last_index).await,
+        last_index
+    );
+    let operations = healthy_disk.op_count();
+
+    let mut recovered_indexes = std::collections::BTreeSet::new();
     for cut in (0..operations).step_by(5) {
         let disk = FaultDisk::default();
         disk.fail_after_ops(cut);
-        let acknowledged = apply_until_disk_fails(&disk, &mut log, to).await;
-        let mut dice = seeded_rng(cut as u64);
-        let mut images = vec![
+        let acknowledged = apply_until_disk_fails(&disk, &mut log, last_index).await;
+
+        let mut rng = seeded_rng(cut as u64);
+        let mut disk_states = vec![
             disk.page_cache_contents(),
             disk.contents_after_power_cut(|_| false),
         ];
-        images.push(disk.contents_after_power_cut(|_| dice().is_multiple_of(2)));
-        images.push(disk.contents_after_power_cut(|sector| sector != 16));
-        for image in images {
-            let machine = open_on_disk(&FaultDisk::with_contents(image));
-            let at = applied_index(&machine);
-            assert!(at >= acknowledged, "cut {cut}: {at}, not {acknowledged}");
+        disk_states.push(disk.contents_after_power_cut(|_| rng().is_multiple_of(2)));
+        disk_states.push(disk.contents_after_power_cut(|sector| sector != 16));
+
+        for contents in disk_states {
+            let machine = open_on_disk(&FaultDisk::with_contents(contents));
+            let recovered_index = applied_index(&machine);
+            assert!(
+                recovered_index >= acknowledged,
+                "cut {cut}: {recovered_index}, not {acknowledged}"
+            );
             assert_eq!(
                 Some(&hash_state(&machine)),
-                hashes.get(&at),
-                "cut {cut}: at {at}"
+                hashes.get(&recovered_index),
+                "cut {cut}: at {recovered_index}"
             );
-            seen.insert(at);
-            log.apply_range(&machine, at + 1, to).await;
-            assert_eq!(format_full_state(&machine), wanted, "cut {cut}");
+            recovered_indexes.insert(recovered_index);
+            log.apply_range(&machine, recovered_index + 1, last_index)
+                .await;
+            assert_eq!(format_full_state(&machine), expected, "cut {cut}");
         }
     }
-    // Compactions may have had others made.
-    let checkpoints = to / ENTRIES_PER_CHECKPOINT;
+
+    // Compactions may add further checkpoints, so this is a lower bound.
+    let checkpoints = last_index / ENTRIES_PER_CHECKPOINT;
     assert!(
-        seen.len() as u64 > checkpoints,
-        "checkpoints were cut before and after: {seen:?}"
+        recovered_indexes.len() as u64 > checkpoints,
+        "checkpoints were cut before and after: {recovered_indexes:?}"
     );
 }
 
@@ -101,18 +118,22 @@ async fn a_full_disk_holds_the_checkpoint_up_and_nothing_else() {
     log.apply_range(&machine, 1, 20).await;
     machine.write_checkpoint().await.unwrap();
     log.apply_range(&machine, 21, 40).await;
+
     disk.set_capacity(Some(4096));
-    let checkpointing = machine.clone();
-    let checkpoint = tokio::spawn(async move { checkpointing.write_checkpoint().await });
+    let machine_clone = machine.clone();
+    let checkpoint = tokio::spawn(async move { machine_clone.write_checkpoint().await });
     tokio::task::yield_now().await;
     log.apply_range(&machine, 41, 60).await;
-    let found = machine
+
+    let response = machine
         .with_reader(|reader| reader.range(&RangeRequest::for_prefix("k")))
         .unwrap();
-    assert!(!found.kvs.is_empty());
+    assert!(!response.kvs.is_empty());
     assert!(!checkpoint.is_finished());
+
     disk.set_capacity(None);
     checkpoint.await.unwrap().unwrap();
+
     let reference = open_on_disk(&FaultDisk::default());
     log.apply_range(&reference, 1, 60).await;
     assert_eq!(format_full_state(&machine), format_full_state(&reference));
@@ -130,40 +151,44 @@ async fn a_flipped_bit_is_found_and_never_served() {
         hashes.push(hash_state(&machine));
     }
     drop(machine);
-    let image = disk.page_cache_contents();
-    let used = image.iter().rposition(|byte| *byte != 0).unwrap();
-    let mut dice = seeded_rng(11);
-    let mut found = 0;
-    let mut words = 0;
-    for number in 0..300 {
-        // Every byte of the head, then anywhere.
-        let at = if number < 16 {
-            number
+
+    let contents = disk.page_cache_contents();
+    let used = contents.iter().rposition(|byte| *byte != 0).unwrap();
+    let mut rng = seeded_rng(11);
+    let mut detected = 0;
+    let mut reported_as_damage = 0;
+    for round in 0..300 {
+        // Flip a bit in each of the first 16 bytes, and then at random offsets.
+        let offset = if round < 16 {
+            round
         } else {
-            dice() as usize % used
+            rng() as usize % used
         };
-        let mut damaged = image.clone();
-        damaged[at] ^= 1 << (dice() % 8);
+
+        let mut damaged = contents.clone();
+        damaged[offset] ^= 1 << (rng() % 8);
         let opened = StateMachine::open_on_disk(
             std::sync::Arc::new(FaultDisk::with_contents(damaged)),
             &QuotaAndAuthConfig::default(),
         );
-        let read =
+        let result =
             opened.and_then(|machine| machine.with_reader(|reader| reader.hash_replicated_state()));
-        match read {
+
+        match result {
             Ok(hash) => assert!(
                 hashes.contains(&hash),
-                "byte {at}: something else is served"
+                "byte {offset}: something else is served"
             ),
             Err(error) => {
-                found += 1;
+                detected += 1;
                 let error = netpipe_base::Error::from(error);
-                words += usize::from(error.to_string().contains("damaged"));
+                reported_as_damage += usize::from(error.to_string().contains("damaged"));
             }
         }
     }
+
     assert!(
-        found > 50 && words > found / 2,
-        "{found} were found, {words} as damage"
+        detected > 50 && reported_as_damage > detected / 2,
+        "{detected} were found, {reported_as_damage} as damage"
     );
 }

@@ -1,4 +1,4 @@
-//! Leases of a member that leads.
+//! Tests of lease expiry and renewal on the leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,30 +25,39 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     )
     .await;
     apply_change(&machine, 3, StateMachineOperation::Txn(put)).await;
+
     assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
     assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
+
     machine.start_lease_timers(Duration::ZERO);
     assert_eq!(machine.lease_keepalive(6).await, Ok(100));
     assert_eq!(machine.lease_keepalive(7).await, Ok(0));
+
     let index = AtomicU64::new(3);
     let revoke = |id| {
         let machine = machine.clone();
         let index = index.fetch_add(1, Ordering::Relaxed) + 1;
         async move {
-            // It is known to be over here, and still there.
-            let late = tokio::spawn({
+            // The lease has expired but is not revoked yet, so a renewal must wait.
+            let late_renewal = tokio::spawn({
                 let machine = machine.clone();
                 async move { machine.lease_keepalive(id).await }
             });
             tokio::task::yield_now().await;
-            assert!(!late.is_finished());
+            assert!(!late_renewal.is_finished());
             apply_change(&machine, index, StateMachineOperation::LeaseRevoke(id)).await;
-            assert_eq!(late.await.unwrap(), Ok(0));
+            assert_eq!(late_renewal.await.unwrap(), Ok(0));
         }
     };
-    let gone = async {
+
+    let key_deleted = async {
         while !machine
-            .with_reader(|r| Ok(r.range(&RangeRequest::for_key("leased"))?.kvs.is_empty()))
+            .with_reader(|reader| {
+                Ok(reader
+                    .range(&RangeRequest::for_key("leased"))?
+                    .kvs
+                    .is_empty())
+            })
             .unwrap()
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -56,8 +65,9 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     };
     tokio::select! {
         () = machine.run_lease_expiry_loop(revoke) => {}
-        () = gone => {}
+        () = key_deleted => {}
     }
+
     assert_eq!(machine.lease_ids(), [6]);
     machine.stop_lease_timers();
     assert_eq!(machine.lease_keepalive(6).await, Err(EtcdError::NotLeader));

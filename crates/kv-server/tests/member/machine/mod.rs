@@ -1,5 +1,5 @@
-//! The state machine of a member: the same state of the same log, whatever the disk, checkpoints,
-//! crashes and snapshots do meanwhile.
+//! Tests of the state machine: a given log must always produce one state, despite disk faults,
+//! checkpoints, crashes and snapshots.
 
 mod crash;
 mod leases;

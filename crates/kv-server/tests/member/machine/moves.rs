@@ -1,4 +1,4 @@
-//! From an embedded store to a cluster's first member, and back.
+//! Tests of migrating an embedded store to a cluster's first member, and back.
 
 use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::state_machine::{
@@ -11,8 +11,8 @@ use super::support::open_in_dir;
 
 #[tokio::test]
 async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_record() {
-    let [first, second, third] = [0; 3].map(|_| tempfile::tempdir().unwrap());
-    let store = LocalKv::open(first.path()).unwrap();
+    let [store_dir, member_dir, export_dir] = [0; 3].map(|_| tempfile::tempdir().unwrap());
+    let store = LocalKv::open(store_dir.path()).unwrap();
     let lease = store.lease_grant(1000, 0).unwrap().id;
     for number in 0..400 {
         store
@@ -24,44 +24,57 @@ async fn an_embedded_store_becomes_a_member_and_one_again_without_losing_a_recor
         .unwrap();
     store.put(b"key/1", b"again").unwrap();
     store.delete(b"key/2").unwrap();
-    let before = store.range(&RangeRequest::for_prefix("")).unwrap();
+    let expected = store.range(&RangeRequest::for_prefix("")).unwrap();
+
     let position = AppliedLogIdAndMembership {
         applied: Some(openraft::testing::log_id::<TypeConfig>(1, 9, 1)),
         ..AppliedLogIdAndMembership::default()
     };
-    import_embedded_store(&store, second.path(), &position).unwrap();
-    assert!(import_embedded_store(&store, second.path(), &position).is_err());
-    let machine = open_in_dir(second.path());
+    import_embedded_store(&store, member_dir.path(), &position).unwrap();
+    assert!(import_embedded_store(&store, member_dir.path(), &position).is_err());
+
+    let machine = open_in_dir(member_dir.path());
     let read = |revision| {
-        machine.with_reader(|r| r.range(&RangeRequest::for_prefix("").at_revision(revision)))
+        machine
+            .with_reader(|reader| reader.range(&RangeRequest::for_prefix("").at_revision(revision)))
     };
-    assert_eq!(read(0).unwrap(), before);
-    let earlier = store
+    assert_eq!(read(0).unwrap(), expected);
+    let expected_history = store
         .range(&RangeRequest::for_prefix("").at_revision(100))
         .unwrap();
-    assert_eq!(read(100).unwrap(), earlier, "with its history");
-    let told = machine.lease_time_to_live(lease, true).unwrap();
-    assert_eq!((told.ttl, told.keys), (1000, vec![b"leased".to_vec()]));
-    let busy = StateMachine::open(second.path(), &QuotaAndAuthConfig::default()).unwrap_err();
-    assert!(busy.to_string().contains("another process"), "{busy}");
+    assert_eq!(read(100).unwrap(), expected_history, "with its history");
+    let lease_ttl = machine.lease_time_to_live(lease, true).unwrap();
+    assert_eq!(
+        (lease_ttl.ttl, lease_ttl.keys),
+        (1000, vec![b"leased".to_vec()])
+    );
+
+    let error = StateMachine::open(member_dir.path(), &QuotaAndAuthConfig::default()).unwrap_err();
+    assert!(error.to_string().contains("another process"), "{error}");
+
     drop(machine);
-    export_to_embedded_store(second.path(), third.path()).unwrap();
+    export_to_embedded_store(member_dir.path(), export_dir.path()).unwrap();
     assert!(
-        export_to_embedded_store(second.path(), third.path()).is_err(),
+        export_to_embedded_store(member_dir.path(), export_dir.path()).is_err(),
         "there is a store"
     );
-    let back = LocalKv::open(third.path()).unwrap();
-    assert_eq!(back.range(&RangeRequest::for_prefix("")).unwrap(), before);
+
+    let exported = LocalKv::open(export_dir.path()).unwrap();
     assert_eq!(
-        back.range(&RangeRequest::for_prefix("").at_revision(100))
+        exported.range(&RangeRequest::for_prefix("")).unwrap(),
+        expected
+    );
+    assert_eq!(
+        exported
+            .range(&RangeRequest::for_prefix("").at_revision(100))
             .unwrap(),
-        earlier
+        expected_history
     );
-    let told = back.lease_time_to_live(lease, true).unwrap();
+    let lease_ttl = exported.lease_time_to_live(lease, true).unwrap();
     assert!(
-        (990..=1000).contains(&told.ttl) && told.keys == [b"leased"],
-        "{told:?}"
+        (990..=1000).contains(&lease_ttl.ttl) && lease_ttl.keys == [b"leased"],
+        "{lease_ttl:?}"
     );
-    assert_eq!(back.put(b"more", b"").unwrap(), before.revision + 1);
-    assert_eq!(back.lease_revoke(lease).unwrap(), before.revision + 2);
+    assert_eq!(exported.put(b"more", b"").unwrap(), expected.revision + 1);
+    assert_eq!(exported.lease_revoke(lease).unwrap(), expected.revision + 2);
 }

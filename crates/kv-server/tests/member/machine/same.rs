@@ -1,4 +1,4 @@
-//! The same log gives the same state, checkpointed or not, and after a restart.
+//! Tests that one log always produces one state, with or without checkpoints and restarts.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,92 +18,111 @@ use crate::disk::FaultDisk;
 async fn the_same_log_gives_the_same_state_whatever_is_checkpointed_when() {
     for seed in 1..=6 {
         let mut log = RandomCommandLog::new(seed);
-        let mut dice = seeded_rng(seed);
-        let plain = open_in_memory();
+        let mut rng = seeded_rng(seed);
+        let reference = open_in_memory();
         let dir = tempfile::tempdir().unwrap();
         let mut checkpointed = open_in_dir(dir.path());
+
         for step in 0..12 {
-            let from = log.changes.len() as u64 + 1;
-            (0..40).for_each(|_| log.push_random_command());
-            let to = log.changes.len() as u64;
-            let first = log.apply_range(&plain, from, to).await;
-            // The checkpoint is under way while the next commands are applied.
-            let checkpointing = checkpointed.clone();
-            let checkpoint = tokio::spawn(async move { checkpointing.write_checkpoint().await });
-            if dice().is_multiple_of(2) {
+            let first_index = log.changes.len() as u64 + 1;
+            for _ in 0..40 {
+                log.push_random_command();
+            }
+            let last_index = log.changes.len() as u64;
+            let expected = log.apply_range(&reference, first_index, last_index).await;
+
+            // Let the checkpoint run while the next commands are applied.
+            let machine_clone = checkpointed.clone();
+            let checkpoint = tokio::spawn(async move { machine_clone.write_checkpoint().await });
+            if rng().is_multiple_of(2) {
                 tokio::task::yield_now().await;
             }
-            let second = log.apply_range(&checkpointed, from, to).await;
-            assert_eq!(format!("{first:?}"), format!("{second:?}"));
+            let outcomes = log
+                .apply_range(&checkpointed, first_index, last_index)
+                .await;
+            assert_eq!(format!("{expected:?}"), format!("{outcomes:?}"));
             assert_eq!(
-                format_full_state(&plain),
+                format_full_state(&reference),
                 format_full_state(&checkpointed),
                 "seed {seed}, step {step}"
             );
+
             checkpoint.await.unwrap().unwrap();
             assert_eq!(
-                format_full_state(&plain),
+                format_full_state(&reference),
                 format_full_state(&checkpointed),
                 "seed {seed}, step {step}, folded"
             );
-            if dice().is_multiple_of(3) {
+
+            if rng().is_multiple_of(3) {
                 drop(checkpointed);
                 checkpointed = open_in_dir(dir.path());
-                let at = applied_index(&checkpointed);
-                assert!(at + 40 >= to, "the checkpoint is on the disk");
-                log.apply_range(&checkpointed, at + 1, to).await;
+                let recovered_index = applied_index(&checkpointed);
+                assert!(
+                    recovered_index + 40 >= last_index,
+                    "the checkpoint is on the disk"
+                );
+                log.apply_range(&checkpointed, recovered_index + 1, last_index)
+                    .await;
                 assert_eq!(
-                    format_full_state(&plain),
+                    format_full_state(&reference),
                     format_full_state(&checkpointed),
                     "seed {seed}, step {step}, again"
                 );
             }
         }
-        let [one, other] =
-            [plain.hash_kv(0), checkpointed.hash_kv(0)].map(|hash| async { hash.await.unwrap() });
-        assert_eq!(one.await, other.await);
+
+        let [reference_hash, checkpointed_hash] = [reference.hash_kv(0), checkpointed.hash_kv(0)]
+            .map(|hash| async { hash.await.unwrap() });
+        assert_eq!(reference_hash.await, checkpointed_hash.await);
     }
 }
 
 #[tokio::test]
 async fn what_was_compacted_goes_and_counts_in_no_hash() {
-    let swept = FaultDisk::default();
-    let kept = open_in_memory();
-    let machine = open_on_disk(&swept);
-    let mut at = 0;
+    let disk = FaultDisk::default();
+    let reference = open_in_memory();
+    let machine = open_on_disk(&disk);
+    let mut index = 0;
+
     for number in 0..300 {
         let change = StateMachineOperation::Txn(Txn::unconditional([Op::put(
             "key",
             vec![number as u8; 2000],
         )]));
-        at += 1;
-        for machine in [&machine, &kept] {
-            apply_change(machine, at, change.clone()).await;
+        index += 1;
+        for machine in [&machine, &reference] {
+            apply_change(machine, index, change.clone()).await;
         }
     }
+
     machine.write_checkpoint().await.unwrap();
-    let before = machine.db_size_in_use();
-    at += 1;
-    for machine in [&machine, &kept] {
-        apply_change(machine, at, StateMachineOperation::Compact(290)).await;
+    let size_before = machine.db_size_in_use();
+    index += 1;
+    for machine in [&machine, &reference] {
+        apply_change(machine, index, StateMachineOperation::Compact(290)).await;
     }
     machine.write_checkpoint().await.unwrap();
+
     assert!(
-        machine.db_size_in_use() < before / 10,
-        "{} of {before}",
+        machine.db_size_in_use() < size_before / 10,
+        "{} of {size_before}",
         machine.db_size_in_use()
     );
-    assert_eq!(hash_state(&machine), hash_state(&kept));
+    assert_eq!(hash_state(&machine), hash_state(&reference));
+
     let read = |revision| {
         machine
             .with_reader(|reader| reader.range(&RangeRequest::for_key("key").at_revision(revision)))
     };
     assert!(matches!(read(289), Err(KvError::Compacted)));
     assert_eq!(read(290).unwrap().kvs[0].mod_revision, 290);
+
     let error = machine.hash_kv(289).await.unwrap_err();
     assert!(error.to_string().contains("compacted"), "{error}");
     let error = machine.hash_kv(999).await.unwrap_err();
     assert!(error.to_string().contains("future revision"), "{error}");
+
     let size = machine.db_size();
     assert!(machine.defragment().await.is_err(), "there is no directory");
     assert_eq!(machine.db_size(), size);
@@ -127,16 +146,21 @@ impl ApplyObserver for RecordingObserver {
 #[tokio::test]
 async fn what_is_told_as_it_happens_is_what_is_read_later() {
     let machine = open_in_memory();
-    let told = Arc::new(RecordingObserver::default());
-    machine.set_observer(told.clone());
+    let observer = Arc::new(RecordingObserver::default());
+    machine.set_observer(observer.clone());
     let mut log = RandomCommandLog::with_length(7, 400);
     log.changes
         .retain(|change| !matches!(change, StateMachineOperation::Compact(_)));
     let length = log.changes.len() as u64;
     log.apply_range(&machine, 1, length).await;
-    let told = told.0.lock().unwrap();
-    let live: Vec<_> = told.iter().flat_map(|(_, events)| events.clone()).collect();
+
+    let recorded = observer.0.lock().unwrap();
+    let live: Vec<_> = recorded
+        .iter()
+        .flat_map(|(_, events)| events.clone())
+        .collect();
     assert!(live.len() > 100);
+
     let mut request = EventHistoryRequest {
         key: vec![0],
         range_end: vec![0],
@@ -144,37 +168,40 @@ async fn what_is_told_as_it_happens_is_what_is_read_later() {
         prev_kv: true,
         limit: 7,
     };
-    let mut later = Vec::new();
+    let mut from_history = Vec::new();
     while request.from <= machine.revision() {
-        let found = machine.read_events(&request).unwrap();
-        assert!(found.next > request.from, "it goes on");
-        later.extend(found.events);
-        request.from = found.next;
+        let batch = machine.read_events(&request).unwrap();
+        assert!(batch.next > request.from, "it goes on");
+        from_history.extend(batch.events);
+        request.from = batch.next;
     }
-    assert_eq!(live, later);
-    for (revision, events) in told.iter() {
+    assert_eq!(live, from_history);
+
+    for (revision, events) in recorded.iter() {
         assert!(
             events
                 .iter()
                 .all(|event| event.kv.mod_revision == *revision)
         );
     }
-    let some = machine.read_events(&EventHistoryRequest {
+
+    let in_range = machine.read_events(&EventHistoryRequest {
         key: b"kkey/3".to_vec(),
         range_end: b"kkey/4".to_vec(),
         from: 2,
         prev_kv: false,
         limit: usize::MAX,
     });
-    let wanted = live
+    let expected: Vec<_> = live
         .iter()
-        .filter(|event| event.is_in_range(b"kkey/3", b"kkey/4"));
-    let wanted: Vec<_> = wanted.map(|event| &event.kv).collect();
-    let some = some.unwrap().events;
-    assert!(!some.is_empty() && some.iter().all(|event| event.prev_kv.is_none()));
+        .filter(|event| event.is_in_range(b"kkey/3", b"kkey/4"))
+        .map(|event| &event.kv)
+        .collect();
+    let in_range = in_range.unwrap().events;
+    assert!(!in_range.is_empty() && in_range.iter().all(|event| event.prev_kv.is_none()));
     assert_eq!(
-        some.iter().map(|event| &event.kv).collect::<Vec<_>>(),
-        wanted
+        in_range.iter().map(|event| &event.kv).collect::<Vec<_>>(),
+        expected
     );
 }
 
@@ -193,7 +220,8 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
         apply_change(&machine, index, change).await;
     }
     machine.write_checkpoint().await.unwrap();
-    let events = |from| {
+
+    let read_events = |from| {
         machine.read_events(&EventHistoryRequest {
             key: b"key".to_vec(),
             range_end: Vec::new(),
@@ -202,8 +230,9 @@ async fn an_event_at_the_compacted_revision_is_told_and_none_before() {
             limit: 100,
         })
     };
-    assert!(matches!(events(3), Err(KvError::Compacted)));
-    let found = events(4).unwrap().events;
-    let revisions: Vec<_> = found.iter().map(|event| event.kv.mod_revision).collect();
+
+    assert!(matches!(read_events(3), Err(KvError::Compacted)));
+    let events = read_events(4).unwrap().events;
+    let revisions: Vec<_> = events.iter().map(|event| event.kv.mod_revision).collect();
     assert_eq!(revisions, [4, 5], "the deletion too");
 }

@@ -1,4 +1,4 @@
-//! openraft's own suite for a log and a state machine.
+//! Runs openraft's conformance suite against the real log and state machine.
 
 use netpipe_kv_server::TypeConfig;
 use netpipe_kv_server::log::RaftLog;

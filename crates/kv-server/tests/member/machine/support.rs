@@ -1,4 +1,4 @@
-//! Logs to be applied, and machines to compare.
+//! Test helpers: random command logs, and ways to open and compare state machines.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use openraft::testing::log_id;
 use crate::dice::seeded_rng;
 use crate::disk::FaultDisk;
 
-/// A log of commands, and how to make more of it.
+/// A seeded generator of commands, and the commands generated so far.
 pub struct RandomCommandLog {
     dice: Box<dyn FnMut() -> u64>,
     pub changes: Vec<StateMachineOperation>,
@@ -33,20 +33,22 @@ impl RandomCommandLog {
         }
     }
 
-    /// A log of so many commands.
+    /// Creates a log of `length` random commands.
     pub fn with_length(seed: u64, length: usize) -> Self {
         let mut log = Self::new(seed);
-        (0..length).for_each(|_| log.push_random_command());
+        for _ in 0..length {
+            log.push_random_command();
+        }
         log
     }
 
-    fn random_below(&mut self, of: u64) -> u64 {
-        (self.dice)() % of
+    fn random_below(&mut self, bound: u64) -> u64 {
+        (self.dice)() % bound
     }
 
     fn random_key(&mut self) -> Vec<u8> {
         let number = self.random_below(60);
-        // Some hold zeroes, some begin as others do.
+        // Mix in keys with zero bytes, and keys that are prefixes of other keys.
         match number % 3 {
             0 => format!("key/{number}").into_bytes(),
             1 => vec![0; number as usize / 2],
@@ -71,7 +73,7 @@ impl RandomCommandLog {
         })
     }
 
-    /// Adds a command; some of them are refused.
+    /// Appends a random command. Some commands are invalid and will be rejected.
     pub fn push_random_command(&mut self) {
         let change = match self.random_below(20) {
             0 => StateMachineOperation::LeaseGrant {
@@ -80,25 +82,25 @@ impl RandomCommandLog {
             },
             1 => StateMachineOperation::LeaseRevoke(1 + self.random_below(4) as i64),
             2 => {
-                let to = self.revision.max(2) as u64;
-                StateMachineOperation::Compact(1 + self.random_below(to) as i64)
+                let max_revision = self.revision.max(2) as u64;
+                StateMachineOperation::Compact(1 + self.random_below(max_revision) as i64)
             }
             3 | 4 => {
-                let from = self.random_put();
-                let to = self.random_key();
-                let Op::Put(PutRequest { key, .. }) = from else {
+                let put_op = self.random_put();
+                let range_end = self.random_key();
+                let Op::Put(PutRequest { key, .. }) = put_op else {
                     unreachable!()
                 };
-                StateMachineOperation::Txn(Txn::unconditional([Op::delete_range(key, to)]))
+                StateMachineOperation::Txn(Txn::unconditional([Op::delete_range(key, range_end)]))
             }
             5 | 6 => {
                 let first = self.random_put();
                 let second = self.random_put();
                 let Op::Put(put) = &first else { unreachable!() };
                 let read = Op::Range(RangeRequest::for_prefix("k").with_limit(3));
-                let when = Compare::key_exists(put.key.clone());
+                let compare = Compare::key_exists(put.key.clone());
                 StateMachineOperation::Txn(
-                    Txn::when([when]).then([first, read]).otherwise([second]),
+                    Txn::when([compare]).then([first, read]).otherwise([second]),
                 )
             }
             7 => StateMachineOperation::Alarm(AlarmRequest::Raise(MemberAlarm {
@@ -114,16 +116,15 @@ impl RandomCommandLog {
         self.changes.push(change);
     }
 
-    /// Applies the entries from an index (the first is 1) up to another; returns what came of
-    /// them.
+    /// Applies the entries `first_index..=last_index`, counted from 1, and returns their outcomes.
     pub async fn apply_range(
         &mut self,
         machine: &StateMachine,
-        from: u64,
-        to: u64,
+        first_index: u64,
+        last_index: u64,
     ) -> Vec<ApplyOutcome> {
         let mut outcomes = Vec::new();
-        for index in from..=to {
+        for index in first_index..=last_index {
             let change = self.changes[index as usize - 1].clone();
             outcomes.push(apply_change(machine, index, change).await);
         }
@@ -132,7 +133,7 @@ impl RandomCommandLog {
     }
 }
 
-/// Applies one command.
+/// Applies one command at `index`, and panics if the disk fails.
 pub async fn apply_change(
     machine: &StateMachine,
     index: u64,
@@ -141,34 +142,36 @@ pub async fn apply_change(
     try_apply_change(machine, index, change).await.unwrap()
 }
 
-/// Applies one command, unless the disk fails.
+/// Applies one command at `index`. Fails if the disk fails.
 pub async fn try_apply_change(
     machine: &StateMachine,
     index: u64,
     change: StateMachineOperation,
 ) -> std::io::Result<ApplyOutcome> {
-    let before = machine.revision();
+    let revision_before = machine.revision();
     let entry = EntryOf::<TypeConfig>::new_normal(
         log_id::<TypeConfig>(1, 1, index),
         RaftCommand::with_internal_identity(change),
     );
-    // A real member returns the answer in another way; here it is read from the state.
+
+    // Without a responder the real outcome is not available, so report how far the revision
+    // advanced.
     machine
         .clone()
         .apply(stream::iter([Ok((entry, None))]))
         .await?;
     Ok(ApplyOutcome {
-        revision: machine.revision() - before,
+        revision: machine.revision() - revision_before,
         result: Ok(netpipe_kv_server::ApplyResponse::Done),
     })
 }
 
-/// A machine without files.
+/// Opens a state machine on an in-memory disk.
 pub fn open_in_memory() -> StateMachine {
     open_on_disk(&FaultDisk::default())
 }
 
-/// A machine on a disk.
+/// Opens a state machine on `disk`.
 pub fn open_on_disk(disk: &FaultDisk) -> StateMachine {
     StateMachine::open_on_disk(Arc::new(disk.clone()), &QuotaAndAuthConfig::default()).unwrap()
 }
@@ -177,38 +180,40 @@ pub fn open_in_dir(dir: &std::path::Path) -> StateMachine {
     StateMachine::open(dir, &QuotaAndAuthConfig::default()).unwrap()
 }
 
-/// How far a machine is.
+/// Returns the index of the last applied entry, or 0.
 pub fn applied_index(machine: &StateMachine) -> u64 {
     machine.applied_position().applied.map_or(0, |id| id.index)
 }
 
-/// The hash of everything.
+/// Returns the hash of the whole replicated state.
 pub fn hash_state(machine: &StateMachine) -> StoreHash {
     machine
         .with_reader(|reader| reader.hash_replicated_state())
         .unwrap()
 }
 
-/// Everything that can be asked of a machine.
+/// Formats the state's hashes, leases, keys, history and alarms, for comparing two state machines.
 pub fn format_full_state(machine: &StateMachine) -> String {
-    let told = machine.with_reader(|reader| {
-        let mut told = vec![format!(
+    let lines = machine.with_reader(|reader| {
+        let mut lines = vec![format!(
             "{:?} {:?}",
             reader.hash_replicated_state()?,
             reader.list_leases()?
         )];
         for id in reader.list_leases()? {
-            told.push(format!("{:?}", reader.lease_time_to_live(id, true)?));
+            lines.push(format!("{:?}", reader.lease_time_to_live(id, true)?));
         }
+
         for revision in [
             reader.compacted_revision(),
             (reader.compacted_revision() + reader.revision()) / 2,
             0,
         ] {
             let request = RangeRequest::for_prefix("").at_revision(revision);
-            told.push(format!("{:?}", reader.range(&request)?));
-            told.push(format!("{:?}", reader.hash_kv(revision)?));
+            lines.push(format!("{:?}", reader.range(&request)?));
+            lines.push(format!("{:?}", reader.hash_kv(revision)?));
         }
+
         let request = EventHistoryRequest {
             key: vec![0],
             range_end: vec![0],
@@ -216,8 +221,9 @@ pub fn format_full_state(machine: &StateMachine) -> String {
             prev_kv: true,
             limit: usize::MAX,
         };
-        told.push(format!("{:?}", reader.read_events(&request)?));
-        Ok(told)
+        lines.push(format!("{:?}", reader.read_events(&request)?));
+        Ok(lines)
     });
-    format!("{:#?} {:?}", told.unwrap(), machine.alarms())
+
+    format!("{:#?} {:?}", lines.unwrap(), machine.alarms())
 }

@@ -1,4 +1,4 @@
-//! A directory in memory that can lose power, fill up and fail.
+//! An in-memory log directory that can simulate power cuts, a full disk and I/O errors.
 
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Result};
@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use netpipe_kv_server::log::files::LogFileSystem;
 use netpipe_store::local::disk::StorageFile;
 
-/// Writes reach a disk in pieces of this size, each whole or not at all.
+/// The unit in which the simulated disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// Names, and what they hold.
+/// A directory's contents: each file's name and bytes.
 pub type DirectoryImage = BTreeMap<String, Vec<u8>>;
 
-/// A directory that remembers what is durable and what is only written.
+/// An in-memory directory that tracks which writes have been synced.
 #[derive(Debug, Clone, Default)]
 pub struct FaultyFileSystem(Arc<Mutex<FileSystemState>>);
 
@@ -21,12 +21,12 @@ pub struct FaultyFileSystem(Arc<Mutex<FileSystemState>>);
 struct FileSystemState {
     files: Vec<FileContent>,
     names: FileIndexByName,
-    /// The names as they are on the disk, and as they were after each change since.
+    /// The directory's names at its last sync, followed by the names after each later change.
     durable: Vec<FileIndexByName>,
     left: Option<usize>,
     done: usize,
     room: Option<usize>,
-    /// The next sync of a file fails, and nothing else.
+    /// Whether the next file sync fails, once.
     sync_fails: bool,
 }
 
@@ -43,47 +43,47 @@ struct FileContent {
 struct FaultyFile(FaultyFileSystem, usize);
 
 impl FaultyFileSystem {
-    /// A directory that holds this after a restart.
+    /// Creates a directory with these files, all durable.
     pub fn with_contents(image: &DirectoryImage) -> Self {
-        let mut world = FileSystemState::default();
+        let mut state = FileSystemState::default();
         for (name, bytes) in image {
-            world.names.insert(name.clone(), world.files.len());
-            world.files.push(FileContent {
+            state.names.insert(name.clone(), state.files.len());
+            state.files.push(FileContent {
                 durable: bytes.clone(),
                 cached: bytes.clone(),
                 ..FileContent::default()
             });
         }
-        world.durable.push(world.names.clone());
-        Self(Arc::new(Mutex::new(world)))
+        state.durable.push(state.names.clone());
+        Self(Arc::new(Mutex::new(state)))
     }
 
     fn lock_state(&self) -> MutexGuard<'_, FileSystemState> {
         self.0.lock().unwrap()
     }
 
-    /// Dies after this many more changes and syncs.
+    /// Makes every write and sync fail after this many more operations.
     pub fn fail_after_ops(&self, operations: usize) {
-        let mut world = self.lock_state();
-        (world.left, world.done) = (Some(operations), 0);
+        let mut state = self.lock_state();
+        (state.left, state.done) = (Some(operations), 0);
     }
 
-    /// The changes and syncs since [`Self::fail_after_ops`], or since it was made.
+    /// Returns the number of writes and syncs since creation or [`Self::fail_after_ops`].
     pub fn operation_count(&self) -> usize {
         self.lock_state().done
     }
 
-    /// Has the next sync of a file fail.
+    /// Makes the next file sync fail.
     pub fn fail_next_sync(&self) {
         self.lock_state().sync_fails = true;
     }
 
-    /// Holds at most this many bytes, in all files.
-    pub fn set_capacity(&self, room: Option<usize>) {
-        self.lock_state().room = room;
+    /// Limits the total size of all files in bytes; `None` removes the limit.
+    pub fn set_capacity(&self, capacity: Option<usize>) {
+        self.lock_state().room = capacity;
     }
 
-    /// The bytes in all files.
+    /// Returns the total size of all files in bytes.
     pub fn total_bytes(&self) -> usize {
         self.lock_state()
             .files
@@ -92,54 +92,64 @@ impl FaultyFileSystem {
             .sum()
     }
 
-    /// Changes a file behind everybody's back.
+    /// Modifies a file directly, without counting an operation.
     pub fn corrupt_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
-        let mut world = self.lock_state();
-        let file = world.names[name];
-        change(&mut world.files[file].cached);
+        let mut state = self.lock_state();
+        let file = state.names[name];
+        change(&mut state.files[file].cached);
     }
 
-    /// The view of a process that starts now: everything written.
+    /// Returns the files as a restarted process would see them without a power cut: with all
+    /// writes.
     pub fn image_with_unsynced_writes(&self) -> DirectoryImage {
-        let world = self.lock_state();
-        let content = |file: &usize| world.files[*file].cached.clone();
-        world
+        let state = self.lock_state();
+        let content = |file: &usize| state.files[*file].cached.clone();
+        state
             .names
             .iter()
             .map(|(name, file)| (name.clone(), content(file)))
             .collect()
     }
 
-    /// The state after a power cut: `dice` decides about each unsynced sector, and about the
-    /// changes of names, which are kept up to one of them. `keeps` is the number of changes that
-    /// are all kept.
-    pub fn image_after_power_cut(&self, mut keeps: impl FnMut() -> bool) -> DirectoryImage {
-        let world = self.lock_state();
-        let kept = world.durable.iter().skip(1).take_while(|_| keeps()).count();
-        let names = world.durable.get(kept).cloned().unwrap_or_default();
+    /// Returns the files after a power cut. `survives` decides for each unsynced sector, and for
+    /// each unsynced rename, creation or deletion up to the first that is lost.
+    pub fn image_after_power_cut(&self, mut survives: impl FnMut() -> bool) -> DirectoryImage {
+        let state = self.lock_state();
+        let surviving_changes = state
+            .durable
+            .iter()
+            .skip(1)
+            .take_while(|_| survives())
+            .count();
+        let names = state
+            .durable
+            .get(surviving_changes)
+            .cloned()
+            .unwrap_or_default();
         names
             .into_iter()
-            .map(|(name, file)| (name, world.files[file].bytes_after_power_cut(&mut keeps)))
+            .map(|(name, file)| (name, state.files[file].bytes_after_power_cut(&mut survives)))
             .collect()
     }
 }
 
 impl FileContent {
-    fn bytes_after_power_cut(&self, keeps: &mut impl FnMut() -> bool) -> Vec<u8> {
-        let mut left = self.durable.clone();
-        if left.len() != self.cached.len() && keeps() {
-            left.resize(self.cached.len(), 0);
+    fn bytes_after_power_cut(&self, survives: &mut impl FnMut() -> bool) -> Vec<u8> {
+        let mut bytes = self.durable.clone();
+        if bytes.len() != self.cached.len() && survives() {
+            bytes.resize(self.cached.len(), 0);
         }
+
         for &sector in self.unsynced.keys() {
             let start = sector * SECTOR_BYTES;
             let end = (start + SECTOR_BYTES)
                 .min(self.cached.len())
-                .min(left.len());
-            if start < end && keeps() {
-                left[start..end].copy_from_slice(&self.cached[start..end]);
+                .min(bytes.len());
+            if start < end && survives() {
+                bytes[start..end].copy_from_slice(&self.cached[start..end]);
             }
         }
-        left
+        bytes
     }
 }
 
@@ -161,6 +171,7 @@ impl FileSystemState {
         let start = offset as usize;
         let end = offset as usize + data.len();
         self.grow_file(file, end)?;
+
         let file = &mut self.files[file];
         file.cached[start..end].copy_from_slice(data);
         let sectors = start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
@@ -174,13 +185,14 @@ impl FileSystemState {
             .values()
             .map(|file| self.files[*file].cached.len())
             .sum();
-        let more = len.saturating_sub(self.files[file].cached.len());
+        let growth = len.saturating_sub(self.files[file].cached.len());
         if self
             .room
-            .is_some_and(|room| more > 0 && total + more > room)
+            .is_some_and(|capacity| growth > 0 && total + growth > capacity)
         {
             return Err(ErrorKind::StorageFull.into());
         }
+
         let cached = &mut self.files[file].cached;
         cached.resize(cached.len().max(len), 0);
         Ok(())
@@ -201,36 +213,36 @@ impl LogFileSystem for FaultyFileSystem {
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn StorageFile>> {
-        let mut world = self.lock_state();
-        world.count_operation_or_fail()?;
-        let file = world.files.len();
-        world.files.push(FileContent::default());
-        world.names.insert(name.to_owned(), file);
-        world.record_directory_change();
+        let mut state = self.lock_state();
+        state.count_operation_or_fail()?;
+        let file = state.files.len();
+        state.files.push(FileContent::default());
+        state.names.insert(name.to_owned(), file);
+        state.record_directory_change();
         Ok(Box::new(FaultyFile(self.clone(), file)))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<()> {
-        let mut world = self.lock_state();
-        world.count_operation_or_fail()?;
-        let file = world.names.remove(from).ok_or(ErrorKind::NotFound)?;
-        world.names.insert(to.to_owned(), file);
-        world.record_directory_change();
+        let mut state = self.lock_state();
+        state.count_operation_or_fail()?;
+        let file = state.names.remove(from).ok_or(ErrorKind::NotFound)?;
+        state.names.insert(to.to_owned(), file);
+        state.record_directory_change();
         Ok(())
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let mut world = self.lock_state();
-        world.count_operation_or_fail()?;
-        world.names.remove(name).ok_or(ErrorKind::NotFound)?;
-        world.record_directory_change();
+        let mut state = self.lock_state();
+        state.count_operation_or_fail()?;
+        state.names.remove(name).ok_or(ErrorKind::NotFound)?;
+        state.record_directory_change();
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        let mut world = self.lock_state();
-        world.count_operation_or_fail()?;
-        world.durable = vec![world.names.clone()];
+        let mut state = self.lock_state();
+        state.count_operation_or_fail()?;
+        state.durable = vec![state.names.clone()];
         Ok(())
     }
 
@@ -245,10 +257,10 @@ impl StorageFile for FaultyFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
-        let world = self.0.lock_state();
+        let state = self.0.lock_state();
         let start = offset as usize;
-        let found = world.files[self.1].cached.get(start..start + out.len());
-        out.copy_from_slice(found.ok_or(ErrorKind::UnexpectedEof)?);
+        let bytes = state.files[self.1].cached.get(start..start + out.len());
+        out.copy_from_slice(bytes.ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
@@ -257,20 +269,20 @@ impl StorageFile for FaultyFile {
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        let mut world = self.0.lock_state();
-        world.count_operation_or_fail()?;
-        world.grow_file(self.1, len as usize)?;
-        world.files[self.1].cached.truncate(len as usize);
+        let mut state = self.0.lock_state();
+        state.count_operation_or_fail()?;
+        state.grow_file(self.1, len as usize)?;
+        state.files[self.1].cached.truncate(len as usize);
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        let mut world = self.0.lock_state();
-        world.count_operation_or_fail()?;
-        if std::mem::take(&mut world.sync_fails) {
+        let mut state = self.0.lock_state();
+        state.count_operation_or_fail()?;
+        if std::mem::take(&mut state.sync_fails) {
             return Err(Error::other("input/output error"));
         }
-        let file = &mut world.files[self.1];
+        let file = &mut state.files[self.1];
         file.durable = file.cached.clone();
         file.unsynced.clear();
         Ok(())

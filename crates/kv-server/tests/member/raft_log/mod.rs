@@ -1,5 +1,5 @@
-//! The Raft log on the disk: openraft's own suite, and what it promises about power cuts, damage,
-//! full disks and size.
+//! Tests of the on-disk Raft log: openraft's conformance suite, power cuts, corruption, full disks
+//! and size limits.
 
 mod damage;
 mod files;

@@ -1,5 +1,5 @@
-//! The power is cut at every change of the disk, and what is not synced is kept, lost or torn. All
-//! acknowledged data must exist afterwards, and no data that was never written.
+//! Cuts the power at every disk operation, with unsynced writes kept, lost or torn. All
+//! acknowledged data must survive, and no unwritten data may appear.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,90 +14,107 @@ use super::work::{
     block_on, build_entry, open_log, read_log_contents, sample_operations,
 };
 
-/// Does steps until the disk dies; returns all that the log may be, and how many of those it was
-/// for certain.
+/// Applies `steps` until the disk fails. Returns the log's expected contents after each change, and
+/// how many of those states were acknowledged.
 async fn apply_until_disk_fails(
     files: &FaultyFileSystem,
     steps: &[LogOperation],
-    begin: &LogContents,
+    initial: &LogContents,
 ) -> (Vec<LogContents>, usize) {
-    let mut models = vec![begin.clone()];
+    let mut models = vec![initial.clone()];
     let Ok(mut log) = open_log(files) else {
         return (models, 1);
     };
+
     let mut acknowledged = 1;
-    for each in steps {
-        if apply_to_log_and_model(&mut log, each, &mut models)
+    for operation in steps {
+        if apply_to_log_and_model(&mut log, operation, &mut models)
             .await
             .is_err()
         {
             break;
         }
-        // Removed entries need not be durable before other data.
-        if matches!(each, LogOperation::Append(..) | LogOperation::Vote(_)) {
+        // Truncations and purges are not synced by themselves, so only appends and votes count as
+        // acknowledged.
+        if matches!(operation, LogOperation::Append(..) | LogOperation::Vote(_)) {
             acknowledged = models.len();
         }
     }
     (models, acknowledged)
 }
 
-/// Ways a power cut treats what was not synced.
+/// Returns several possible directory states after a power cut, from losing all unsynced writes to
+/// keeping them all.
 fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryImage> {
-    let mut dice = crate::dice::seeded_rng(seed);
-    let mut odds =
-        |of: u64, flip: bool| files.image_after_power_cut(|| dice().is_multiple_of(of) != flip);
+    let mut rng = crate::dice::seeded_rng(seed);
+    let mut random_cut = |one_in: u64, invert: bool| {
+        files.image_after_power_cut(|| rng().is_multiple_of(one_in) != invert)
+    };
     let mut images = vec![
-        odds(2, false),
-        odds(2, false),
-        odds(8, false),
-        odds(8, true),
+        random_cut(2, false),
+        random_cut(2, false),
+        random_cut(8, false),
+        random_cut(8, true),
     ];
+
     images.push(files.image_after_power_cut(|| false));
-    let mut first = true;
-    images.push(files.image_after_power_cut(|| !std::mem::take(&mut first)));
+    let mut is_first = true;
+    images.push(files.image_after_power_cut(|| !std::mem::take(&mut is_first)));
     images.push(files.image_with_unsynced_writes());
     images
 }
 
-/// Checks what is found after a crash, and that it works on from there; returns it.
+/// Asserts that the log recovers to an allowed state and accepts further appends. Returns the
+/// recovered contents.
 async fn assert_log_recovers(
     image: &DirectoryImage,
     models: &[LogContents],
     acknowledged: usize,
-    what: &str,
+    case: &str,
 ) -> LogContents {
     let files = FaultyFileSystem::with_contents(image);
-    let mut log = open_log(&files).unwrap_or_else(|error| panic!("{what}: {error}"));
-    let found = read_log_contents(&mut log).await.unwrap();
+    let mut log = open_log(&files).unwrap_or_else(|error| panic!("{case}: {error}"));
+    let recovered = read_log_contents(&mut log).await.unwrap();
     let expected = &models[acknowledged - 1..];
     assert!(
-        expected.contains(&found),
-        "{what}: {found:#?}, not one of {expected:#?}"
+        expected.contains(&recovered),
+        "{case}: {recovered:#?}, not one of {expected:#?}"
     );
-    let last = found.entries.last().map(|(id, _)| *id).or(found.purged);
+
+    let last = recovered
+        .entries
+        .last()
+        .map(|(id, _)| *id)
+        .or(recovered.purged);
     let (term, index) = last.map_or((1, 0), |id| (id.leader_id.term, id.index + 1));
     append_and_sync(&mut log, vec![build_entry(term + 1, index, 600)])
         .await
         .unwrap();
-    let now = read_log_contents(&mut log).await.unwrap();
-    assert_eq!(now.entries.len(), found.entries.len() + 1);
-    let after = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
-    let again = read_log_contents(&mut open_log(&after).unwrap())
+    let after_append = read_log_contents(&mut log).await.unwrap();
+    assert_eq!(after_append.entries.len(), recovered.entries.len() + 1);
+
+    let files_after_cut = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+    let reopened = read_log_contents(&mut open_log(&files_after_cut).unwrap())
         .await
         .unwrap();
-    assert_eq!(again, now, "{what}");
-    found
+    assert_eq!(reopened, after_append, "{case}");
+    recovered
 }
 
 #[test]
 fn a_power_cut_at_any_change_loses_and_invents_nothing() {
     block_on(async {
-        let whole = FaultyFileSystem::with_contents(&DirectoryImage::new());
-        let (models, acknowledged) =
-            apply_until_disk_fails(&whole, &sample_operations(), &LogContents::default()).await;
+        let healthy_files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        let (models, acknowledged) = apply_until_disk_fails(
+            &healthy_files,
+            &sample_operations(),
+            &LogContents::default(),
+        )
+        .await;
         assert_eq!(models.len(), acknowledged);
+
         let mut torn = 0;
-        for operations in 0..whole.operation_count() {
+        for operations in 0..healthy_files.operation_count() {
             let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
             files.fail_after_ops(operations);
             let (models, acknowledged) =
@@ -106,11 +123,13 @@ fn a_power_cut_at_any_change_loses_and_invents_nothing() {
                 .iter()
                 .enumerate()
             {
-                let what = format!("cut {number} after {operations} changes");
-                let found = assert_log_recovers(image, &models, acknowledged, &what).await;
-                torn += usize::from(models.len() > acknowledged && found == models[acknowledged]);
+                let case = format!("cut {number} after {operations} changes");
+                let recovered = assert_log_recovers(image, &models, acknowledged, &case).await;
+                torn +=
+                    usize::from(models.len() > acknowledged && recovered == models[acknowledged]);
             }
         }
+
         assert!(torn > 10, "appends were torn in the middle {torn} times");
     });
 }
@@ -118,20 +137,28 @@ fn a_power_cut_at_any_change_loses_and_invents_nothing() {
 #[test]
 fn what_a_killed_process_wrote_and_the_next_one_found_outlives_the_power() {
     block_on(async {
-        let whole = FaultyFileSystem::with_contents(&DirectoryImage::new());
-        apply_until_disk_fails(&whole, &sample_operations(), &LogContents::default()).await;
-        for operations in 0..whole.operation_count() {
+        let healthy_files = FaultyFileSystem::with_contents(&DirectoryImage::new());
+        apply_until_disk_fails(
+            &healthy_files,
+            &sample_operations(),
+            &LogContents::default(),
+        )
+        .await;
+        for operations in 0..healthy_files.operation_count() {
             let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
             files.fail_after_ops(operations);
             apply_until_disk_fails(&files, &sample_operations(), &LogContents::default()).await;
+
             files.fail_after_ops(usize::MAX);
             let mut log = open_log(&files).unwrap();
-            let found = read_log_contents(&mut log).await.unwrap();
-            let after = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
-            let left = read_log_contents(&mut open_log(&after).unwrap())
+            let recovered = read_log_contents(&mut log).await.unwrap();
+
+            let files_after_cut =
+                FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+            let after_cut = read_log_contents(&mut open_log(&files_after_cut).unwrap())
                 .await
                 .unwrap();
-            assert_eq!(left, found, "killed after {operations} changes");
+            assert_eq!(after_cut, recovered, "killed after {operations} changes");
         }
     });
 }
@@ -141,35 +168,39 @@ fn a_power_cut_after_a_power_cut() {
     let steps = sample_operations();
     block_on(async {
         for seed in 0..20 {
-            let mut dice = crate::dice::seeded_rng(seed);
+            let mut rng = crate::dice::seeded_rng(seed);
             let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
-            files.fail_after_ops(40 + dice() as usize % 60);
+            files.fail_after_ops(40 + rng() as usize % 60);
             let (models, acknowledged) =
                 apply_until_disk_fails(&files, &steps, &LogContents::default()).await;
             for (number, image) in build_power_cut_images(&files, seed).iter().enumerate() {
-                let what = format!("seed {seed}, cut {number}");
-                let begin = assert_log_recovers(image, &models, acknowledged, &what).await;
-                // Old data after the end now is in the way of the next write.
+                let case = format!("seed {seed}, cut {number}");
+                let initial = assert_log_recovers(image, &models, acknowledged, &case).await;
+
+                // Write again over the stale records that the first cut left beyond the log's end.
                 let files = FaultyFileSystem::with_contents(image);
-                files.fail_after_ops(dice() as usize % 12);
-                let rest = [
+                files.fail_after_ops(rng() as usize % 12);
+                let later_steps = [
                     LogOperation::Append(7, 1, 300),
                     LogOperation::Vote(7),
                     LogOperation::Append(7, 2, 300),
                     LogOperation::Append(7, 2, 900),
                 ];
-                let (models, acknowledged) = apply_until_disk_fails(&files, &rest, &begin).await;
-                for (second, image) in build_power_cut_images(&files, seed).iter().enumerate() {
-                    let what = format!("{what}, then cut {second}");
-                    assert_log_recovers(image, &models, acknowledged, &what).await;
+                let (models, acknowledged) =
+                    apply_until_disk_fails(&files, &later_steps, &initial).await;
+                for (second_number, image) in
+                    build_power_cut_images(&files, seed).iter().enumerate()
+                {
+                    let case = format!("{case}, then cut {second_number}");
+                    assert_log_recovers(image, &models, acknowledged, &case).await;
                 }
             }
         }
     });
 }
 
-/// The committed index is written without a sync. A segment that begins behind such a note counts
-/// on it.
+/// The commit hint is written without a sync, but a segment that starts after it chains onto it. So
+/// the hint must be durable before that segment is.
 #[test]
 fn a_note_before_a_new_segment_is_there_with_it() {
     let files = FaultyFileSystem::default();
@@ -183,15 +214,23 @@ fn a_note_before_a_new_segment_is_there_with_it() {
             let entry = build_entry(1, index, 700);
             let id = entry.log_id();
             append_and_sync(&mut log, vec![entry]).await.unwrap();
-            let before = files.operation_count();
+
+            let operations_before = files.operation_count();
             log.save_committed(Some(id)).await.unwrap();
-            while files.operation_count() == before {
+            while files.operation_count() == operations_before {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            let left = FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
-            let mut left = open_log(&left).unwrap_or_else(|error| panic!("after {index}: {error}"));
+
+            let files_after_cut =
+                FaultyFileSystem::with_contents(&files.image_after_power_cut(|| false));
+            let mut reopened =
+                open_log(&files_after_cut).unwrap_or_else(|error| panic!("after {index}: {error}"));
             assert_eq!(
-                read_log_contents(&mut left).await.unwrap().entries.len(),
+                read_log_contents(&mut reopened)
+                    .await
+                    .unwrap()
+                    .entries
+                    .len(),
                 index as usize + 1
             );
         }

@@ -1,4 +1,4 @@
-//! openraft's own suite for logs, with a state machine that only counts.
+//! Runs openraft's conformance suite against the log, with a stub state machine.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -36,7 +36,7 @@ fn openrafts_own_suite_passes() {
     block_on(Suite::test_all(TempStoreBuilder)).unwrap();
 }
 
-/// How far the log was applied.
+/// The stub's applied log position and its last snapshot.
 #[derive(Debug, Clone, Default)]
 struct StubMachineState {
     meta: SnapshotMetaOf<TypeConfig>,
@@ -53,7 +53,8 @@ impl StubMachineState {
     }
 }
 
-/// A state machine. Clones are of one, for the suite asks it for what its builder made.
+/// A state machine that only tracks the applied position. Clones share their state, because the
+/// suite reads back the snapshot that a clone built.
 #[derive(Debug, Clone, Default)]
 struct StubStateMachine(Arc<Mutex<StubMachineState>>);
 
@@ -73,10 +74,10 @@ impl RaftStateMachine<TypeConfig> for StubStateMachine {
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let mut counter = self.0.lock().unwrap();
-            counter.meta.last_log_id = Some(entry.log_id);
+            let mut state = self.0.lock().unwrap();
+            state.meta.last_log_id = Some(entry.log_id);
             if let EntryPayload::Membership(membership) = entry.payload {
-                counter.meta.last_membership =
+                state.meta.last_membership =
                     StoredMembershipOf::<TypeConfig>::new(Some(entry.log_id), membership);
             }
             if let Some(responder) = responder {
@@ -95,9 +96,9 @@ impl RaftStateMachine<TypeConfig> for StubStateMachine {
         meta: &SnapshotMetaOf<TypeConfig>,
         _snapshot: (),
     ) -> io::Result<()> {
-        let mut counter = self.0.lock().unwrap();
-        counter.meta = meta.clone();
-        counter.save_snapshot();
+        let mut state = self.0.lock().unwrap();
+        state.meta = meta.clone();
+        state.save_snapshot();
         Ok(())
     }
 

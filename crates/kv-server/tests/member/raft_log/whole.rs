@@ -1,4 +1,5 @@
-//! The log as a member uses it: with threads, in a directory, full, large.
+//! Tests of the log as a member uses it: with threads, on a real directory, on a full disk, and
+//! when large.
 
 use std::io;
 use std::sync::Arc;
@@ -22,14 +23,14 @@ use super::work::{
     apply_to_log_and_model, block_on, build_entry, open_log, read_log_contents,
 };
 
-/// Opens a log in a directory of the disk.
+/// Opens a log in a real temporary directory.
 pub fn open_log_in_dir(directory: &TempDir, settings: RaftLogSizeConfig) -> RaftLog {
     let files = LogDirectory::create_and_lock(&directory.path().join("raft")).unwrap();
     RaftLog::open_with_settings(Arc::new(files), settings).unwrap()
 }
 
-/// Many appends at once, each told for itself, with a log that goes from segment to segment, purges
-/// behind itself, and is read by others all the while.
+/// Makes many concurrent appends, each with its own callback, while the log changes segments, is
+/// purged, and is read.
 #[test]
 fn appends_at_once_share_syncs() {
     let directory = tempfile::tempdir().unwrap();
@@ -39,16 +40,18 @@ fn appends_at_once_share_syncs() {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };
-    let before = block_on(async {
+
+    let expected = block_on(async {
         let mut log = open_log_in_dir(&directory, settings);
         let mut reader = log.clone();
-        let mut told = Vec::new();
+        let mut flush_receivers = Vec::new();
+
         for index in 0..5000 {
-            let (tell, flushed) = TypeConfig::oneshot();
-            log.append([build_entry(1, index, 200)], IOFlushed::signal(tell))
+            let (sender, flushed) = TypeConfig::oneshot();
+            log.append([build_entry(1, index, 200)], IOFlushed::signal(sender))
                 .await
                 .unwrap();
-            told.push(flushed);
+            flush_receivers.push(flushed);
             if index % 50 == 0 {
                 tokio::task::yield_now().await;
             }
@@ -60,20 +63,21 @@ fn appends_at_once_share_syncs() {
                 log.save_committed(Some(log_id::<TypeConfig>(1, 1, index)))
                     .await
                     .unwrap();
-                let some = reader
+                let entries = reader
                     .try_get_log_entries(index - 599..=index)
                     .await
                     .unwrap();
-                assert_eq!(some.len(), 600);
-                assert_eq!(some[0].index(), index - 599);
-                let few = reader
+                assert_eq!(entries.len(), 600);
+                assert_eq!(entries[0].index(), index - 599);
+                let limited = reader
                     .limited_get_log_entries(index - 9, index)
                     .await
                     .unwrap();
-                assert_eq!(few.len(), 9);
+                assert_eq!(limited.len(), 9);
             }
         }
-        for flushed in told {
+
+        for flushed in flush_receivers {
             flushed.await.unwrap().unwrap();
         }
         let status = log.status();
@@ -83,13 +87,15 @@ fn appends_at_once_share_syncs() {
         assert!(status.full.is_none() && status.failed.is_none());
         read_log_contents(&mut log).await.unwrap()
     });
-    assert_eq!(before.entries.len(), 5000 - 4101);
+
+    assert_eq!(expected.entries.len(), 5000 - 4101);
     let mut log = open_log_in_dir(&directory, settings);
-    assert_eq!(block_on(read_log_contents(&mut log)).unwrap(), before);
+    assert_eq!(block_on(read_log_contents(&mut log)).unwrap(), expected);
     assert_eq!(
         block_on(log.read_committed()).unwrap().map(|id| id.index),
         Some(4700)
     );
+
     let status = log.status();
     // 899 entries of about 280 bytes, in segments of 64 KiB, and a spare.
     assert!(
@@ -110,11 +116,13 @@ fn a_runtime_that_ends_takes_no_flush_with_it() {
         ..SMALL_SEGMENT_SETTINGS
     };
     let mut log = open_log_in_dir(&directory, settings);
+
     block_on(log.append([build_entry(1, 0, 10)], IOFlushed::noop())).unwrap();
     assert_eq!(log.status().syncs.count, 1);
-    let next = append_and_sync(&mut log, vec![build_entry(1, 1, 10)]);
-    let bound = Duration::from_secs(30);
-    block_on(async { tokio::time::timeout(bound, next).await })
+
+    let second_append = append_and_sync(&mut log, vec![build_entry(1, 1, 10)]);
+    let timeout = Duration::from_secs(30);
+    block_on(async { tokio::time::timeout(timeout, second_append).await })
         .unwrap()
         .unwrap();
 }
@@ -132,16 +140,18 @@ fn what_is_committed_is_written_though_nothing_else_is() {
         append_and_sync(&mut log, vec![build_entry(1, 0, 10)])
             .await
             .unwrap();
-        let before = std::fs::read(&file).unwrap();
+
+        let bytes_before = std::fs::read(&file).unwrap();
         let committed = Some(log_id::<TypeConfig>(1, 1, 0));
         log.save_committed(committed).await.unwrap();
-        let begun = Instant::now();
-        while std::fs::read(&file).unwrap() == before {
-            assert!(begun.elapsed() < Duration::from_secs(10));
+        let start = Instant::now();
+        while std::fs::read(&file).unwrap() == bytes_before {
+            assert!(start.elapsed() < Duration::from_secs(10));
             tokio::task::yield_now().await;
         }
         assert_eq!(log.status().syncs.count, 1, "a hint is not synced");
-        // As if the process had been killed.
+
+        // Copy the segment while the log is open, as if the process had been killed.
         let copy = tempfile::tempdir().unwrap();
         std::fs::create_dir(copy.path().join("raft")).unwrap();
         std::fs::copy(&file, copy.path().join("raft/0000000001.log")).unwrap();
@@ -159,22 +169,25 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         apply_to_log_and_model(&mut log, &LogOperation::Append(1, 3, 100), &mut models)
             .await
             .unwrap();
+
         files.set_capacity(Some(files.total_bytes()));
-        let before = read_log_contents(&mut log).await.unwrap();
+        let expected = read_log_contents(&mut log).await.unwrap();
         let large = vec![build_entry(1, 3, 3000)];
         let error = append_and_sync(&mut log, large.clone()).await.unwrap_err();
         assert!(
             error.to_string().contains("`/log`: the disk is full"),
             "{error}"
         );
+
         assert!(
             log.status()
                 .full
-                .is_some_and(|why| why.contains("the disk is full"))
+                .is_some_and(|reason| reason.contains("the disk is full"))
         );
         assert!(log.status().failed.is_none());
-        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
-        // Small writes still have room: entries that fit, then votes, and entries that free space.
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
+
+        // The current segment still takes small entries, and after those a vote and a purge.
         apply_to_log_and_model(&mut log, &LogOperation::Append(1, 2, 200), &mut models)
             .await
             .unwrap();
@@ -190,11 +203,13 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         apply_to_log_and_model(&mut log, &LogOperation::Purge(2), &mut models)
             .await
             .unwrap();
-        let now = read_log_contents(&mut log).await.unwrap();
-        assert_eq!(Some(&now), models.last());
+
+        let contents = read_log_contents(&mut log).await.unwrap();
+        assert_eq!(Some(&contents), models.last());
         drop(log);
         let mut log = open_log(&files).unwrap();
-        assert_eq!(read_log_contents(&mut log).await.unwrap(), now);
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), contents);
+
         files.set_capacity(None);
         append_and_sync(&mut log, vec![build_entry(1, 6, 3000)])
             .await
@@ -203,7 +218,7 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
     });
 }
 
-/// A directory in which so many files cannot be made, as the process has too many.
+/// A directory whose next N file creations fail with `EMFILE`, where N is the shared counter.
 #[derive(Debug)]
 struct EmfileDirectory(LogDirectory, Arc<AtomicU32>);
 
@@ -217,9 +232,10 @@ impl LogFileSystem for EmfileDirectory {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn StorageFile>> {
-        let left = self.1.load(Ordering::Relaxed);
-        self.1.store(left.saturating_sub(1), Ordering::Relaxed);
-        match left {
+        let failures_left = self.1.load(Ordering::Relaxed);
+        self.1
+            .store(failures_left.saturating_sub(1), Ordering::Relaxed);
+        match failures_left {
             0 => self.0.create(name),
             _ => Err(Errno::EMFILE.into()),
         }
@@ -245,22 +261,23 @@ impl LogFileSystem for EmfileDirectory {
 #[test]
 fn an_append_waits_while_there_are_too_many_open_files() {
     let directory = tempfile::tempdir().unwrap();
-    let lacking = Arc::new(AtomicU32::new(0));
+    let failures_left = Arc::new(AtomicU32::new(0));
     let files = EmfileDirectory(
         LogDirectory::create_and_lock(directory.path()).unwrap(),
-        lacking.clone(),
+        failures_left.clone(),
     );
     let settings = RaftLogSizeConfig {
         alone: false,
         ..SMALL_SEGMENT_SETTINGS
     };
+
     block_on(async {
         let mut log = RaftLog::open_with_settings(Arc::new(files), settings).unwrap();
-        lacking.store(3, Ordering::Relaxed);
+        failures_left.store(3, Ordering::Relaxed);
         append_and_sync(&mut log, vec![build_entry(1, 0, 6000)])
             .await
             .unwrap();
-        assert_eq!(lacking.load(Ordering::Relaxed), 0);
+        assert_eq!(failures_left.load(Ordering::Relaxed), 0);
         assert!(log.status().full.is_none());
     });
 }
@@ -270,16 +287,22 @@ fn a_disk_that_fails_ends_writing_but_not_reading() {
     block_on(async {
         let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
         let mut log = open_log(&files).unwrap();
-        append_and_sync(&mut log, (0..3).map(|i| build_entry(1, i, 900)).collect())
-            .await
-            .unwrap();
-        let before = read_log_contents(&mut log).await.unwrap();
+        append_and_sync(
+            &mut log,
+            (0..3).map(|index| build_entry(1, index, 900)).collect(),
+        )
+        .await
+        .unwrap();
+        let expected = read_log_contents(&mut log).await.unwrap();
+
         files.fail_next_sync();
         append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
             .await
             .unwrap_err();
-        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
-        // The disk may have dropped what it could not write, so nothing is built on it.
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
+
+        // After a failed sync the kernel may have dropped the data, so the log must reject all
+        // further writes.
         let error = append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
             .await
             .unwrap_err();
@@ -291,10 +314,11 @@ fn a_disk_that_fails_ends_writing_but_not_reading() {
         );
         log.save_vote(&Vote::new(9, 1)).await.unwrap_err();
         assert!(log.status().failed.is_some());
-        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
+
         drop(log);
         let mut log = open_log(&files).unwrap();
-        assert_eq!(read_log_contents(&mut log).await.unwrap(), before);
+        assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
         append_and_sync(&mut log, vec![build_entry(1, 3, 10)])
             .await
             .unwrap();
@@ -327,19 +351,20 @@ fn a_large_log_is_opened_whole() {
     let settings = RaftLogSizeConfig::default();
     block_on(async {
         let mut log = open_log_in_dir(&directory, settings);
-        for from in (0..100_000).step_by(1000) {
-            let entries = (from..from + 1000)
+        for first_index in (0..100_000).step_by(1000) {
+            let entries = (first_index..first_index + 1000)
                 .map(|index| build_entry(1, index, 256))
                 .collect();
             append_and_sync(&mut log, entries).await.unwrap();
         }
     });
+
     let mut log = open_log_in_dir(&directory, settings);
     assert_eq!(log.status().entries, 100_000);
-    let some = block_on(log.try_get_log_entries(49_990..50_010)).unwrap();
+    let sample = block_on(log.try_get_log_entries(49_990..50_010)).unwrap();
     assert!(
         (49_990..)
-            .zip(&some)
+            .zip(&sample)
             .all(|(index, entry)| entry.index() == index)
     );
 }

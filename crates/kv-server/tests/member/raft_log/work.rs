@@ -1,4 +1,4 @@
-//! Operations on a log, and its expected state afterwards.
+//! Test helpers that apply operations to a log and to a model of its expected contents.
 
 use std::future::Future;
 use std::io;
@@ -20,7 +20,7 @@ pub type Entry = EntryOf<TypeConfig>;
 pub type LogId = LogIdOf<TypeConfig>;
 pub type Vote = VoteOf<TypeConfig>;
 
-/// Segments so small that a few entries fill one.
+/// Settings with segments so small that a few entries fill a segment.
 pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
     segment: 8 << 10,
     first: 4 << 10,
@@ -28,15 +28,15 @@ pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
     alone: true,
 };
 
-/// Something that is asked of a log.
+/// An operation that a test applies to the log.
 #[derive(Debug, Clone)]
 pub enum LogOperation {
-    /// So many entries of a term, of a size.
+    /// Appends entries: the term, the number of entries, and the size of each value.
     Append(u64, usize, usize),
     Vote(u64),
-    /// To this many entries less.
+    /// Deletes this many entries from the end.
     Truncate(u64),
-    /// All but the last so many; with 0 one more than there are.
+    /// Purges all but this many entries. 0 purges up to one index beyond the last entry.
     Purge(u64),
     Commit,
 }
@@ -46,15 +46,14 @@ pub enum LogOperation {
 pub struct LogContents {
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
-    /// Each with a sum of what is in it.
+    /// Each entry's log id, with a hash of the entry.
     pub entries: Vec<(LogId, u64)>,
 }
 
 impl LogContents {
-    /// The index after the last entry.
+    /// Returns the index after the last entry.
     fn next_index(&self) -> u64 {
-        let last = self.entries.last().map(|(id, _)| *id).or(self.purged);
-        last.map_or(0, |id| id.index + 1)
+        self.last_log_id().map_or(0, |id| id.index + 1)
     }
 
     fn last_log_id(&self) -> Option<LogId> {
@@ -62,7 +61,7 @@ impl LogContents {
     }
 }
 
-/// Runs what is asynchronous.
+/// Runs a future on a new current-thread runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -71,12 +70,12 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// Opens a log whose directory fails.
+/// Opens a log with small segments on the fault-injecting file system.
 pub fn open_log(files: &FaultyFileSystem) -> netpipe_base::Result<RaftLog> {
     RaftLog::open_with_settings(Arc::new(files.clone()), SMALL_SEGMENT_SETTINGS)
 }
 
-/// An entry with a value of a size, none like another.
+/// Builds a put entry with a value of `size` bytes that is unique to its term and index.
 pub fn build_entry(term: u64, index: u64, size: usize) -> Entry {
     let text = format!("{term}/{index}/");
     let value = text.repeat(size / text.len() + 1)[..size.max(text.len())].to_owned();
@@ -93,16 +92,16 @@ fn hash_entry(entry: &Entry) -> u64 {
     xxhash_rust::xxh3::xxh3_64(format!("{entry:?}").as_bytes())
 }
 
-/// Appends, and returns when that is on the disk.
+/// Appends entries, and waits until they are durable.
 pub async fn append_and_sync(log: &mut RaftLog, entries: Vec<Entry>) -> io::Result<()> {
-    let (told, flushed) = TypeConfig::oneshot();
-    log.append(entries, IOFlushed::signal(told)).await?;
+    let (sender, flushed) = TypeConfig::oneshot();
+    log.append(entries, IOFlushed::signal(sender)).await?;
     flushed
         .await
         .unwrap_or_else(|_| Err(io::Error::other("nobody told")))
 }
 
-/// Does a step, and adds to the models what the log may be from then on, in turn.
+/// Applies `step` to the log, and appends each state that the log passes through to `models`.
 pub async fn apply_to_log_and_model(
     log: &mut RaftLog,
     step: &LogOperation,
@@ -111,8 +110,8 @@ pub async fn apply_to_log_and_model(
     let mut model = models.last().cloned().unwrap_or_default();
     match *step {
         LogOperation::Append(term, count, size) => {
-            let from = model.next_index();
-            let entries: Vec<Entry> = (from..from + count as u64)
+            let first_index = model.next_index();
+            let entries: Vec<Entry> = (first_index..first_index + count as u64)
                 .map(|index| build_entry(term, index, size))
                 .collect();
             for entry in &entries {
@@ -128,19 +127,19 @@ pub async fn apply_to_log_and_model(
             log.save_vote(&vote).await
         }
         LogOperation::Truncate(count) => {
-            let kept = model.entries.len().saturating_sub(count as usize);
-            model.entries.truncate(kept);
+            let keep_count = model.entries.len().saturating_sub(count as usize);
+            model.entries.truncate(keep_count);
             models.push(model.clone());
             log.truncate_after(model.last_log_id()).await
         }
-        LogOperation::Purge(kept) => {
-            let until = match kept {
+        LogOperation::Purge(keep_count) => {
+            let until = match keep_count {
                 0 => log_id::<TypeConfig>(
                     model.last_log_id().unwrap().leader_id.term,
                     1,
                     model.next_index(),
                 ),
-                kept => model.entries[model.entries.len() - 1 - kept as usize].0,
+                keep_count => model.entries[model.entries.len() - 1 - keep_count as usize].0,
             };
             model.entries.retain(|(id, _)| id.index > until.index);
             model.purged = Some(until);
@@ -151,7 +150,7 @@ pub async fn apply_to_log_and_model(
     }
 }
 
-/// The contents of a log, read in full.
+/// Reads a log's vote, purge position and all entries.
 pub async fn read_log_contents(log: &mut RaftLog) -> io::Result<LogContents> {
     let state = log.get_log_state().await?;
     let entries = log.try_get_log_entries(..).await?;
@@ -163,13 +162,14 @@ pub async fn read_log_contents(log: &mut RaftLog) -> io::Result<LogContents> {
             .map(|entry| (entry.log_id(), hash_entry(entry)))
             .collect(),
     };
+
     assert_eq!(state.last_log_id, model.last_log_id());
     assert!(log.read_committed().await? <= model.last_log_id());
     Ok(model)
 }
 
-/// Steps that come to every kind of record, and to segments that are begun, made spares, and used
-/// again.
+/// Returns operations that write every kind of record, and cause segments to be started, recycled
+/// and reused.
 pub fn sample_operations() -> Vec<LogOperation> {
     use LogOperation::{Append, Commit, Purge, Truncate, Vote};
     vec![
