@@ -1,5 +1,5 @@
-//! Makes the Rust code of etcd's interface from its description of itself, which
-//! `scripts/generate` makes of `proto/`.
+//! Generates the Rust code for etcd's gRPC API from `proto/interface.bin`, the descriptor set that
+//! `scripts/generate` compiles from `proto/`.
 
 fn main() {
     println!("cargo::rerun-if-changed=proto/interface.bin");
@@ -12,8 +12,8 @@ fn main() {
 #[cfg(feature = "etcd")]
 fn generate_grpc_code() -> Result<(), Box<dyn std::error::Error>> {
     use prost::Message;
-    let files = std::fs::read("proto/interface.bin")?;
-    let files = tonic_prost_build::FileDescriptorSet::decode(files.as_slice())?;
-    tonic_prost_build::configure().compile_fds(files)?;
+    let bytes = std::fs::read("proto/interface.bin")?;
+    let descriptors = tonic_prost_build::FileDescriptorSet::decode(bytes.as_slice())?;
+    tonic_prost_build::configure().compile_fds(descriptors)?;
     Ok(())
 }

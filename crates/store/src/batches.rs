@@ -3,29 +3,31 @@
 use crate::Op;
 use crate::state::MAX_REQUEST_BYTES;
 
-/// The bytes of one transaction's values. The rest is for its keys and conditions.
+/// The maximum bytes of values in one transaction. The other half of the request limit is left for
+/// keys and compares.
 const MAX_BATCH_VALUE_BYTES: usize = MAX_REQUEST_BYTES / 2;
 
-/// Splits `all` into parts of at most `most` items, whose values of `size` bytes fit into one request.
+/// Splits `items` into batches of at most `max_items`, whose values fit into one request.
+/// `value_size` returns an item's bytes; an oversized item gets a batch of its own.
 pub fn split_into_txn_batches<T>(
-    mut all: &[T],
-    most: usize,
-    size: impl Fn(&T) -> usize,
+    mut items: &[T],
+    max_items: usize,
+    value_size: impl Fn(&T) -> usize,
 ) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
         let mut total = 0;
-        let fitting = all.iter().take(most).take_while(|one| {
-            total += size(one);
+        let fitting = items.iter().take(max_items).take_while(|item| {
+            total += value_size(item);
             total <= MAX_BATCH_VALUE_BYTES
         });
-        let part;
-        (part, all) = all.split_at_checked(fitting.count().max(1))?;
-        Some(part)
+        let batch;
+        (batch, items) = items.split_at_checked(fitting.count().max(1))?;
+        Some(batch)
     })
 }
 
 impl Op {
-    /// The bytes of the value that it puts.
+    /// Returns the length of a put's value, or 0 for other operations.
     pub fn put_value_len(&self) -> usize {
         match self {
             Self::Put(put) => put.value.len(),
@@ -41,7 +43,7 @@ mod tests {
     #[test]
     fn a_part_ends_at_its_count_or_its_size() {
         let lengths = |sizes: &[usize]| {
-            Vec::from_iter(split_into_txn_batches(sizes, 3, |it| *it).map(<[_]>::len))
+            Vec::from_iter(split_into_txn_batches(sizes, 3, |size| *size).map(<[_]>::len))
         };
         assert_eq!(lengths(&[1; 7]), [3, 3, 1]);
         assert_eq!(

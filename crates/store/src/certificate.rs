@@ -1,4 +1,5 @@
-//! Reads when X.509 certificates expire (RFC 5280, section 4.1). Nothing here verifies them.
+//! Reads the names and expiry times of X.509 certificates (RFC 5280, section 4.1), without
+//! verifying them.
 
 const DER_TAG_INTEGER: u8 = 2;
 const DER_TAG_UTC_TIME: u8 = 0x17;
@@ -8,10 +9,10 @@ const DER_TAG_VERSION: u8 = 0xa0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertNamesAndExpiry {
-    /// The encoded names, which only serve to find a certificate's CA.
+    /// The DER-encoded issuer, used only to find the CA certificate with that `subject`.
     pub issuer: Vec<u8>,
     pub subject: Vec<u8>,
-    /// In seconds since 1970.
+    /// The expiry, in seconds since the Unix epoch.
     pub expires_at: u64,
 }
 
@@ -37,7 +38,7 @@ impl CertNamesAndExpiry {
     }
 }
 
-/// The certificates of a PEM file, without those that are damaged.
+/// Parses the certificates in a PEM file, and skips malformed certificates.
 #[cfg(feature = "etcd")]
 pub fn parse_pem_names_and_expiry(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -48,43 +49,49 @@ pub fn parse_pem_names_and_expiry(pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
         .collect()
 }
 
-/// A build without the client uses no certificates.
+/// Returns nothing: a build without the `etcd` feature uses no certificates.
 #[cfg(not(feature = "etcd"))]
 pub fn parse_pem_names_and_expiry(_pem: Vec<u8>) -> Vec<CertNamesAndExpiry> {
     Vec::new()
 }
 
-/// A chain expires with the first of its certificates.
+/// Returns the earliest expiry in a chain, which is when the whole chain stops being valid.
 pub fn earliest_expiry(chain: &[CertNamesAndExpiry]) -> Option<u64> {
-    chain.iter().map(|it| it.expires_at).min()
+    chain.iter().map(|certificate| certificate.expires_at).min()
 }
 
-/// Splits an element with one of these tags off DER (X.690). Returns its contents, and what follows.
+/// Splits the first element off `der` (X.690), if it has one of `tags`. Returns the element's
+/// contents, and the remaining bytes.
 pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
     let (tag, rest) = der.split_first()?;
     if !tags.contains(tag) {
         return None;
     }
-    let (first, mut rest) = rest.split_first()?;
-    let length = match first {
+
+    let (length_byte, mut rest) = rest.split_first()?;
+    let length = match length_byte {
         short @ ..=0x7f => usize::from(*short),
         long @ (0x81 | 0x82) => {
-            let (length, after) = rest.split_at_checked(usize::from(long - 0x80))?;
-            rest = after;
+            let (length, after_length) = rest.split_at_checked(usize::from(long - 0x80))?;
+            rest = after_length;
             length
                 .iter()
-                .fold(0, |sum, byte| sum << 8 | usize::from(*byte))
+                .fold(0, |total, byte| total << 8 | usize::from(*byte))
         }
         _ => return None,
     };
     rest.split_at_checked(length)
 }
 
-/// Converts `[YY]YYMMDDHHMMSSZ` to seconds since 1970. An earlier time counts as 1970.
+/// Converts `[YY]YYMMDDHHMMSSZ` to seconds since the Unix epoch. A date before 1970 counts as
+/// 1970-01-01.
 fn parse_asn1_time(text: &[u8]) -> Option<u64> {
     let parse_pair = |pair| str::from_utf8(pair).ok()?.parse::<u64>().ok();
-    let pairs = text.strip_suffix(b"Z")?.chunks(2).map(parse_pair);
-    let pairs = pairs.collect::<Option<Vec<_>>>()?;
+    let pairs = text
+        .strip_suffix(b"Z")?
+        .chunks(2)
+        .map(parse_pair)
+        .collect::<Option<Vec<_>>>()?;
     let (year, &[month, day, hour, minute, second]) = pairs.split_last_chunk()?;
     let year = match *year {
         [year @ ..50] => 2000 + year,
@@ -93,7 +100,7 @@ fn parse_asn1_time(text: &[u8]) -> Option<u64> {
         _ => return None,
     };
 
-    // Years that begin in March have their leap day at the end.
+    // Count years from March, so that the leap day is the last day of a year.
     let year = year.checked_sub(u64::from(month < 3))?;
     let days_before_month = (153 * ((month + 9) % 12) + 2) / 5;
     let days = year * 365 + year / 4 - year / 100 + year / 400 + days_before_month + day;

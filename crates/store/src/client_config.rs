@@ -1,4 +1,4 @@
-//! Where a store that speaks etcd's API is, and who asks.
+//! The settings for connecting to a shared store: its endpoints, TLS files and user.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use crate::watch::WatchableKv;
 use crate::{Kv, MemberEndpointUrl};
 use netpipe_base::Result;
 
-/// How long one member has to take a connection (etcdctl's `--dial-timeout`).
+/// The timeout for connecting to one member (etcdctl's `--dial-timeout`).
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request may take on one member (etcdctl's `--command-timeout`).
+/// The timeout for a request to one member (etcdctl's `--command-timeout`).
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The files of TLS, each in PEM.
+/// A client's TLS files, all in PEM format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientTlsFiles {
-    /// The trusted CA certificates; none for those of the system.
+    /// The trusted CA certificates; `None` uses the system's.
     pub ca: Option<PathBuf>,
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
-    /// The name that the members' certificates have, if it is not in their addresses.
+    /// The name to expect in the members' certificates; `None` uses each endpoint's host.
     pub server_name: Option<String>,
 }
 
@@ -36,7 +36,7 @@ impl ClientTlsFiles {
 #[derive(Clone, PartialEq, Eq)]
 pub struct UserCredentials {
     pub name: String,
-    /// The password; it is never shown.
+    /// The password, which `Debug` omits.
     pub password: String,
 }
 
@@ -48,42 +48,44 @@ impl fmt::Debug for UserCredentials {
     }
 }
 
-/// Knows the current members of a store that moves between hosts.
+/// Provides the current member URLs of a store whose members move between hosts.
 pub trait CurrentMemberUrlProvider: fmt::Debug + Send + Sync {
     fn list_member_urls(&self) -> Vec<MemberEndpointUrl>;
 }
 
-/// A member's data and its limit, in bytes.
+/// A member's database usage and its quota, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct QuotaUsage {
     pub used: f64,
     pub quota: f64,
 }
 
-/// The facts that predict a member's failure.
+/// A member's certificates and quota usage, which show whether it will soon expire or fill up.
 #[derive(Debug)]
 pub struct MemberCertsAndQuota {
     pub url: String,
-    /// Empty without TLS.
+    /// The member's certificate chain; empty without TLS.
     pub chain: Vec<CertNamesAndExpiry>,
-    /// None without a quota, or without metrics at this URL.
+    /// The member's quota usage; `None` if it has no quota, or serves no metrics at this URL.
     pub usage: Option<QuotaUsage>,
 }
 
-/// Where a store is, and who asks: all that is needed to connect.
+/// Everything needed to connect to a shared store.
 #[derive(Debug, Clone)]
 pub struct KvClientConfig {
-    /// The members; any of them answers.
+    /// The members' URLs; any member can serve a request.
     pub endpoints: Vec<MemberEndpointUrl>,
-    /// Names further members at each dial, so that an open store follows a move.
+    /// Queried for further members at each connection attempt, so that an open store follows its
+    /// members when they move.
     pub directory: Option<Arc<dyn CurrentMemberUrlProvider>>,
     pub tls: ClientTlsFiles,
-    /// The user; none where there is no authentication, or where the certificate says it.
+    /// The user and password; `None` without authentication, or if the client certificate names the
+    /// user.
     pub user: Option<UserCredentials>,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
-    /// How long the store may take to answer a first question, for a caller that can do without it;
-    /// none: nothing is asked before the first call.
+    /// If set, opening the store probes it and fails unless it responds within this time; for
+    /// callers that can work without the store. With `None`, nothing is sent before the first call.
     pub answer_within: Option<Duration>,
 }
 
@@ -100,27 +102,27 @@ impl KvClientConfig {
         }
     }
 
-    /// The same from `URL[,URL]…`.
+    /// Creates a configuration from a list of the form `URL[,URL]…`.
     pub fn parse_endpoints(text: &str) -> Result<Self> {
         let urls = text.split(',').map(|url| url.trim().parse());
         Ok(Self::new(urls.collect::<Result<Vec<_>>>()?))
     }
 
-    /// Opens the store; keys begin with `prefix` there, and each change is noted under `mark`,
-    /// so that one whose answer was lost can be looked up.
-    pub fn open_store(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Kv>> {
-        Ok(self.open_watchable(prefix, mark)?)
+    /// Opens the store with `prefix` added to all keys. Each change also writes `marker_key`, so
+    /// that the outcome of a change whose response was lost can be looked up.
+    pub fn open_store(&self, prefix: &str, marker_key: Vec<u8>) -> Result<Box<dyn Kv>> {
+        Ok(self.open_watchable(prefix, marker_key)?)
     }
 
     #[cfg(feature = "etcd")]
     pub(crate) fn open_watchable(
         &self,
         prefix: &str,
-        mark: Vec<u8>,
+        marker_key: Vec<u8>,
     ) -> Result<Box<dyn WatchableKv>> {
-        let opened = crate::etcd::EtcdKv::open(self)?;
+        let store = crate::etcd::EtcdKv::open(self)?;
         Ok(Box::new(
-            opened.with_key_prefix(prefix).with_marker_key(mark),
+            store.with_key_prefix(prefix).with_marker_key(marker_key),
         ))
     }
 
@@ -129,12 +131,12 @@ impl KvClientConfig {
         Vec::new()
     }
 
-    /// Refuses: this program was built without a client.
+    /// Always fails, because this build has no client for shared stores.
     #[cfg(not(feature = "etcd"))]
     pub(crate) fn open_watchable(
         &self,
         _prefix: &str,
-        _mark: Vec<u8>,
+        _marker_key: Vec<u8>,
     ) -> Result<Box<dyn WatchableKv>> {
         let message = "this netpipe was built without the client of a shared store";
         Err(netpipe_base::Error::failed(message).with_hint("build it with --features etcd"))

@@ -1,23 +1,23 @@
-//! The refusals of the store, in etcd's words.
+//! The store's errors, with etcd's messages.
 
 use std::fmt;
 
 use netpipe_base::Error;
 
-/// Declares the refusals that have a fixed text.
+/// Declares `KvError`, with one variant for each fixed etcd message.
 macro_rules! define_kv_errors {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
-        /// An error of the store. The texts are those of etcd's `api/v3rpc/rpctypes/error.go`,
-        /// because clients match them.
+        /// An error of the store. The messages match etcd's `api/v3rpc/rpctypes/error.go`, because
+        /// clients compare them.
         #[derive(Debug)]
         pub enum KvError {
             $($(#[$doc])* $name,)*
-            /// The storage below failed; carries what failed, why, and hints.
+            /// The underlying storage failed. The error has the message, the cause and any hints.
             Storage(Box<Error>),
         }
 
         impl KvError {
-            /// The refusal that an answer of etcd stands for, if it is one of these.
+            /// Returns the error whose fixed etcd message is `text`, if there is one.
             pub fn from_etcd_message(text: &str) -> Option<Self> {
                 match text {
                     $($text => Some(Self::$name),)*
@@ -42,24 +42,25 @@ define_kv_errors! {
     EmptyKey = "etcdserver: key is not provided",
     /// `ignore_value` or `ignore_lease` on a key that does not exist (`InvalidArgument`).
     KeyNotFound = "etcdserver: key not found",
-    /// A value given together with `ignore_value` (`InvalidArgument`).
+    /// A put has both a value and `ignore_value` (`InvalidArgument`).
     ValueProvided = "etcdserver: value is provided",
-    /// A lease given together with `ignore_lease` (`InvalidArgument`).
+    /// A put has both a lease and `ignore_lease` (`InvalidArgument`).
     LeaseProvided = "etcdserver: lease is provided",
-    /// More than [`crate::state::MAX_TXN_OPS`] entries in a list (`InvalidArgument`).
+    /// A transaction has more than [`crate::state::MAX_TXN_OPS`] compares or operations in one list
+    /// (`InvalidArgument`).
     TooManyOps = "etcdserver: too many operations in txn request",
     /// One key changed twice in one transaction (`InvalidArgument`).
     DuplicateKey = "etcdserver: duplicate key given in txn request",
-    /// More than [`crate::state::MAX_REQUEST_BYTES`] (`InvalidArgument`).
+    /// The request is larger than [`crate::state::MAX_REQUEST_BYTES`] (`InvalidArgument`).
     RequestTooLarge = "etcdserver: request is too large",
-    /// An order of keys that does not exist (`InvalidArgument`).
+    /// The sort order or sort target is unknown (`InvalidArgument`).
     InvalidSortOption = "etcdserver: invalid sort option",
-    /// A compare that does not exist (`InvalidArgument`); etcd, whose clients cannot make one,
-    /// has no text for it.
+    /// A compare has an unknown operator or target (`InvalidArgument`). etcd has no such message,
+    /// because its clients cannot send one.
     InvalidCompare = "etcdserver: invalid compare in txn request",
-    /// The revision asked for is below the compacted one (`OutOfRange`).
+    /// The requested revision has been compacted (`OutOfRange`).
     Compacted = "etcdserver: mvcc: required revision has been compacted",
-    /// The revision asked for has not happened yet (`OutOfRange`).
+    /// The requested revision is later than the current revision (`OutOfRange`).
     FutureRevision = "etcdserver: mvcc: required revision is a future revision",
     /// No such lease (`NotFound`).
     LeaseNotFound = "etcdserver: requested lease not found",
@@ -70,7 +71,7 @@ define_kv_errors! {
 }
 
 impl KvError {
-    /// Wraps a failure of the storage that has its message already.
+    /// Wraps a storage error that already has its message and hints.
     pub fn from_storage_error(error: Error) -> Self {
         Self::Storage(Box::new(error))
     }
@@ -104,36 +105,37 @@ impl From<KvError> for std::io::Error {
 
 pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that free space";
 
-/// The commands that free a store's space. A repeated compaction fails, which must not stop the others.
+/// Returns the shell commands that free space in a full store. They are joined by `;`, because a
+/// repeated compaction fails and must not stop the rest.
 pub fn format_free_space_commands(revision: i64) -> String {
     format!(
         "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag --cluster; netpipe kv alarm disarm"
     )
 }
 
-/// Reports a store that netpipe cannot have left like this, and what to do about it.
-pub fn damaged_store_error(why: &str) -> Error {
-    Error::failed(format!("the key-value store is damaged: {why}"))
+/// Returns the error for a corrupt store, with a hint on how to recover.
+pub fn damaged_store_error(reason: &str) -> Error {
+    Error::failed(format!("the key-value store is damaged: {reason}"))
         .with_hint("restore the file from a backup, or move it away to start with an empty store")
 }
 
-/// Gives a redb failure its message and, where there is one, the way out.
+/// Converts a redb error to a storage error, with a readable message and, where possible, a hint.
 fn redb_to_kv_error(error: redb::Error) -> KvError {
-    let out = match &error {
-        redb::Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => {
+    let storage_error = match &error {
+        redb::Error::Io(io_error) if io_error.kind() == std::io::ErrorKind::StorageFull => {
             Error::failed("cannot write the key-value store: the disk is full")
                 .with_hint("nothing was changed; free some space and try again")
         }
-        redb::Error::Io(io) if io.kind() == std::io::ErrorKind::UnexpectedEof => {
+        redb::Error::Io(io_error) if io_error.kind() == std::io::ErrorKind::UnexpectedEof => {
             damaged_store_error("the file was cut off")
         }
-        redb::Error::Io(io) if io.kind() == std::io::ErrorKind::InvalidData => {
+        redb::Error::Io(io_error) if io_error.kind() == std::io::ErrorKind::InvalidData => {
             damaged_store_error("the disk returns other data than written")
         }
         redb::Error::Corrupted(_) => damaged_store_error("its pages contradict each other"),
         _ => Error::failed("the key-value store failed"),
     };
-    KvError::from_storage_error(out.with_cause(error))
+    KvError::from_storage_error(storage_error.with_cause(error))
 }
 
 macro_rules! impl_from_redb_errors {

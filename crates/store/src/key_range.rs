@@ -28,17 +28,17 @@ impl KeyRange {
         KeySpan::new(&self.key, &self.end).contains(key)
     }
 
-    /// Whether every key of another range is in this one.
+    /// Returns whether this range contains every key of the range from `key` to `end`.
     pub(crate) fn contains_range(&self, key: &[u8], end: &[u8]) -> bool {
         self.contains(key)
             && match (&self.end[..], end) {
                 (_, []) | ([0], _) => true,
                 ([], _) | (_, [0]) => false,
-                (own, end) => end <= own,
+                (own_end, end) => end <= own_end,
             }
     }
 
-    /// The smallest range that covers all of these.
+    /// Returns the smallest range that covers all of `ranges`.
     pub(crate) fn smallest_covering(ranges: &[Self]) -> Self {
         let key = ranges.iter().map(|range| range.key.clone()).min();
         let ends = ranges.iter().map(|range| {
@@ -52,7 +52,7 @@ impl KeyRange {
         Self::new(key.unwrap_or_default(), end.unwrap_or_default())
     }
 
-    /// The request for the number of its keys.
+    /// Builds a request that counts the keys in this range.
     pub(crate) fn count_request(&self) -> RangeRequest {
         RangeRequest {
             count_only: true,
@@ -67,8 +67,9 @@ mod tests {
 
     #[test]
     fn a_range_covers_only_what_lies_within_it() {
-        let covers =
-            |own: &KeyRange, key: &str, end: &str| own.contains_range(key.as_ref(), end.as_ref());
+        let covers = |range: &KeyRange, key: &str, end: &str| {
+            range.contains_range(key.as_ref(), end.as_ref())
+        };
         let prefix = KeyRange::from_prefix("a/");
         for (key, end) in [("a/", "a0"), ("a/x", ""), ("a/x/", "a/x0")] {
             assert!(covers(&prefix, key, end), "{key}..{end}");
@@ -89,9 +90,9 @@ mod tests {
             KeyRange::smallest_covering(&[c, a.clone()]),
             KeyRange::new("a/", "c\0")
         );
-        let open = KeyRange::new("b", "\0");
+        let unbounded = KeyRange::new("b", "\0");
         assert_eq!(
-            KeyRange::smallest_covering(&[open, a]),
+            KeyRange::smallest_covering(&[unbounded, a]),
             KeyRange::new("a/", "\0")
         );
     }

@@ -1,9 +1,10 @@
-//! The key-value store: etcd v3's data model behind one trait. It must not know networks or netpipe's records.
+//! The key-value store: etcd v3's data model behind one trait. It must not know networks or
+//! netpipe's records.
 //!
-//! [`Kv`] is what the rest of netpipe calls. [`LocalKv`] is the embedded form (one file, no
-//! server); [`KvClientConfig`] opens a store that many hosts share. `state` is the state machine behind
-//! them: it knows redb transactions, but neither files nor locks, so that other backends can
-//! share it. [`KvCache`] keeps ranges of either store in memory, by a [`watch`].
+//! Start reading at [`Kv`], the trait that the rest of netpipe calls. [`LocalKv`] is the embedded
+//! store (one file, no server), and [`KvClientConfig`] opens a store that many hosts share. `state`
+//! implements the data model on redb transactions, without files or locks, so that the server can
+//! use it too. [`KvCache`] keeps key ranges of either store in memory, updated by a [`watch`].
 
 mod batches;
 #[cfg(feature = "etcd")]
@@ -52,9 +53,8 @@ pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 /// A store with etcd v3's data model: a sorted map of byte strings in which every change has a
 /// revision, with atomic compare-and-swap transactions and leases.
 ///
-/// The semantics are those of the [etcd v3 API](https://etcd.io/docs/v3.5/learning/api/); the
-/// conformance suite in `tests/store` is the executable form of them. A call that returns `Ok` is
-/// durable.
+/// The semantics follow the [etcd v3 API](https://etcd.io/docs/v3.5/learning/api/), and the
+/// conformance suite in `tests/store` checks them. A change is durable once its call returns `Ok`.
 pub trait Kv: Send + Sync {
     /// Returns the keys of a range, as of one revision (etcd: `KV.Range`).
     ///
@@ -72,35 +72,37 @@ pub trait Kv: Send + Sync {
     /// storage failure. Nothing is changed by a transaction that fails.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse>;
 
-    /// As [`Kv::txn`], for a change that a power cut may undo until the next one is made: where
-    /// that is cheaper it is not waited for until it is on disk. All see it at once all the same.
+    /// Like [`Kv::txn`], but may return before the change is on disk, where that is faster. The
+    /// change is visible at once, but a power cut may undo it until the next synced change.
     fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
         self.txn(txn)
     }
 
-    /// The store that this one wraps. It gets the calls about compaction and leases that the
-    /// wrapper does not implement, so a store that wraps none must implement all of them.
+    /// Returns the store that this store wraps, to which the default methods for compaction and
+    /// leases delegate. A store that wraps nothing must implement all those methods.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
-        let lacking = netpipe_base::Error::failed("this store has neither leases nor compaction");
-        Err(KvError::from_storage_error(lacking))
+        let error = netpipe_base::Error::failed("this store has neither leases nor compaction");
+        Err(KvError::from_storage_error(error))
     }
 
-    /// Whether a shared store is known to refuse changes for lack of space. Asking changes nothing.
+    /// Returns whether a shared store is known to reject writes for lack of space. Changes nothing.
     fn is_full(&self) -> bool {
         self.wrapped_store().is_ok_and(Kv::is_full)
     }
 
-    /// Forgets what was superseded at or before `revision`; returns the current revision (etcd:
+    /// Discards the history before `revision`, and returns the current revision (etcd:
     /// `KV.Compact`). Reads at `revision` itself still work.
     ///
     /// # Errors
-    /// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
+    ///
+    /// [`KvError::Compacted`] if `revision` is at or below the last compaction, or
+    /// [`KvError::FutureRevision`].
     fn compact(&self, revision: Revision) -> KvResult<Revision> {
         self.wrapped_store()?.compact(revision)
     }
 
-    /// Grants a lease of `ttl` seconds (at least 2), with an id of the store's choice if `id` is
-    /// 0 (etcd: `Lease.LeaseGrant`).
+    /// Grants a lease of `ttl` seconds (at least 2). If `id` is 0, the store chooses the id (etcd:
+    /// `Lease.LeaseGrant`).
     ///
     /// # Errors
     /// [`KvError::LeaseExists`], [`KvError::LeaseTtlTooLarge`].
@@ -108,8 +110,8 @@ pub trait Kv: Send + Sync {
         self.wrapped_store()?.lease_grant(ttl, id)
     }
 
-    /// Ends a lease and deletes its keys, sorted, in one revision; returns the current revision
-    /// (etcd: `Lease.LeaseRevoke`).
+    /// Revokes a lease, and deletes its keys in key order within one revision. Returns the current
+    /// revision (etcd: `Lease.LeaseRevoke`).
     ///
     /// # Errors
     /// [`KvError::LeaseNotFound`].
@@ -123,8 +125,8 @@ pub trait Kv: Send + Sync {
         self.wrapped_store()?.lease_keepalive(id)
     }
 
-    /// Returns what is left of a lease, with the keys attached to it if `keys` is set; an unknown
-    /// lease has a TTL of −1 (etcd: `Lease.LeaseTimeToLive`).
+    /// Returns a lease's remaining time, and its attached keys if `keys` is set. An unknown lease
+    /// has a TTL of −1 (etcd: `Lease.LeaseTimeToLive`).
     fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
         self.wrapped_store()?.lease_time_to_live(id, keys)
     }
@@ -156,6 +158,8 @@ pub trait Kv: Send + Sync {
     /// Deletes one key; returns whether it existed.
     fn delete(&self, key: &[u8]) -> KvResult<bool> {
         let response = self.txn(&Txn::unconditional([Op::delete(key)]))?;
-        Ok(matches!(response.responses.first(), Some(OpResponse::Delete(d)) if d.deleted > 0))
+        Ok(
+            matches!(response.responses.first(), Some(OpResponse::Delete(delete)) if delete.deleted > 0),
+        )
     }
 }

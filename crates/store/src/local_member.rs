@@ -1,4 +1,5 @@
-//! The member on this host: its socket, and its note of how to reach the other members.
+//! Finds the cluster member on this host: its Unix socket, and the file next to it that lists the
+//! other members.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -9,12 +10,13 @@ use crate::client_config::ClientTlsFiles;
 use crate::{KvClientConfig, MemberEndpointUrl};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 
-/// The socket of a member that has taken over the store of a state directory.
+/// Returns the socket path of a member that has imported the embedded store of `state_dir`.
 pub fn host_store_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("kv.sock")
 }
 
-/// The socket of a member that has its data elsewhere. The host's records need not be in it.
+/// Returns the socket path of a member with a custom data directory, which may not hold this host's
+/// records.
 pub fn custom_data_dir_member_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("member.sock")
 }
@@ -23,14 +25,15 @@ fn members_file_path(socket: &Path) -> PathBuf {
     socket.with_extension("members")
 }
 
-/// Notes the other members beside a socket, and the files of TLS that they accept.
+/// Writes the other members' URLs, and the TLS files for connecting to them, to the members file
+/// next to `socket`.
 pub fn save_member_urls_and_tls_paths(
     socket: &Path,
-    others: &[String],
+    member_urls: &[String],
     tls: &ClientTlsFiles,
 ) -> io::Result<()> {
     let mut text = String::new();
-    for url in others {
+    for url in member_urls {
         let _ = writeln!(text, "member {url}");
     }
     for (name, file) in [("cacert", &tls.ca), ("cert", &tls.cert), ("key", &tls.key)] {
@@ -38,34 +41,45 @@ pub fn save_member_urls_and_tls_paths(
             let _ = writeln!(text, "{name} {}", absolute(file)?.display());
         }
     }
+
     let path = members_file_path(socket);
-    if fs::read_to_string(&path).is_ok_and(|known| known == text) {
+    if fs::read_to_string(&path).is_ok_and(|current| current == text) {
         return Ok(());
     }
-    let mut new = AtomicFile::create(&path, FileMode::Private)?;
-    new.file.write_all(text.as_bytes())?;
-    new.commit(Durability::Unsynced)
+    let mut members_file = AtomicFile::create(&path, FileMode::Private)?;
+    members_file.file.write_all(text.as_bytes())?;
+    members_file.commit(Durability::Unsynced)
 }
 
-/// The way to the store of the member at this socket: the socket first, then the other members.
-/// None if the path cannot be written as a URL.
+/// Returns the client configuration for the member at `socket`: the socket first, then the other
+/// members as fallbacks. Returns `None` if the path cannot be expressed as a URL.
 pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> {
-    let own = KvClientConfig::new([MemberEndpointUrl::from_socket_path(
+    let socket_only = KvClientConfig::new([MemberEndpointUrl::from_socket_path(
         &absolute(socket).ok()?,
     )?]);
-    let note = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
-    let all = parse_members_file(own.clone(), &note);
-    // The socket needs none of these files, so it must work without them.
-    let files = [&all.tls.ca, &all.tls.cert, &all.tls.key];
-    let are_there = files
+    let members_text = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
+    let with_fallbacks = parse_members_file(socket_only.clone(), &members_text);
+
+    // If a TLS file is unreadable, drop the fallbacks: the socket needs no TLS, and must still
+    // work.
+    let files = [
+        &with_fallbacks.tls.ca,
+        &with_fallbacks.tls.cert,
+        &with_fallbacks.tls.key,
+    ];
+    let files_readable = files
         .into_iter()
         .flatten()
         .all(|path| File::open(path).is_ok());
-    Some(if are_there { all } else { own })
+    Some(if files_readable {
+        with_fallbacks
+    } else {
+        socket_only
+    })
 }
 
-fn parse_members_file(mut client_config: KvClientConfig, note: &str) -> KvClientConfig {
-    for line in note.lines() {
+fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> KvClientConfig {
+    for line in members_text.lines() {
         match line.split_once(' ') {
             Some(("member", url)) => client_config.endpoints.extend(url.parse().ok()),
             Some(("cacert", path)) => client_config.tls.ca = Some(path.into()),
@@ -77,8 +91,9 @@ fn parse_members_file(mut client_config: KvClientConfig, note: &str) -> KvClient
     client_config
 }
 
-/// The role whose existence makes a member with `--known-users-only` refuse the key with this SHA-256. All managers
-/// are the user `root`, so deleting a user cannot shut one of them out.
+/// Returns the name of the role whose existence makes a member with `--known-users-only` reject the
+/// key with this SHA-256. All managers are the user `root`, so deleting a user cannot lock out a
+/// single manager.
 pub fn revoked_key_marker_role_name(digest: &str) -> String {
     format!("revoked-{digest:.32}")
 }
@@ -94,23 +109,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = host_store_socket_path(dir.path());
         let ca = dir.path().join("the ca");
-        let members = || {
+        let endpoint_count = || {
             client_config_for_member_socket(&socket)
                 .unwrap()
                 .endpoints
                 .len()
         };
-        assert_eq!(members(), 1);
+        assert_eq!(endpoint_count(), 1);
+
         let tls = ClientTlsFiles {
             ca: Some(ca.clone()),
             ..ClientTlsFiles::default()
         };
         save_member_urls_and_tls_paths(&socket, &["https://b:2379".into()], &tls).unwrap();
-        assert_eq!(members(), 1);
+        assert_eq!(endpoint_count(), 1);
+
         std::fs::write(ca, "").unwrap();
         assert_eq!(
             (
-                members(),
+                endpoint_count(),
                 client_config_for_member_socket(&socket).unwrap().tls
             ),
             (2, tls)

@@ -1,4 +1,4 @@
-//! Where a store is, and its handle, which follows a take-over.
+//! A store's location, and a handle that reopens the store when a member imports or exports it.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -8,13 +8,13 @@ use crate::watch::WatchableKv;
 use crate::{KvClientConfig, KvError, KvResult, LocalKv, MemberEndpointUrl, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// Where a store is. `mark` is the key that each change of a shared store writes: see
+/// The location of a store. `marker_key` is the key that each change to a shared store writes: see
 /// [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
-    /// The embedded store of a state directory, or the member that has taken it over.
+    /// The embedded store in a state directory, or the local member that has imported it.
     Host { state_dir: PathBuf, mark: Vec<u8> },
-    /// The keys behind `prefix` in a member or any etcd.
+    /// The keys under `prefix` in a netpipe cluster or any etcd.
     Shared {
         access: Box<KvClientConfig>,
         prefix: String,
@@ -22,47 +22,61 @@ pub enum StoreLocation {
     },
 }
 
-/// A store that is opened on first use, and again after a member has taken it over or given it back,
-/// or has learnt of other members.
+/// A store that is opened on first use. It is reopened when a member imports or exports the
+/// embedded store, or the member list changes.
 pub(crate) struct LazyStoreHandle {
     location: StoreLocation,
     open: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
 }
 
-/// The members that stand in place of the embedded store, if one has taken it over.
+/// The endpoints that replace the embedded store; `None` unless a member has imported it.
 type TakeoverMemberUrls = Option<Vec<MemberEndpointUrl>>;
 
 impl LazyStoreHandle {
     pub(crate) fn new(location: StoreLocation) -> Self {
-        let open = Mutex::default();
-        Self { location, open }
+        let cached = Mutex::default();
+        Self {
+            location,
+            open: cached,
+        }
     }
 
-    /// The store. A missing embedded one reads as empty, and stays missing.
+    /// Returns the store, and opens it if needed. A missing embedded store reads as empty, and is
+    /// not created.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
-        let own = match &self.location {
+        let member_config = match &self.location {
             StoreLocation::Host { state_dir, .. }
                 if takeover::is_taken_over_by_member(state_dir) =>
             {
-                let access = local_member::client_config_for_member_socket(
+                let client_config = local_member::client_config_for_member_socket(
                     &local_member::host_store_socket_path(state_dir),
                 );
-                Some(access.unwrap_or_else(|| KvClientConfig::new([])))
+                Some(client_config.unwrap_or_else(|| KvClientConfig::new([])))
             }
             _ => None,
         };
-        let members = own.as_ref().map(|access| access.endpoints.clone());
-        let known = || lock_ignoring_poison(&self.open);
-        if let Some((store, _)) = known().as_ref().filter(|(_, was)| *was == members) {
+
+        let members = member_config
+            .as_ref()
+            .map(|client_config| client_config.endpoints.clone());
+        let lock_cache = || lock_ignoring_poison(&self.open);
+        if let Some((store, _)) = lock_cache()
+            .as_ref()
+            .filter(|(_, cached_members)| *cached_members == members)
+        {
             return Ok(Arc::clone(store));
         }
-        // Without the lock, or callers would wait for a silent store one after the other.
-        let store = self.open_store(own).map_err(KvError::from_storage_error)?;
-        *known() = Some((Arc::clone(&store), members));
+
+        // Open the store without holding the lock, or callers would wait for an unresponsive store
+        // in turn.
+        let store = self
+            .open_store(member_config)
+            .map_err(KvError::from_storage_error)?;
+        *lock_cache() = Some((Arc::clone(&store), members));
         Ok(store)
     }
 
-    /// The store for a change, which makes a missing embedded one.
+    /// Returns the store for a write, and creates the embedded store if it is missing.
     pub(crate) fn open_for_writing(&self) -> KvResult<Arc<dyn WatchableKv>> {
         match &self.location {
             StoreLocation::Host { state_dir, .. } if !state_dir.join(STORE_FILE_NAME).exists() => {
@@ -74,15 +88,23 @@ impl LazyStoreHandle {
         }
     }
 
-    fn open_store(&self, own: Option<KvClientConfig>) -> KvResult<Arc<dyn WatchableKv>, Error> {
+    fn open_store(
+        &self,
+        member_config: Option<KvClientConfig>,
+    ) -> KvResult<Arc<dyn WatchableKv>, Error> {
         Ok(match &self.location {
             StoreLocation::Shared {
-                access,
+                access: client_config,
                 prefix,
-                mark,
-            } => access.open_watchable(prefix, mark.clone())?.into(),
-            StoreLocation::Host { state_dir, mark } => match own {
-                Some(access) => access.open_watchable("", mark.clone())?.into(),
+                mark: marker_key,
+            } => client_config
+                .open_watchable(prefix, marker_key.clone())?
+                .into(),
+            StoreLocation::Host {
+                state_dir,
+                mark: marker_key,
+            } => match member_config {
+                Some(client_config) => client_config.open_watchable("", marker_key.clone())?.into(),
                 None => Arc::new(LocalKv::open_read_only(state_dir)),
             },
         })

@@ -10,15 +10,17 @@ pub enum MetricKind {
     Histogram,
 }
 
-/// The labels of a sample, as they are written between the braces.
+/// A sample's labels, formatted as they appear between the braces.
 #[derive(Debug, Clone, Default)]
 pub struct MetricLabels(String);
 
 impl MetricLabels {
     pub fn from_pairs(labels: &[(&str, &str)]) -> Self {
-        let mut all = Self::default();
-        labels.iter().for_each(|(name, value)| all.add(name, value));
-        all
+        let mut formatted = Self::default();
+        for (name, value) in labels {
+            formatted.add(name, value);
+        }
+        formatted
     }
 
     /// Adds a label. An empty value is left out: Prometheus treats it as absent.
@@ -26,6 +28,7 @@ impl MetricLabels {
         if value.is_empty() {
             return;
         }
+
         if !self.0.is_empty() {
             self.0.push(',');
         }
@@ -43,9 +46,9 @@ impl MetricLabels {
     }
 
     pub fn with_label(&self, name: &str, value: &str) -> Self {
-        let mut all = self.clone();
-        all.add(name, value);
-        all
+        let mut labels = self.clone();
+        labels.add(name, value);
+        labels
     }
 }
 
@@ -74,7 +77,7 @@ impl MetricsTextBuilder {
         let _ = writeln!(self.0, " {value}");
     }
 
-    /// A gauge with one sample and no labels.
+    /// Writes a gauge with one sample and no labels.
     pub fn write_gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.write_labelled_gauge(name, help, &MetricLabels::default(), value);
     }
@@ -96,12 +99,12 @@ impl MetricsTextBuilder {
         kind: MetricKind,
         name: &str,
         help: &str,
-        all: &[(MetricLabels, T)],
+        items: &[(MetricLabels, T)],
         value: impl Fn(&T) -> Option<V>,
     ) {
         self.write_header(kind, name, help);
-        for (labels, one) in all {
-            if let Some(value) = value(one) {
+        for (labels, item) in items {
+            if let Some(value) = value(item) {
                 self.write_sample(name, labels, value);
             }
         }
@@ -124,8 +127,9 @@ mod tests {
             MetricLabels::from_pairs(&[("name", "a\"} 1\n\\"), ("empty", ""), ("id", "/")]);
         text.write_sample("up", &labels, 1);
         text.write_sample("up", &MetricLabels::default(), 0);
-        let lines = "# HELP up Whether it is up.\n# TYPE up gauge\n\
+        let expected = "# HELP up Whether it is up.\n# TYPE up gauge\n\
                      up{name=\"a\\\"} 1\\n\\\\\",id=\"/\"} 1\nup 0\n";
-        assert_eq!(text.into_string(), lines);
+
+        assert_eq!(text.into_string(), expected);
     }
 }

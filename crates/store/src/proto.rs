@@ -1,5 +1,4 @@
-//! etcd's interface as Rust (from `proto/`, by `build.rs`): the messages, and the clients and
-//! servers of its services.
+//! The code that `build.rs` generates for etcd's gRPC API: its messages, clients and servers.
 
 #![allow(
     missing_docs,
@@ -29,5 +28,5 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// All of the interface, described by itself: a `google.protobuf.FileDescriptorSet`.
+/// The description of etcd's whole API, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../proto/interface.bin");

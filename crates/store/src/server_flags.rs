@@ -1,28 +1,29 @@
-//! The flags of a server: etcd's (`server/etcdmain/help.go` of 3.4 to 3.7), with netpipe's own
-//! shorter names for the ones that everybody needs.
+//! The server's flags: etcd's (`server/etcdmain/help.go`, 3.4 to 3.7), with shorter netpipe aliases
+//! for the most common.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
-    /// A value, with its placeholder in the help.
+    /// The flag takes a value; this is the value's placeholder in the help.
     Value(&'static str),
-    /// Nothing, or `=true` or `=false`.
+    /// A boolean flag, which may have `=true` or `=false`.
     Switch,
 }
 
 /// The effect of an etcd flag on netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdFlagSupport {
-    /// The same effect as in etcd.
+    /// The flag works as it does in etcd.
     Meant,
-    /// No effect: netpipe lacks the feature, and warns about a value other than the default.
+    /// The flag has no effect, because netpipe lacks the feature. A non-default value causes a
+    /// warning.
     Ignored,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ServerFlagDefinition {
-    /// The name in etcd.
+    /// The flag's name in etcd.
     pub name: &'static str,
-    /// The name in netpipe's help, if it differs.
+    /// netpipe's shorter name for the flag, which the help shows; `None` if it has no alias.
     pub own: Option<&'static str>,
     pub kind: FlagValueKind,
     pub default: &'static str,
@@ -32,44 +33,45 @@ pub struct ServerFlagDefinition {
 }
 
 impl ServerFlagDefinition {
-    /// The same flag with a shorter name in netpipe.
-    const fn with_alias(mut self, own: &'static str) -> Self {
-        self.own = Some(own);
+    /// Gives the flag a shorter netpipe name.
+    const fn with_alias(mut self, alias: &'static str) -> Self {
+        self.own = Some(alias);
         self
     }
 
-    /// The name in netpipe's help.
+    /// Returns the name that netpipe's help shows: the alias, or else etcd's name.
     pub fn display_name(&self) -> &'static str {
         self.own.unwrap_or(self.name)
     }
 
-    /// The environment variable for the flag (etcd: `flags.FlagToEnv`).
+    /// Returns the name of the flag's environment variable (etcd: `flags.FlagToEnv`).
     pub fn env_var_name(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
 }
 
-/// Finds a flag by either name; etcd 3.6 took `experimental-` off many.
+/// Finds a flag by its etcd name or its alias. An `experimental-` prefix, which etcd 3.6 removed
+/// from many flags, is optional.
 pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition> {
-    let plain = name.strip_prefix("experimental-").unwrap_or(name);
-    let named = |wanted: &str| {
+    let unprefixed = name.strip_prefix("experimental-").unwrap_or(name);
+    let find = |candidate: &str| {
         FLAGS
             .iter()
-            .find(|flag| flag.name == wanted || flag.own == Some(wanted))
+            .find(|flag| flag.name == candidate || flag.own == Some(candidate))
     };
-    named(name).or_else(|| named(plain))
+    find(name).or_else(|| find(unprefixed))
 }
 
 const fn define_value_flag(
     name: &'static str,
-    word: &'static str,
+    placeholder: &'static str,
     default: &'static str,
     help: &'static str,
 ) -> ServerFlagDefinition {
     ServerFlagDefinition {
         name,
         own: None,
-        kind: FlagValueKind::Value(word),
+        kind: FlagValueKind::Value(placeholder),
         default,
         meaning: EtcdFlagSupport::Meant,
         help,

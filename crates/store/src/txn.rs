@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::types::{KeyValue, LeaseId, RangeRequest, RangeResponse, Revision, prefix_to_range};
 
-/// How a compare relates the stored value to the given one.
+/// The operator of a compare, with the stored value on the left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompareOp {
     Equal,
@@ -22,9 +22,9 @@ pub enum CompareTarget {
     Create(Revision),
     /// The mod revision; 0 for a missing key.
     Mod(Revision),
-    /// The value; no compare with the value of a missing key holds, not even `!=`.
+    /// The key's value. For a missing key the compare always fails, even with `!=`.
     Value(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// The lease; 0 for none and for a missing key.
+    /// The key's lease; 0 if it has no lease or is missing.
     Lease(LeaseId),
 }
 
@@ -38,7 +38,7 @@ pub struct Compare {
 }
 
 impl Compare {
-    /// Returns the condition that `target` stands in relation `op` to the stored one.
+    /// Creates the condition `STORED op target` on one key.
     pub fn new(key: impl Into<Vec<u8>>, op: CompareOp, target: CompareTarget) -> Self {
         Self {
             key: key.into(),
@@ -92,11 +92,11 @@ pub struct PutRequest {
     pub value: Vec<u8>,
     /// The lease to attach the key to, or 0.
     pub lease: LeaseId,
-    /// Return what was there before.
+    /// Whether to return the key's previous value.
     pub prev_kv: bool,
-    /// Keep the stored value; the key must exist and `value` be empty.
+    /// Whether to keep the stored value. The key must exist, and `value` must be empty.
     pub ignore_value: bool,
-    /// Keep the stored lease; the key must exist and `lease` be 0.
+    /// Whether to keep the stored lease. The key must exist, and `lease` must be 0.
     pub ignore_lease: bool,
 }
 
@@ -111,14 +111,14 @@ pub struct DeleteRequest {
 pub enum Op {
     Put(PutRequest),
     DeleteRange(DeleteRequest),
-    /// Read; sees what earlier operations of the transaction wrote.
+    /// A read, which sees the writes of earlier operations in the transaction.
     Range(RangeRequest),
-    /// A transaction within; its compares see the state before the outermost one.
+    /// A nested transaction. Its compares see the state from before the outermost transaction.
     Txn(Txn),
 }
 
 impl Op {
-    /// Stores a key without a lease.
+    /// Returns an operation that stores a key without a lease.
     pub fn put(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         Self::put_leased(key, value, 0)
     }
@@ -138,7 +138,7 @@ impl Op {
         Self::delete_range(key, Vec::new())
     }
 
-    /// Deletes the keys of `[key, range_end)`.
+    /// Returns an operation that deletes the keys in `[key, range_end)`.
     pub fn delete_range(key: impl Into<Vec<u8>>, range_end: impl Into<Vec<u8>>) -> Self {
         let key = key.into();
         let range_end = range_end.into();
@@ -162,7 +162,7 @@ impl Op {
 /// An atomic if-then-else (etcd: `TxnRequest`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// The conditions, all of which must hold; none: they hold.
+    /// The conditions, all of which must hold for `success` to run. An empty list holds.
     pub compares: Vec<Compare>,
     pub success: Vec<Op>,
     pub failure: Vec<Op>,
@@ -196,7 +196,7 @@ impl Txn {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutResponse {
     pub revision: Revision,
-    /// The previous value, if requested and if there was one.
+    /// The key's previous value; `None` if it was not requested, or the key is new.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -213,7 +213,8 @@ pub enum OpResponse {
     Put(PutResponse),
     Delete(DeleteResponse),
     Range(RangeResponse),
-    /// To [`Op::Txn`]; its `revision` is 0, as etcd leaves the header of a nested one empty.
+    /// The response to [`Op::Txn`]. Its `revision` is 0, because etcd leaves a nested response's
+    /// header empty.
     Txn(TxnResponse),
 }
 
@@ -221,6 +222,6 @@ pub enum OpResponse {
 pub struct TxnResponse {
     pub revision: Revision,
     pub succeeded: bool,
-    /// The answers to the operations of the branch taken, in order.
+    /// The responses to the operations of the branch that ran, in order.
     pub responses: Vec<OpResponse>,
 }

@@ -1,11 +1,11 @@
-//! The nouns of etcd v3's data model that reads and leases use.
+//! The types of etcd v3's data model for keys, reads and leases.
 
 use serde::{Deserialize, Serialize};
 
-/// A point in the store's history; an empty store is at 1, every change adds one.
+/// A point in the store's history. An empty store is at revision 1, and each change increments it.
 pub type Revision = i64;
 
-/// The id of a lease; 0 stands for "no lease".
+/// The id of a lease; 0 means no lease.
 pub type LeaseId = i64;
 
 /// One key as of some revision (etcd: `mvccpb.KeyValue`).
@@ -13,22 +13,22 @@ pub type LeaseId = i64;
 pub struct KeyValue {
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// The value; empty if the request said `keys_only`.
+    /// The value; empty if the request set `keys_only`.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
-    /// The revision that created the key (a delete and a put create it anew).
+    /// The revision that created the key. A put after a delete counts as a new creation.
     pub create_revision: Revision,
     pub mod_revision: Revision,
     /// How many times the key was put since it was created.
     pub version: i64,
-    /// The lease the key lives and dies with, or 0.
+    /// The lease whose expiry deletes the key, or 0.
     pub lease: LeaseId,
 }
 
 /// The order of the keys of a response (etcd: `RangeRequest.SortOrder`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortOrder {
-    /// By key; ascending by the target if that is not the key.
+    /// No explicit order: ascending by the sort target.
     #[default]
     None,
     Ascend,
@@ -46,31 +46,31 @@ pub enum SortTarget {
     Value,
 }
 
-/// A read (etcd: `RangeRequest`). `Default` is the empty request, which is an error: begin with
+/// A read of a key range (etcd: `RangeRequest`). `Default` has no key and is invalid, so start with
 /// [`RangeRequest::for_key`], [`RangeRequest::for_range`] or [`RangeRequest::for_prefix`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRequest {
     /// The first key of the range.
     pub key: Vec<u8>,
-    /// Empty: only `key`. `\0`: every key at or after `key`. Else: the keys in
-    /// `[key, range_end)`.
+    /// The exclusive end of the range. Empty means only `key`, and `\0` means every key from `key`
+    /// on.
     pub range_end: Vec<u8>,
-    /// The most keys to return; 0 or less: all.
+    /// The maximum number of keys to return; 0 or less means no limit.
     pub limit: i64,
     pub revision: Revision,
     pub sort_order: SortOrder,
     pub sort_target: SortTarget,
-    /// Accept a stale answer; has no meaning for an embedded store.
+    /// Whether a stale response is acceptable. An embedded store ignores this.
     pub serializable: bool,
     pub keys_only: bool,
     pub count_only: bool,
-    /// Leave out keys with a lower mod revision; 0: none.
+    /// Omits keys with a lower mod revision; 0 disables the filter.
     pub min_mod_revision: Revision,
-    /// Leave out keys with a higher mod revision; 0: none.
+    /// Omits keys with a higher mod revision; 0 disables the filter.
     pub max_mod_revision: Revision,
-    /// Leave out keys with a lower create revision; 0: none.
+    /// Omits keys with a lower create revision; 0 disables the filter.
     pub min_create_revision: Revision,
-    /// Leave out keys with a higher create revision; 0: none.
+    /// Omits keys with a higher create revision; 0 disables the filter.
     pub max_create_revision: Revision,
 }
 
@@ -91,7 +91,7 @@ impl RangeRequest {
         }
     }
 
-    /// Returns a read of every key that starts with `prefix`; of all keys for an empty one.
+    /// Returns a read of every key that starts with `prefix`. An empty prefix reads all keys.
     pub fn for_prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let (key, range_end) = prefix_to_range(prefix.into());
         Self::for_range(key, range_end)
@@ -119,13 +119,13 @@ impl RangeRequest {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeResponse {
-    /// The store's revision when it answered (not the revision read at).
+    /// The store's current revision at the time of the read, not the revision that was read.
     pub revision: Revision,
     /// The keys, after filters, order and limit.
     pub kvs: Vec<KeyValue>,
-    /// Whether the limit cut keys off.
+    /// Whether the limit omitted further keys.
     pub more: bool,
-    /// How many keys the range holds, whatever the limit and the filters left.
+    /// The number of keys in the range, regardless of the limit and the revision filters.
     pub count: i64,
 }
 
@@ -135,7 +135,7 @@ pub struct LeaseGrant {
     pub id: LeaseId,
     /// The TTL granted, in seconds.
     pub ttl: i64,
-    /// The store's revision (a grant does not raise it).
+    /// The store's revision, which a grant does not increment.
     pub revision: Revision,
 }
 
@@ -143,17 +143,17 @@ pub struct LeaseGrant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTtl {
     pub id: LeaseId,
-    /// Whole seconds left; −1 if there is no such lease.
+    /// The remaining time in whole seconds; −1 if the lease does not exist.
     pub ttl: i64,
-    /// The TTL it was granted with, in seconds; 0 if there is no such lease.
+    /// The TTL with which the lease was granted, in seconds; 0 if the lease does not exist.
     pub granted_ttl: i64,
-    /// The keys attached, sorted, if they were asked for.
+    /// The lease's keys in order; empty unless they were requested.
     pub keys: Vec<Vec<u8>>,
     pub revision: Revision,
 }
 
-/// Returns the end of the range of keys that start with `prefix`: the prefix with its last byte
-/// raised, or `\0` ("to the end") if no byte can be raised.
+/// Returns the range end for all keys that start with `prefix`: the prefix with its last byte below
+/// 0xff incremented, or `\0` (unbounded) if there is no such byte.
 pub fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -165,7 +165,7 @@ pub fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// Returns the key and the range end that stand for a prefix; an empty one means all keys.
+/// Converts a prefix to etcd's `key` and `range_end`. An empty prefix means all keys.
 pub(super) fn prefix_to_range(prefix: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
     let end = prefix_range_end(&prefix);
     (if prefix.is_empty() { vec![0] } else { prefix }, end)

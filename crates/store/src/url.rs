@@ -1,60 +1,63 @@
-//! Where a member of a store answers.
+//! The client URL of a store's member: parsing and formatting.
 
 use std::fmt;
 use std::str::FromStr;
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
-/// The port of etcd's clients (IANA: etcd-client).
+/// etcd's default client port (IANA: etcd-client).
 const DEFAULT_CLIENT_PORT: u16 = 2379;
 
-/// The longest host name that DNS has (RFC 1035, 2.3.4).
+/// The maximum length of a DNS name (RFC 1035, 2.3.4).
 const MAX_HOSTNAME_LEN: usize = 253;
 
-/// The address of one member, as etcdctl's `--endpoints` takes it: `http://HOST:PORT`,
-/// `https://HOST:PORT`, or `HOST:PORT` alone, which is https if anything of TLS is given. `srv:DOMAIN` and
-/// `srv:DOMAIN/NAME` stand for all that the DNS has.
+/// A member's address, in the syntax of etcdctl's `--endpoints`: `http://HOST:PORT`,
+/// `https://HOST:PORT`, or `HOST:PORT`, which uses TLS if any TLS option is set. `srv:DOMAIN` and
+/// `srv:DOMAIN/NAME` mean all members in the domain's SRV records.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MemberEndpointUrl {
     tls: Option<bool>,
-    /// As a URL has it: an IPv6 address is in brackets. All of it, if it is for the DNS.
+    /// The host, with an IPv6 address in brackets; or a Unix socket's path; or the whole `srv:…`
+    /// text.
     host: String,
     port: u16,
 }
 
-/// How the URL of a socket begins.
+/// The scheme of a Unix socket's URL.
 const UNIX_SCHEME_PREFIX: &str = "unix://";
 
-/// How that of all members begins which the DNS has for a domain.
+/// The prefix of an endpoint whose members are looked up in DNS SRV records.
 const SRV_SCHEME_PREFIX: &str = "srv:";
 
 const URL_SYNTAX_HINT: &str =
     "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
 
 impl MemberEndpointUrl {
-    /// The socket at which a member on this host answers; none if its path cannot be written as a
-    /// URL.
+    /// Returns the URL of a Unix socket, or `None` if the path cannot be expressed as a URL.
     pub fn from_socket_path(path: &std::path::Path) -> Option<Self> {
         format!("{UNIX_SCHEME_PREFIX}{}", path.to_str()?)
             .parse()
             .ok()
     }
 
-    /// The domain in which the members are found, and the name of their service there, if it is one.
+    /// Returns the domain and the service name (empty if absent) of an `srv:` endpoint, and
+    /// otherwise `None`.
     pub fn srv_domain_and_name(&self) -> Option<(&str, &str)> {
         let domain = self.host.strip_prefix(SRV_SCHEME_PREFIX)?;
         Some(domain.split_once('/').unwrap_or((domain, "")))
     }
 
-    /// The URL to connect to; `secured` is whether one without a scheme is https.
-    pub fn format_url(&self, secured: bool) -> String {
+    /// Returns the URL to connect to. An endpoint without a scheme gets `https` if `default_to_tls`
+    /// is set.
+    pub fn format_url(&self, default_to_tls: bool) -> String {
         if self.host.starts_with('/') {
             return format!("{UNIX_SCHEME_PREFIX}{}", self.host);
         }
         if self.srv_domain_and_name().is_some() {
             return self.host.clone();
         }
-        let scheme = if self.tls.unwrap_or(secured) {
+
+        let scheme = if self.tls.unwrap_or(default_to_tls) {
             "https"
         } else {
             "http"
@@ -67,11 +70,11 @@ impl FromStr for MemberEndpointUrl {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let bad = |why| invalid_url_error(text, why);
+        let invalid = |reason| invalid_url_error(text, reason);
         if let Some(path) = text.strip_prefix(UNIX_SCHEME_PREFIX) {
-            // As long as an address of a socket can be (unix(7)).
+            // 107 bytes is the maximum length of a socket's path (unix(7)).
             if !path.starts_with('/') || path.len() > 107 || path.contains(char::is_control) {
-                return Err(bad("bad socket path"));
+                return Err(invalid("bad socket path"));
             }
             return Ok(Self {
                 tls: Some(false),
@@ -79,7 +82,8 @@ impl FromStr for MemberEndpointUrl {
                 port: 0,
             });
         }
-        // A host may have that name, too.
+
+        // `srv:2379` is a host named `srv` with a port, not an SRV lookup.
         let is_port = |rest: &&str| rest.parse::<u16>().is_ok();
         if let Some(domain) = text
             .strip_prefix(SRV_SCHEME_PREFIX)
@@ -87,7 +91,7 @@ impl FromStr for MemberEndpointUrl {
         {
             let (domain, name) = domain.split_once('/').unwrap_or((domain, "x"));
             if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
-                return Err(bad("write srv:DOMAIN, such as srv:example.com"));
+                return Err(invalid("write srv:DOMAIN, such as srv:example.com"));
             }
             return Ok(Self {
                 tls: None,
@@ -95,15 +99,17 @@ impl FromStr for MemberEndpointUrl {
                 port: 0,
             });
         }
+
         let (tls, rest) = match text.split_once("://") {
             Some(("http", rest)) => (Some(false), rest),
             Some(("https", rest)) => (Some(true), rest),
-            Some(_) => return Err(bad("it needs http:// or https://")),
+            Some(_) => return Err(invalid("it needs http:// or https://")),
             None => (None, text),
         };
         if rest.contains('@') {
-            return Err(bad("specify the user with --kv-user"));
+            return Err(invalid("specify the user with --kv-user"));
         }
+
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => (
@@ -111,33 +117,34 @@ impl FromStr for MemberEndpointUrl {
                 port.parse()
                     .ok()
                     .filter(|port| *port != 0)
-                    .ok_or_else(|| bad("bad port"))?,
+                    .ok_or_else(|| invalid("bad port"))?,
             ),
             _ => (rest, DEFAULT_CLIENT_PORT),
         };
         if !is_valid_host(host) {
-            return Err(bad("bad host"));
+            return Err(invalid("bad host"));
         }
+
         let host = host.to_ascii_lowercase();
         Ok(Self { tls, host, port })
     }
 }
 
-fn invalid_url_error(text: &str, why: &str) -> Error {
-    // A password in it is not repeated.
-    let start = text.split_once('@').map_or(text, |_| "…@…");
-    let text = escape_and_truncate(start);
-    Error::usage(format!("`{text}` is not a store's URL: {why}")).with_hint(URL_SYNTAX_HINT)
+fn invalid_url_error(text: &str, reason: &str) -> Error {
+    // Hide a URL that contains `@`, because it may include a password.
+    let redacted = text.split_once('@').map_or(text, |_| "…@…");
+    let text = escape_and_truncate(redacted);
+    Error::usage(format!("`{text}` is not a store's URL: {reason}")).with_hint(URL_SYNTAX_HINT)
 }
 
-/// Whether it is a name, an IPv4 address, or an IPv6 address in brackets.
+/// Returns whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets.
 fn is_valid_host(text: &str) -> bool {
     match text.strip_prefix('[').map(|host| host.strip_suffix(']')) {
         Some(Some(ip)) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         Some(None) => false,
         None => {
-            let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-            (1..=MAX_HOSTNAME_LEN).contains(&text.len()) && text.chars().all(fits)
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+            (1..=MAX_HOSTNAME_LEN).contains(&text.len()) && text.chars().all(is_allowed)
         }
     }
 }

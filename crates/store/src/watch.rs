@@ -1,4 +1,4 @@
-//! Watches: the changes of a range of keys, in order, from the embedded store or any etcd.
+//! Watches, which deliver the changes to a key range in order, from the embedded store or any etcd.
 
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
@@ -14,8 +14,8 @@ use crate::{KeyRange, Kv, KvResult, Revision};
 
 /// A store whose changes can be watched.
 pub trait WatchableKv: Kv {
-    /// Watches a range from revision `from` on; with 0, from now on. Fails at once if the store
-    /// cannot serve a watch now.
+    /// Watches a range from the revision `from`, or from the next change if `from` is 0. Fails
+    /// immediately if the store cannot serve a watch now.
     fn watch(
         self: Arc<Self>,
         range: &KeyRange,
@@ -24,25 +24,28 @@ pub trait WatchableKv: Kv {
     ) -> KvResult<Box<dyn KvWatch>>;
 }
 
-/// An open watch. It is useless after an error: open another after the last revision that it gave.
+/// An open watch. After an error it cannot be used: open a new watch after the last revision
+/// received.
 pub trait KvWatch: Send {
     /// Blocks until there are changes, or until the [`WatchWaker`] is woken.
     ///
     /// # Errors
-    /// [`crate::KvError::Compacted`] if the next changes are forgotten; a storage failure if the
-    /// store has stopped answering or was replaced.
+    ///
+    /// [`crate::KvError::Compacted`] if the next changes have been compacted; a storage failure if
+    /// the store has stopped responding or was replaced.
     fn next_batch(&mut self) -> KvResult<WatchBatch>;
 }
 
-/// The events of whole revisions.
+/// The events of one or more complete revisions.
 #[derive(Debug, Default)]
 pub struct WatchBatch {
     pub events: Vec<KvEvent>,
-    /// The watch has given all events up to this revision; 0 if the batch does not say.
+    /// The revision up to which the watch has delivered all events; 0 if unknown.
     pub revision: Revision,
 }
 
-/// Makes [`KvWatch::next_batch`] return, from another thread, and has the watch report how far the store is.
+/// Interrupts [`KvWatch::next_batch`] from another thread, and makes the watch report the store's
+/// current revision.
 #[derive(Debug)]
 pub struct WatchWaker {
     sender: UnixDatagram,
@@ -58,34 +61,38 @@ impl WatchWaker {
     }
 
     pub fn wake(&self) {
-        // A full queue wakes as well.
+        // Ignore a full queue: the receiver is then already readable.
         let _ = self.sender.send(&[0]);
     }
 
-    /// Sleeps for `time`, or until woken.
-    pub(crate) fn sleep_unless_woken(&self, time: Duration) {
-        let _ = wait_until_readable(&[self.receiver.as_fd()], Some(time));
+    /// Sleeps for `duration`, or until woken.
+    pub(crate) fn sleep_unless_woken(&self, duration: Duration) {
+        let _ = wait_until_readable(&[self.receiver.as_fd()], Some(duration));
         drain_waker_socket(&self.receiver);
     }
 }
 
-/// Empties a waker's queue; returns whether it held anything.
+/// Empties a waker's socket, and returns whether it had been woken.
 pub(crate) fn drain_waker_socket(receiver: &UnixDatagram) -> bool {
     std::iter::from_fn(|| receiver.recv(&mut [0]).ok()).count() > 0
 }
 
-/// Waits until one of the files can be read; returns `false` after `limit`.
+/// Waits until any of `files` is readable. Returns `false` if `timeout` expires first; `None` waits
+/// forever.
 pub(crate) fn wait_until_readable(
     files: &[BorrowedFd<'_>],
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> io::Result<bool> {
-    let files = files.iter().map(|fd| PollFd::new(*fd, PollFlags::POLLIN));
-    let mut files: Vec<_> = files.collect();
-    let limit = limit.map_or(PollTimeout::NONE, |limit| {
-        limit.try_into().unwrap_or(PollTimeout::MAX)
+    let mut poll_fds: Vec<_> = files
+        .iter()
+        .map(|fd| PollFd::new(*fd, PollFlags::POLLIN))
+        .collect();
+    let timeout = timeout.map_or(PollTimeout::NONE, |timeout| {
+        timeout.try_into().unwrap_or(PollTimeout::MAX)
     });
+
     loop {
-        match poll(&mut files, limit) {
+        match poll(&mut poll_fds, timeout) {
             Err(Errno::EINTR) => {}
             ready => return Ok(ready? > 0),
         }

@@ -1,9 +1,10 @@
-//! etcd's database file, a bbolt B+tree, as `snapshot save` leaves it on a disk.
+//! Reads and writes etcd's database file, a bbolt B+tree, as saved by `snapshot save`.
 //!
-//! The layout is that of bbolt's `internal/common/{page,bucket,meta,inode}.go`: pages of one size;
-//! two meta pages first, of which the newer valid one counts; branch and leaf pages whose elements
-//! point at keys and values behind them; a bucket is a leaf's value that holds the page of its
-//! root, or a whole leaf if it is small. The SHA-256 of all that may follow it.
+//! The layout follows bbolt's `internal/common/{page,bucket,meta,inode}.go`. The file consists of
+//! equal-sized pages, and starts with two meta pages, of which the newer valid page counts. The
+//! elements of branch and leaf pages point to keys and values later in the page. A bucket is a leaf
+//! value that holds its root page's id, or an inline leaf if it is small. A SHA-256 of the database
+//! may follow it.
 
 mod checksum;
 mod read;
@@ -15,22 +16,22 @@ pub use write::BoltWriter;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const FORMAT_VERSION: u32 = 2;
-/// The header before a page's elements.
+/// The size of the header that precedes a page's elements.
 const PAGE_HEADER_BYTES: usize = 16;
-/// An element of a branch, and of a leaf.
+/// The size of an element in a branch or leaf page.
 const PAGE_ELEMENT_BYTES: usize = 16;
-/// The header before the leaf of a small bucket.
+/// The size of a bucket's header, which precedes an inline leaf.
 const BUCKET_HEADER_BYTES: usize = 16;
-/// A meta page up to its checksum.
+/// The offset of the checksum in a meta page, after the page header.
 const META_CHECKSUM_OFFSET: usize = 56;
 const BRANCH_PAGE_FLAG: u16 = 1;
 const LEAF_PAGE_FLAG: u16 = 2;
 const META_PAGE_FLAG: u16 = 4;
 const FREELIST_PAGE_FLAG: u16 = 16;
-/// The flag of a leaf's element that is a bucket.
+/// The flag that marks a leaf element as a bucket.
 const BUCKET_LEAF_FLAG: u32 = 1;
 
-/// The 64-bit FNV-1a hash (draft-eastlake-fnv), which guards the meta pages.
+/// Computes the 64-bit FNV-1a hash (draft-eastlake-fnv), which is the checksum of a meta page.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,4 +1,5 @@
-//! Reads a database. The file is another's: every offset is checked, and no page is read twice.
+//! Reads a bbolt database. The file is untrusted, so every offset is checked, and a walk reads no
+//! more pages than the file has.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,7 +11,7 @@ use super::{
 };
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// Deeper than any tree of pages can be that one disk holds.
+/// A depth limit for page trees, far above that of any real database.
 const MAX_TREE_DEPTH: usize = 48;
 
 #[derive(Debug)]
@@ -21,37 +22,39 @@ pub struct BoltReader {
     pages: u64,
 }
 
-/// The rows that [`BoltReader::for_each_row`] finds, in the order of the keys.
+/// An item that [`BoltReader::for_each_row`] visits, in key order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BucketNameOrKeyValue<'a> {
     Bucket(&'a [u8]),
-    /// A key of the bucket that began last, and its value.
+    /// A key and its value in the most recently visited bucket.
     Pair(&'a [u8], &'a [u8]),
 }
 
 impl BoltReader {
-    /// Opens a file, and reads which of its states is the newest.
+    /// Opens a database, using the newer of its valid meta pages.
     pub fn open(path: &Path) -> Result<Self> {
-        let shown = path.display();
-        let cannot = || format!("cannot read `{shown}`");
-        let file = File::open(path).or_fail_with(cannot)?;
-        let size = file.metadata().or_fail_with(cannot)?.len();
+        let path_text = path.display();
+        let read_error = || format!("cannot read `{path_text}`");
+        let file = File::open(path).or_fail_with(read_error)?;
+        let size = file.metadata().or_fail_with(read_error)?.len();
+
         let newest = read_valid_meta_pages(&file)
             .into_iter()
             .max_by_key(|meta| meta.transaction);
         let meta = newest.ok_or_else(|| {
-            Error::failed(format!("`{shown}` is not an etcd snapshot"))
+            Error::failed(format!("`{path_text}` is not an etcd snapshot"))
                 .with_hint("`netpipe kv snapshot save` writes one")
         })?;
+
         let page_size = meta.page_size as usize;
         match meta.pages.checked_mul(page_size as u64) {
-            Some(least) if least <= size => Ok(Self {
+            Some(min_size) if min_size <= size => Ok(Self {
                 file,
                 page_size,
                 root: meta.root,
                 pages: meta.pages,
             }),
-            _ => Err(Error::failed(format!("`{shown}` is cut off"))),
+            _ => Err(Error::failed(format!("`{path_text}` is cut off"))),
         }
     }
 
@@ -63,19 +66,20 @@ impl BoltReader {
         &self,
         visit: &mut dyn FnMut(BucketNameOrKeyValue<'_>) -> Result<()>,
     ) -> Result<()> {
-        self.for_each_bucket(&mut |_, name, value, left| {
+        self.for_each_bucket(&mut |_, name, value, page_budget| {
             visit(BucketNameOrKeyValue::Bucket(name))?;
-            self.for_each_pair(value, left, &mut |key, value| {
+            self.for_each_pair(value, page_budget, &mut |key, value| {
                 visit(BucketNameOrKeyValue::Pair(key, value))
             })
         })
     }
 
-    /// Hands on every key of one bucket, and its value; none if there is no such bucket.
-    pub fn for_each_in_bucket(&self, wanted: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
-        self.for_each_bucket(&mut |_, name, value, left| {
-            if name == wanted {
-                self.for_each_pair(value, left, visit)
+    /// Visits every key and value in the bucket `bucket_name`. Does nothing if there is no such
+    /// bucket.
+    pub fn for_each_in_bucket(&self, bucket_name: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
+        self.for_each_bucket(&mut |_, name, value, page_budget| {
+            if name == bucket_name {
+                self.for_each_pair(value, page_budget, visit)
             } else {
                 Ok(())
             }
@@ -83,23 +87,25 @@ impl BoltReader {
     }
 
     fn for_each_bucket(&self, visit: LeafElementVisitor<'_>) -> Result<()> {
-        let mut left = self.pages;
-        let mut check =
-            |flags, name: &[u8], value: &[u8], left: &mut u64| match flags & BUCKET_LEAF_FLAG {
-                0 => Err(damaged_snapshot_error("a key is outside all buckets")),
-                _ => visit(flags, name, value, left),
-            };
-        self.walk_tree(self.root, 0, &mut left, &mut check)
+        let mut page_budget = self.pages;
+        let mut visit_bucket = |flags, name: &[u8], value: &[u8], page_budget: &mut u64| match flags
+            & BUCKET_LEAF_FLAG
+        {
+            0 => Err(damaged_snapshot_error("a key is outside all buckets")),
+            _ => visit(flags, name, value, page_budget),
+        };
+        self.walk_tree(self.root, 0, &mut page_budget, &mut visit_bucket)
     }
 
-    /// Goes through a bucket, which is the value of its name.
+    /// Visits the keys and values of a bucket. `bucket` is the value stored under the bucket's
+    /// name.
     fn for_each_pair(
         &self,
         bucket: &[u8],
-        left: &mut u64,
+        page_budget: &mut u64,
         visit: KeyValueVisitor<'_>,
     ) -> Result<()> {
-        let mut inner =
+        let mut visit_pair =
             |flags, key: &[u8], value: &[u8], _: &mut u64| match flags & BUCKET_LEAF_FLAG {
                 0 => visit(key, value),
                 _ => Err(damaged_snapshot_error("there is a bucket in a bucket")),
@@ -107,67 +113,75 @@ impl BoltReader {
         match u64_at(bucket, 0)? {
             0 => {
                 let page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
-                visit_entries_of_leaf_page(page, left, &mut inner)
+                visit_entries_of_leaf_page(page, page_budget, &mut visit_pair)
             }
-            root => self.walk_tree(root, 0, left, &mut inner),
+            root => self.walk_tree(root, 0, page_budget, &mut visit_pair),
         }
     }
 
-    /// Walks through the tree below a page; `left` is how many pages may still be read.
+    /// Visits the leaf elements in the tree under the page `id`. `page_budget` limits the pages
+    /// read, which stops cycles.
     fn walk_tree(
         &self,
         id: u64,
         depth: usize,
-        left: &mut u64,
+        page_budget: &mut u64,
         visit: LeafElementVisitor<'_>,
     ) -> Result<()> {
         if depth > MAX_TREE_DEPTH {
             return Err(damaged_snapshot_error("its tree is too deep"));
         }
-        let page = self.read_page(id, left)?;
+        let page = self.read_page(id, page_budget)?;
         match u16_at(&page, 8)? {
-            LEAF_PAGE_FLAG => visit_entries_of_leaf_page(&page, left, visit),
-            BRANCH_PAGE_FLAG => (0..u16_at(&page, 10)?.into()).try_for_each(|index| {
-                let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
-                self.walk_tree(u64_at(&page, element + 8)?, depth + 1, left, visit)
-            }),
+            LEAF_PAGE_FLAG => visit_entries_of_leaf_page(&page, page_budget, visit),
+            BRANCH_PAGE_FLAG => {
+                for index in 0..usize::from(u16_at(&page, 10)?) {
+                    let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
+                    self.walk_tree(u64_at(&page, element + 8)?, depth + 1, page_budget, visit)?;
+                }
+                Ok(())
+            }
             _ => Err(damaged_snapshot_error("a page has no known type")),
         }
     }
 
-    fn read_page(&self, id: u64, left: &mut u64) -> Result<Vec<u8>> {
-        let mut head = [0; PAGE_HEADER_BYTES];
-        let begin = match id {
+    fn read_page(&self, id: u64, page_budget: &mut u64) -> Result<Vec<u8>> {
+        let mut header = [0; PAGE_HEADER_BYTES];
+        let start = match id {
             2.. if id < self.pages => id * self.page_size as u64,
             _ => return Err(damaged_snapshot_error("it refers to a missing page")),
         };
-        let cannot = || "cannot read the snapshot".to_owned();
+
+        let read_error = || "cannot read the snapshot".to_owned();
         self.file
-            .read_exact_at(&mut head, begin)
-            .or_fail_with(cannot)?;
-        let count = u64::from(u32_at(&head, 12)?) + 1;
-        if u64_at(&head, 0)? != id || id + count > self.pages || count > *left {
+            .read_exact_at(&mut header, start)
+            .or_fail_with(read_error)?;
+
+        let count = u64::from(u32_at(&header, 12)?) + 1;
+        if u64_at(&header, 0)? != id || id + count > self.pages || count > *page_budget {
             return Err(damaged_snapshot_error("a page has the wrong number"));
         }
-        *left -= count;
+        *page_budget -= count;
+
         let size = usize::try_from(count * self.page_size as u64)
             .map_err(|_| damaged_snapshot_error("a page is too large"))?;
         let mut page = vec![0; size];
         self.file
-            .read_exact_at(&mut page, begin)
-            .or_fail_with(cannot)?;
+            .read_exact_at(&mut page, start)
+            .or_fail_with(read_error)?;
         Ok(page)
     }
 }
 
 pub type KeyValueVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<()>;
 
-/// Told of each element of a leaf: its flags, its key, its value, and the pages left to read.
+/// A callback for each leaf element, which gets its flags, key and value, and the remaining page
+/// budget.
 type LeafElementVisitor<'a> = &'a mut dyn FnMut(u32, &[u8], &[u8], &mut u64) -> Result<()>;
 
 fn visit_entries_of_leaf_page(
     page: &[u8],
-    left: &mut u64,
+    page_budget: &mut u64,
     visit: LeafElementVisitor<'_>,
 ) -> Result<()> {
     if u16_at(page, 8)? != LEAF_PAGE_FLAG {
@@ -175,17 +189,18 @@ fn visit_entries_of_leaf_page(
     }
     for index in 0..usize::from(u16_at(page, 10)?) {
         let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
-        let at = |offset| u32_at(page, element + offset).map(|number| number as usize);
-        let begin = element + at(4)?;
-        let key = at(8)?;
-        let value = at(12)?;
-        let pair = begin
-            .checked_add(key)
-            .and_then(|middle| Some((middle, middle.checked_add(value)?)))
-            .and_then(|(middle, end)| Some((page.get(begin..middle)?, page.get(middle..end)?)));
+        let field = |offset| u32_at(page, element + offset).map(|number| number as usize);
+        let start = element + field(4)?;
+        let key_len = field(8)?;
+        let value_len = field(12)?;
+
+        let pair = page.get(start..).and_then(|rest| {
+            let (key, rest) = rest.split_at_checked(key_len)?;
+            Some((key, rest.get(..value_len)?))
+        });
         let (key, value) =
             pair.ok_or_else(|| damaged_snapshot_error("a key is outside its page"))?;
-        visit(u32_at(page, element)?, key, value, left)?;
+        visit(u32_at(page, element)?, key, value, page_budget)?;
     }
     Ok(())
 }
@@ -197,61 +212,64 @@ struct MetaPage {
     transaction: u64,
 }
 
-/// The valid meta pages. The second is one page behind the first, and the page's size is known
-/// from the first alone; if that is torn, the sizes that there are get tried.
+/// Returns the valid meta pages. The second meta page's offset is the page size, which the first
+/// records; if the first is torn, all possible page sizes are tried.
 fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     let first = read_meta_page(file, 0);
     let sizes = match &first {
         Some(meta) => vec![meta.page_size],
         None => (9..=16).map(|bits| 1 << bits).collect(),
     };
+
     let second = sizes.into_iter().find_map(|size| {
-        let found = read_meta_page(file, u64::from(size))?;
-        (found.page_size == size).then_some(found)
+        let meta = read_meta_page(file, u64::from(size))?;
+        (meta.page_size == size).then_some(meta)
     });
     first.into_iter().chain(second).collect()
 }
 
-fn read_meta_page(file: &File, begin: u64) -> Option<MetaPage> {
+fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
     let mut page = [0; PAGE_HEADER_BYTES + META_CHECKSUM_OFFSET + 8];
-    file.read_exact_at(&mut page, begin).ok()?;
+    file.read_exact_at(&mut page, start).ok()?;
     let meta = page.get(PAGE_HEADER_BYTES..)?;
-    let number = |at| u32_at(meta, at).ok();
-    let long = |at| u64_at(meta, at).ok();
-    let page_size = number(8)?;
-    let good = number(0)? == MAGIC
-        && number(4)? == FORMAT_VERSION
-        && long(META_CHECKSUM_OFFSET)? == fnv1a(meta.get(..META_CHECKSUM_OFFSET)?)
+    let read_u32 = |offset| u32_at(meta, offset).ok();
+    let read_u64 = |offset| u64_at(meta, offset).ok();
+    let page_size = read_u32(8)?;
+    let is_valid = read_u32(0)? == MAGIC
+        && read_u32(4)? == FORMAT_VERSION
+        && read_u64(META_CHECKSUM_OFFSET)? == fnv1a(meta.get(..META_CHECKSUM_OFFSET)?)
         && page_size.is_power_of_two()
         && (512..=65_536).contains(&page_size);
+
     let meta = MetaPage {
         page_size,
-        root: long(16)?,
-        pages: long(40)?,
-        transaction: long(48)?,
+        root: read_u64(16)?,
+        pages: read_u64(40)?,
+        transaction: read_u64(48)?,
     };
-    good.then_some(meta)
+    is_valid.then_some(meta)
 }
 
-fn damaged_snapshot_error(why: &str) -> Error {
-    Error::failed(format!("the snapshot is damaged: {why}"))
+fn damaged_snapshot_error(reason: &str) -> Error {
+    Error::failed(format!("the snapshot is damaged: {reason}"))
 }
 
-fn byte_array_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N]> {
-    let found = bytes.get(at..).and_then(|rest| rest.first_chunk());
-    found
+fn byte_array_at<const N: usize>(bytes: &[u8], offset: usize) -> Result<[u8; N]> {
+    bytes
+        .get(offset..)
+        .and_then(|rest| rest.first_chunk())
         .copied()
         .ok_or_else(|| damaged_snapshot_error("a page is cut off"))
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Result<u16> {
-    byte_array_at(bytes, at).map(u16::from_le_bytes)
+fn u16_at(bytes: &[u8], offset: usize) -> Result<u16> {
+    byte_array_at(bytes, offset).map(u16::from_le_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Result<u32> {
-    byte_array_at(bytes, at).map(u32::from_le_bytes)
+fn u32_at(bytes: &[u8], offset: usize) -> Result<u32> {
+    byte_array_at(bytes, offset).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Result<u64> {
-    byte_array_at(bytes, at).map(u64::from_le_bytes)
+fn u64_at(bytes: &[u8], offset: usize) -> Result<u64> {
+    byte_array_at(bytes, offset).map(u64::from_le_bytes)
 }

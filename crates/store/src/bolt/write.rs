@@ -1,5 +1,5 @@
-//! Writes a database of pairs that come sorted: each page is written once, when it is full, so
-//! that one page of each level is in memory.
+//! Writes a bbolt database from sorted pairs. Each page is written once, when it is full, so only
+//! one page per tree level is in memory.
 
 use std::fs::File;
 use std::io;
@@ -10,20 +10,21 @@ use super::{
     LEAF_PAGE_FLAG, MAGIC, META_PAGE_FLAG, PAGE_ELEMENT_BYTES, PAGE_HEADER_BYTES, fnv1a,
 };
 
-/// The size of a page: Linux's on most machines, which bbolt takes for a new file.
+/// The page size: Linux's usual page size, which bbolt also uses for new files.
 const PAGE_BYTES: usize = 4096;
 
-/// The first page behind the two meta pages.
+/// The id of the first page after the two meta pages.
 const FIRST_DATA_PAGE_ID: u64 = 2;
 
-/// A larger bucket has pages of its own (bbolt: `Bucket.inlineable`).
+/// The maximum size of a bucket that is stored inline; a larger bucket gets separate pages (bbolt:
+/// `Bucket.inlineable`).
 const MAX_INLINE_BUCKET_BYTES: usize = PAGE_BYTES / 4;
 
 #[derive(Debug)]
 pub struct BoltWriter<'f> {
     pages: PageWriter<'f>,
     buckets: TreeLevel,
-    /// The one that began last, and its name.
+    /// The name and contents of the bucket being written.
     open: Option<(Vec<u8>, TreeLevel)>,
 }
 
@@ -39,15 +40,14 @@ impl<'f> BoltWriter<'f> {
         }
     }
 
-    /// Begins a bucket, whose name must come after that of the last one.
+    /// Starts a bucket. Bucket names must be in ascending order.
     pub fn begin_bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_bucket()?;
         self.open = Some((name.to_vec(), TreeLevel::default()));
         Ok(())
     }
 
-    /// Adds a pair to the bucket that began last. Its key must come after that of the last pair,
-    /// and not be empty.
+    /// Adds a pair to the current bucket. Keys must be non-empty and in ascending order.
     pub fn append_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let (_, pairs) = self.open.as_mut().ok_or(io::ErrorKind::InvalidInput)?;
         let pair = PageElement {
@@ -61,6 +61,7 @@ impl<'f> BoltWriter<'f> {
         let Some((name, pairs)) = self.open.take() else {
             return Ok(());
         };
+
         let mut value = vec![0; BUCKET_HEADER_BYTES];
         if pairs.above.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES {
             value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
@@ -68,6 +69,7 @@ impl<'f> BoltWriter<'f> {
             let root = pairs.write_remaining_pages(&mut self.pages)?;
             value[..8].copy_from_slice(&root.to_le_bytes());
         }
+
         let bucket = PageElement {
             key: name,
             body: ElementPayload::Value(BUCKET_LEAF_FLAG, value),
@@ -75,24 +77,27 @@ impl<'f> BoltWriter<'f> {
         self.buckets.append_element(bucket, &mut self.pages)
     }
 
-    /// Writes what is left; returns the size of the database in bytes.
+    /// Writes the remaining pages and the meta pages, and returns the database's size in bytes.
     pub fn finish(mut self) -> io::Result<u64> {
         self.end_bucket()?;
         let root = self.buckets.write_remaining_pages(&mut self.pages)?;
-        // No page is free: the list of them is empty.
-        let free = self.pages.next;
+
+        // Write an empty freelist, because no page is free.
+        let freelist_page = self.pages.next;
         self.pages
-            .write(encode_page_header(free, FREELIST_PAGE_FLAG, 0, 0))?;
-        let pages = self.pages.next;
+            .write(encode_page_header(freelist_page, FREELIST_PAGE_FLAG, 0, 0))?;
+
+        let page_count = self.pages.next;
         for id in 0..FIRST_DATA_PAGE_ID {
             let mut meta = [MAGIC, FORMAT_VERSION, PAGE_BYTES as u32, 0]
                 .map(u32::to_le_bytes)
                 .concat();
-            // The root is a bucket, with its count of sequences; the transaction's number tells
-            // which meta page is the newer one.
-            let numbers = [root, 0, free, pages, id].map(u64::to_le_bytes);
-            meta.extend(numbers.concat());
+            // The fields are the root bucket's page and sequence, the freelist's page, the page
+            // count, and the transaction id, which decides which meta page is newer.
+            let fields = [root, 0, freelist_page, page_count, id].map(u64::to_le_bytes);
+            meta.extend(fields.concat());
             meta.extend(fnv1a(&meta).to_le_bytes());
+
             let mut page = encode_page_header(id, META_PAGE_FLAG, 0, 0);
             page.extend(meta);
             page.resize(PAGE_BYTES, 0);
@@ -100,7 +105,7 @@ impl<'f> BoltWriter<'f> {
                 .file
                 .write_all_at(&page, id * PAGE_BYTES as u64)?;
         }
-        Ok(pages * PAGE_BYTES as u64)
+        Ok(page_count * PAGE_BYTES as u64)
     }
 }
 
@@ -111,7 +116,7 @@ struct PageWriter<'f> {
 }
 
 impl PageWriter<'_> {
-    /// Writes a page, with what overflows it; returns its number.
+    /// Writes a page with its overflow pages, and returns its id.
     fn write(&mut self, mut page: Vec<u8>) -> io::Result<u64> {
         let id = self.next;
         page.resize(page.len().next_multiple_of(PAGE_BYTES), 0);
@@ -120,7 +125,7 @@ impl PageWriter<'_> {
         Ok(id)
     }
 
-    /// Writes a page of a tree; returns the element that leads to it.
+    /// Writes a branch or leaf page, and returns the branch element that points to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
         let page = encode_branch_or_leaf_page(self.next, size.div_ceil(PAGE_BYTES) - 1, elements)?;
@@ -140,9 +145,9 @@ struct PageElement {
 
 #[derive(Debug)]
 enum ElementPayload {
-    /// In a branch: the page whose first key this is.
+    /// In a branch: the id of the child page, whose first key is the element's key.
     Child(u64),
-    /// In a leaf: flags and value.
+    /// In a leaf: the element's flags and its value.
     Value(u32, Vec<u8>),
 }
 
@@ -159,7 +164,7 @@ impl PageElement {
     }
 }
 
-/// The last page of a level of a tree, which is not full yet, and the levels above it.
+/// The unfinished last page of one tree level, and the levels above it.
 #[derive(Debug, Default)]
 struct TreeLevel {
     elements: Vec<PageElement>,
@@ -173,37 +178,38 @@ impl TreeLevel {
         element: PageElement,
         pages: &mut PageWriter<'_>,
     ) -> io::Result<()> {
-        // bbolt takes no branch of one page but for the root: so the last one stays for the next
-        // page, which may be the end.
-        let kept = usize::from(matches!(element.body, ElementPayload::Child(_)));
-        let full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
-        if full && self.elements.len() > 2 * kept {
-            let rest = self.elements.split_off(self.elements.len() - kept);
-            let full = std::mem::replace(&mut self.elements, rest);
+        // bbolt rejects a non-root branch with a single child. So carry the last branch element
+        // over to the next page, in case that page is the level's last.
+        let carried_over = usize::from(matches!(element.body, ElementPayload::Child(_)));
+        let is_full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
+        if is_full && self.elements.len() > 2 * carried_over {
+            let carried_elements = self.elements.split_off(self.elements.len() - carried_over);
+            let is_full = std::mem::replace(&mut self.elements, carried_elements);
             self.size = self.elements.iter().map(PageElement::encoded_len).sum();
-            let page = pages.write_elements(&full)?;
+            let page = pages.write_elements(&is_full)?;
             self.above
                 .get_or_insert_default()
                 .append_element(page, pages)?;
         }
+
         self.size += element.encoded_len();
         self.elements.push(element);
         Ok(())
     }
 
-    /// Writes what is left; returns the page of the root.
+    /// Writes the unfinished pages of this level and all above it, and returns the root page's id.
     fn write_remaining_pages(self, pages: &mut PageWriter<'_>) -> io::Result<u64> {
         let id = pages.next;
-        let last = pages.write_elements(&self.elements)?;
-        let Some(mut above) = self.above else {
+        let branch_element = pages.write_elements(&self.elements)?;
+        let Some(mut parent) = self.above else {
             return Ok(id);
         };
-        above.append_element(last, pages)?;
-        above.write_remaining_pages(pages)
+        parent.append_element(branch_element, pages)?;
+        parent.write_remaining_pages(pages)
     }
 }
 
-/// The start of a page.
+/// Encodes a page's header.
 fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> {
     let mut out = id.to_le_bytes().to_vec();
     out.extend(kind.to_le_bytes());
@@ -212,37 +218,39 @@ fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> 
     out
 }
 
-/// A page of a tree: its elements, then their keys and values.
+/// Encodes a branch or leaf page: the header, the elements, and then their keys and values.
 fn encode_branch_or_leaf_page(
     id: u64,
     overflow: usize,
     elements: &[PageElement],
 ) -> io::Result<Vec<u8>> {
     let too_large = |_| io::Error::from(io::ErrorKind::FileTooLarge);
-    let number = |number| u32::try_from(number).map_err(too_large);
+    let number = |value| u32::try_from(value).map_err(too_large);
     let kind = match elements.first().map(|element| &element.body) {
         Some(ElementPayload::Child(_)) => BRANCH_PAGE_FLAG,
         _ => LEAF_PAGE_FLAG,
     };
     let count = u16::try_from(elements.len()).map_err(too_large)?;
     let mut out = encode_page_header(id, kind, count, number(overflow)?);
-    // From the element itself to its key.
-    let mut place = elements.len() * PAGE_ELEMENT_BYTES;
+
+    // Each element stores the distance from itself to its key.
+    let mut key_offset = elements.len() * PAGE_ELEMENT_BYTES;
     for element in elements {
-        let at = number(place)?;
-        let key = number(element.key.len())?;
+        let position = number(key_offset)?;
+        let key_len = number(element.key.len())?;
         match &element.body {
             ElementPayload::Child(id) => {
-                out.extend([at, key].map(u32::to_le_bytes).concat());
+                out.extend([position, key_len].map(u32::to_le_bytes).concat());
                 out.extend(id.to_le_bytes());
             }
             ElementPayload::Value(flags, value) => {
-                let numbers = [*flags, at, key, number(value.len())?];
-                out.extend(numbers.map(u32::to_le_bytes).concat());
+                let fields = [*flags, position, key_len, number(value.len())?];
+                out.extend(fields.map(u32::to_le_bytes).concat());
             }
         }
-        place = place + element.encoded_len() - 2 * PAGE_ELEMENT_BYTES;
+        key_offset = key_offset + element.encoded_len() - 2 * PAGE_ELEMENT_BYTES;
     }
+
     for element in elements {
         out.extend(&element.key);
         out.extend(element.value());

@@ -1,4 +1,4 @@
-//! Waiting until a cache has reached a revision of its store.
+//! Waits until a cache has caught up with a revision of its store.
 
 use std::sync::PoisonError;
 use std::thread;
@@ -11,50 +11,53 @@ use crate::{
 };
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// How long the watch has to report the revision, before the store is asked to compare. The time
-/// doubles with each try.
+/// How long to wait for the watch to report a revision before comparing the ranges with the store
+/// instead. Doubled after each attempt.
 const INITIAL_PROGRESS_WAIT: Duration = Duration::from_millis(25);
 
-/// How long a cache may take to catch up with a store that answers; enough for a long list.
+/// How long a cache may take to catch up with a reachable store; enough to list many keys.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl CacheInner {
     pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
-        let known = lock_ignoring_poison(&self.progress).revision;
-        // One key of the ranges, because a user may read no others.
+        let cached_revision = lock_ignoring_poison(&self.progress).revision;
+
+        // Read a key within the cached ranges, because the user may lack permission for other keys.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
             count_only: true,
             ..RangeRequest::for_key(key.unwrap_or_default())
         };
         let revision = store.range(&request)?.revision;
+
         let mut progress = lock_ignoring_poison(&self.progress);
-        // The store was restored from a backup.
-        progress.must_list |= revision < known && progress.revision >= known;
+        // If the store's revision is lower than the cache's, the store was restored from a backup.
+        progress.must_list |= revision < cached_revision && progress.revision >= cached_revision;
         drop(progress);
         self.wait_for_revision(revision)
     }
 
-    /// Returns when contents and subscribers have all changes up to `revision`.
+    /// Waits until the contents and the subscribers have all changes up to `revision`.
     pub(super) fn wait_for_revision(&self, revision: Revision) -> KvResult<()> {
         let has_reached =
             |progress: &SyncProgress| progress.is_watching() && progress.revision >= revision;
-        // A subscriber would wait for its own thread.
+        // Never wait on the cache's own thread: a subscriber would deadlock.
         if has_reached(&lock_ignoring_poison(&self.progress))
             || self.thread.get() == Some(&thread::current().id())
         {
             return Ok(());
         }
-        let end = Instant::now() + CATCH_UP_TIMEOUT;
+
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut wait = INITIAL_PROGRESS_WAIT;
-        while let Some(left) = end.checked_duration_since(Instant::now()) {
+        while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             self.waker.wake();
-            let waited = self.advanced.wait_timeout_while(
+            let wait_result = self.advanced.wait_timeout_while(
                 lock_ignoring_poison(&self.progress),
-                wait.min(left),
-                |now| !has_reached(now),
+                wait.min(remaining),
+                |progress| !has_reached(progress),
             );
-            let progress = *waited.unwrap_or_else(PoisonError::into_inner).0;
+            let progress = *wait_result.unwrap_or_else(PoisonError::into_inner).0;
             if has_reached(&progress) || progress.is_watching() && self.advance_if_unchanged()? {
                 return Ok(());
             }
@@ -65,43 +68,49 @@ impl CacheInner {
         ))))
     }
 
-    /// Asks the store whether the ranges are unchanged, for a watch that cannot report progress
-    /// past other keys' revisions. If no key was written since, equal counts mean that none was
-    /// deleted. The messages are short, but the store visits each key.
+    /// Asks the store whether the cached ranges are unchanged, and if so advances to its revision.
+    /// Needed where a watch cannot report progress. If no key was written since, equal key counts
+    /// prove that none was deleted. The messages are small, but the store visits every key.
     fn advance_if_unchanged(&self) -> KvResult<bool> {
-        let (known, counts): (_, Vec<_>) = {
-            // Subscribers have heard of all that the contents hold while this lock is free.
+        let (cached_revision, counts): (_, Vec<_>) = {
+            // With this lock held, the subscribers have been notified of everything in the
+            // contents.
             let _subscribers = lock_ignoring_poison(&self.subscribers);
             let contents = self.contents();
             let counts = self.ranges.iter().map(|range| contents.count_keys(range));
             (contents.revision, counts.collect())
         };
-        let unwritten = self.ranges.iter().map(|range| {
-            let older = CompareTarget::Mod(known + 1);
+
+        let not_modified = self.ranges.iter().map(|range| {
+            let older = CompareTarget::Mod(cached_revision + 1);
             Compare::new(range.key.clone(), CompareOp::Less, older)
                 .with_range_end(range.end.clone())
         });
-        let count = self
+        let count_ops = self
             .ranges
             .iter()
             .map(|range| Op::Range(range.count_request()));
-        let answer = self
+        let response = self
             .store
             .get_or_open()?
-            .txn(&Txn::when(unwritten).then(count))?;
-        let found = answer.responses.iter().map(|response| match response {
-            OpResponse::Range(range) => range.count,
-            _ => -1,
-        });
-        let is_equal = answer.succeeded && found.eq(counts);
-        if is_equal {
+            .txn(&Txn::when(not_modified).then(count_ops))?;
+
+        let store_counts = response
+            .responses
+            .iter()
+            .map(|op_response| match op_response {
+                OpResponse::Range(range) => range.count,
+                _ => -1,
+            });
+        let is_unchanged = response.succeeded && store_counts.eq(counts);
+        if is_unchanged {
             self.update_progress(|progress| {
-                if progress.revision == known {
-                    progress.revision = answer.revision.max(known);
+                if progress.revision == cached_revision {
+                    progress.revision = response.revision.max(cached_revision);
                 }
             });
         }
-        Ok(is_equal)
+        Ok(is_unchanged)
     }
 }
 

@@ -1,12 +1,13 @@
-//! Values that are stored as their difference from a similar one. Neighbouring keys mostly hold
-//! records of one kind, of which most text is the same.
+//! Stores cached values as differences from a similar value. Neighbouring keys usually hold records
+//! of one kind, which share most of their text.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
 
-/// Shorter values gain less than a second allocation costs.
+/// The minimum size of a value worth compressing; below it, the extra allocation outweighs the
+/// saving.
 const MIN_BYTES_TO_COMPRESS: usize = 128;
 
 #[derive(Debug)]
@@ -17,27 +18,34 @@ pub(super) struct DeltaCompressedValue {
 }
 
 impl DeltaCompressedValue {
-    /// Shares the base of `neighbour` if that halves the value; otherwise it is a base itself.
+    /// Compresses `value` against the base of `neighbour` if that at least halves it. Otherwise
+    /// stores it uncompressed, as a new base.
     pub(super) fn new(value: &[u8], neighbour: Option<&Self>) -> Self {
-        let shared = neighbour
-            .filter(|_| value.len() >= MIN_BYTES_TO_COMPRESS)
-            .map(|other| Self {
-                base: Arc::clone(&other.base),
-                // A copy, because a shrunk vector leaves a gap in the heap.
-                difference: compress_prepend_size_with_dict(value, &other.base)[..].into(),
-            });
-        let shared = shared.filter(|packed| packed.difference.len() * 2 <= value.len());
-        shared.unwrap_or_else(|| Self {
+        if let Some(neighbour) = neighbour
+            && value.len() >= MIN_BYTES_TO_COMPRESS
+        {
+            // Copy into an exact allocation, because shrinking the vector would leave a gap in the heap.
+            let difference: Box<[u8]> =
+                compress_prepend_size_with_dict(value, &neighbour.base)[..].into();
+            if difference.len() * 2 <= value.len() {
+                return Self {
+                    base: Arc::clone(&neighbour.base),
+                    difference,
+                };
+            }
+        }
+
+        Self {
             base: value.into(),
             difference: Box::default(),
-        })
+        }
     }
 
     pub(super) fn decompress(&self) -> Cow<'_, [u8]> {
         if self.difference.is_empty() {
             return Cow::Borrowed(&self.base);
         }
-        // It cannot fail: `new` made the block with this dictionary.
+        // Decompression cannot fail: `new` created the block with this dictionary.
         let value = decompress_size_prepended_with_dict(&self.difference, &self.base);
         Cow::Owned(value.unwrap_or_default())
     }
@@ -50,11 +58,15 @@ mod tests {
     #[test]
     fn similar_values_take_little_room_and_all_read_back() {
         let noise = |seed: u32, len| {
-            let next = |one: &u32| Some(one.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+            let next =
+                |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
             let numbers = std::iter::successors(Some(seed), next).take(len);
-            numbers.map(|one| one.to_be_bytes()[0]).collect::<Vec<_>>()
+            numbers
+                .map(|state| state.to_be_bytes()[0])
+                .collect::<Vec<_>>()
         };
-        // Also beyond the 64 KiB that LZ4 looks back.
+
+        // Include a length beyond LZ4's 64 KiB window.
         for len in [0, 3, 900, 100_000] {
             let base = DeltaCompressedValue::new(&noise(1, len), None);
             let similar = [noise(1, len), b"more".to_vec()].concat();
@@ -65,10 +77,10 @@ mod tests {
                 );
             }
             if len == 900 {
-                let room = DeltaCompressedValue::new(&similar, Some(&base))
+                let compressed_len = DeltaCompressedValue::new(&similar, Some(&base))
                     .difference
                     .len();
-                assert!((1..50).contains(&room), "{room}");
+                assert!((1..50).contains(&compressed_len), "{compressed_len}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The keys that a cache holds.
+//! The keys and values in a cache, and reads from them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct CacheContents {
     entries: BTreeMap<Box<[u8]>, KvCacheEntry>,
-    /// 0 before the first list.
+    /// The store's revision that the entries reflect; 0 before the first list.
     pub(super) revision: Revision,
 }
 
@@ -63,14 +63,15 @@ impl CacheContents {
         self.entries.get(key).map(|entry| entry.value.decompress())
     }
 
-    /// The keys that start with `prefix` and their values, sorted, unpacked one by one.
+    /// Iterates over the keys that start with `prefix`, in order. Each value is decompressed as it
+    /// is reached.
     pub fn iter_prefix<'a>(
         &'a self,
         prefix: &'a [u8],
     ) -> impl Iterator<Item = (&'a [u8], Cow<'a, [u8]>)> {
-        let entries = self.iter_from(prefix);
-        let entries = entries.take_while(move |(key, _)| key.starts_with(prefix));
-        entries.map(|(key, entry)| (key, entry.value.decompress()))
+        self.iter_from(prefix)
+            .take_while(move |(key, _)| key.starts_with(prefix))
+            .map(|(key, entry)| (key, entry.value.decompress()))
     }
 
     fn iter_from<'a>(
@@ -78,23 +79,25 @@ impl CacheContents {
         key: &[u8],
     ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> + use<'a> {
         let bounds = (Bound::Included(key), Bound::Unbounded);
-        let entries = self.entries.range::<[u8], _>(bounds);
-        entries.map(|(key, entry)| (&**key, entry))
+        self.entries
+            .range::<[u8], _>(bounds)
+            .map(|(key, entry)| (&**key, entry))
     }
 
     fn iter_range<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a [u8], &'a KvCacheEntry)> {
-        let entries = self.iter_from(&range.key);
-        entries.take_while(|(key, _)| range.contains(key))
+        self.iter_from(&range.key)
+            .take_while(|(key, _)| range.contains(key))
     }
 
     pub(super) fn count_keys(&self, range: &KeyRange) -> i64 {
         i64::try_from(self.iter_range(range).count()).unwrap_or(i64::MAX)
     }
 
-    /// Whether [`CacheContents::range`] answers this kind of request: the current keys, in their order.
+    /// Returns whether [`CacheContents::range`] can serve a request: the current revision, in key
+    /// order, without revision filters.
     pub(super) fn supports_request(request: &RangeRequest) -> bool {
         let filters = [
             request.min_mod_revision,
@@ -112,18 +115,19 @@ impl CacheContents {
     pub(super) fn range(&self, request: &RangeRequest) -> RangeResponse {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let count = self.count_keys(&range);
-        let wanted = match (request.count_only, request.limit) {
+        let max_keys = match (request.count_only, request.limit) {
             (true, _) => 0,
             (false, ..=0) => count,
             (false, limit) => limit,
         };
-        let entries = self.iter_range(&range);
-        let entries = entries.take(usize::try_from(wanted).unwrap_or(usize::MAX));
-        let pairs = entries.map(|(key, entry)| entry.to_key_value(key, !request.keys_only));
+        let pairs = self
+            .iter_range(&range)
+            .take(usize::try_from(max_keys).unwrap_or(usize::MAX))
+            .map(|(key, entry)| entry.to_key_value(key, !request.keys_only));
         RangeResponse {
             revision: self.revision,
             kvs: pairs.collect(),
-            more: !request.count_only && count > wanted,
+            more: !request.count_only && count > max_keys,
             count,
         }
     }
@@ -138,7 +142,7 @@ impl CacheContents {
         self.entries.insert(key, KvCacheEntry::new(pair, value))
     }
 
-    /// Applies an event; returns the entry that it ended.
+    /// Applies an event, and returns the entry that it replaced or deleted.
     pub(super) fn apply_event(&mut self, event: &KvEvent) -> Option<KvCacheEntry> {
         let pair = &event.kv;
         match event.kind {
@@ -147,11 +151,10 @@ impl CacheContents {
         }
     }
 
-    /// The key that was written last.
+    /// Returns the most recently modified key and its value.
     pub(super) fn last_modified_key(&self) -> Option<KeyValue> {
-        let newest = self
-            .iter_from(&[])
-            .max_by_key(|(_, entry)| entry.mod_revision);
-        newest.map(|(key, entry)| entry.to_key_value(key, true))
+        self.iter_from(&[])
+            .max_by_key(|(_, entry)| entry.mod_revision)
+            .map(|(key, entry)| entry.to_key_value(key, true))
     }
 }

@@ -1,4 +1,4 @@
-//! Ranges of a store's keys in memory: listed once, then kept current by a watch.
+//! An in-memory cache of key ranges: listed once, and then kept current by a watch.
 
 mod catch_up;
 mod compressed_value;
@@ -19,47 +19,51 @@ use crate::{
 pub use contents::CacheContents;
 use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 
-/// What a subscriber of a [`KvCache`] is told.
+/// An event that a [`KvCache`] sends to its subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvCacheEvent<'a> {
-    /// A key was written or deleted; the values before and after.
+    /// A key was written or deleted. `before` and `after` are its values, or `None` if it did not
+    /// exist.
     Key {
         key: &'a [u8],
         before: Option<&'a [u8]>,
         now: Option<&'a [u8]>,
     },
-    /// The keys were listed, for the first time or again: any of them may have changed, and the
-    /// store answers.
+    /// All keys were loaded, for the first time or again. Any key may have changed, and the store
+    /// is reachable.
     Listed,
-    /// The store has stopped answering. The contents stay.
+    /// The store has stopped responding. The cache keeps its contents.
     Lost,
-    /// The store answers again, and the changes since [`KvCacheEvent::Lost`] follow.
+    /// The store responds again. The changes since [`KvCacheEvent::Lost`] follow.
     Resumed,
 }
 
 type SubscriberCallback = Box<dyn FnMut(KvCacheEvent<'_>, &CacheContents) + Send>;
 
-/// Ranges of a store's keys in memory, kept current by a thread that ends with the last clone.
+/// Key ranges of a store in memory, kept current by a thread that stops when the last clone is
+/// dropped.
 ///
-/// As a [`Kv`] it answers reads within one of its ranges from memory, also while the store is away.
-/// Such a read sees all earlier writes through this cache, but may lag behind those of others: see
-/// [`KvCache::wait_until_current`]. All other calls, and reads before the first list, go to the store.
+/// As a [`Kv`], it serves reads within one of its ranges from memory, even while the store is
+/// unreachable. These reads see all earlier writes through this cache, but may lag behind other
+/// writers: see [`KvCache::wait_until_current`]. All other calls, and reads before the first list,
+/// go to the store.
 #[derive(Clone)]
 pub struct KvCache {
     shared: Arc<CacheInner>,
     _stop: Arc<StopThreadOnDrop>,
 }
 
-/// Locks are taken in the order `subscribers`, `contents`, `progress`.
+/// The state shared with the cache's thread. The lock order is `subscribers`, `contents`,
+/// `progress`.
 struct CacheInner {
     store: LazyStoreHandle,
     ranges: Vec<KeyRange>,
-    /// Held from a change of the contents until all subscribers have heard of it.
+    /// Locked from each change of `contents` until all subscribers have been notified of it.
     subscribers: Mutex<Vec<SubscriberCallback>>,
     contents: RwLock<CacheContents>,
     progress: Mutex<SyncProgress>,
     advanced: Condvar,
-    /// Why the last attempt to watch the store failed.
+    /// The error of the last failed attempt to watch the store.
     failure: Mutex<String>,
     waker: WatchWaker,
     thread: OnceLock<ThreadId>,
@@ -68,9 +72,9 @@ struct CacheInner {
 #[derive(Debug, Clone, Copy)]
 struct SyncProgress {
     state: ConnectionState,
-    /// Contents and subscribers have all changes up to this revision.
+    /// The revision up to which the contents and the subscribers have all changes.
     revision: Revision,
-    /// The revision of this process's last write, which reads must see.
+    /// The revision of the last write through this cache, which reads must see.
     wanted: Revision,
     must_list: bool,
     stopped: bool,
@@ -93,13 +97,14 @@ impl Drop for StopThreadOnDrop {
 }
 
 impl KvCache {
-    /// Starts to follow these ranges, and returns at once, whether the store answers or not.
+    /// Starts caching `ranges` in a background thread. Returns immediately, even if the store is
+    /// unreachable.
     pub fn start(
         location: StoreLocation,
         ranges: impl IntoIterator<Item = KeyRange>,
     ) -> KvResult<Self, Error> {
-        let cannot = || "cannot start the cache of the store".to_owned();
-        let shared = Arc::new(CacheInner {
+        let start_error = || "cannot start the cache of the store".to_owned();
+        let inner = Arc::new(CacheInner {
             store: LazyStoreHandle::new(location),
             ranges: ranges.into_iter().collect(),
             subscribers: Mutex::default(),
@@ -113,26 +118,31 @@ impl KvCache {
             }),
             advanced: Condvar::new(),
             failure: Mutex::default(),
-            waker: WatchWaker::new().or_fail_with(cannot)?,
+            waker: WatchWaker::new().or_fail_with(start_error)?,
             thread: OnceLock::new(),
         });
-        let cache = Arc::clone(&shared);
-        let started = thread::Builder::new()
+
+        let thread_inner = Arc::clone(&inner);
+        thread::Builder::new()
             .name("kv-cache".into())
             .spawn(move || {
-                cache.thread.get_or_init(|| thread::current().id());
-                watch_loop::keep_cache_synced_until_stopped(&cache);
-            });
-        started.or_fail_with(cannot)?;
-        let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&shared)));
-        Ok(Self { shared, _stop })
+                thread_inner.thread.get_or_init(|| thread::current().id());
+                watch_loop::keep_cache_synced_until_stopped(&thread_inner);
+            })
+            .or_fail_with(start_error)?;
+
+        let _stop = Arc::new(StopThreadOnDrop(Arc::clone(&inner)));
+        Ok(Self {
+            shared: inner,
+            _stop,
+        })
     }
 
-    /// Has `subscriber` called with each change, in order, for as long as the cache lives. A late
-    /// subscriber is first told [`KvCacheEvent::Listed`] and [`KvCacheEvent::Lost`], as far as they apply.
+    /// Calls `subscriber` with each change, in order, for as long as the cache lives. It first gets
+    /// [`KvCacheEvent::Listed`] and [`KvCacheEvent::Lost`], if they describe the current state.
     ///
-    /// The contents that it gets have the change, and maybe some later ones that it is told next.
-    /// It holds up the cache, so it must be quick, and must not call or own the cache.
+    /// The contents passed to it include the change, and possibly later changes that it is about to
+    /// get. It blocks the cache, so it must be quick, and must not call or own the cache.
     pub fn subscribe(
         &self,
         mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents) + Send + 'static,
@@ -142,17 +152,17 @@ impl KvCache {
         subscribers.push(Box::new(subscriber));
     }
 
-    /// For a subscriber that passes changes on to others: `add` gets a new one of these after it has been told what
-    /// a late subscriber is told, and before the next change.
+    /// Adds a listener to a subscriber that fans events out. `notify` replays the current state to
+    /// `listener`, and `register` then receives it; no change can happen in between.
     pub fn add_late_subscriber<S>(
         &self,
-        mut late: S,
-        tell: impl Fn(&mut S, KvCacheEvent<'_>, &CacheContents),
-        add: impl FnOnce(S),
+        mut listener: S,
+        notify: impl Fn(&mut S, KvCacheEvent<'_>, &CacheContents),
+        register: impl FnOnce(S),
     ) {
         let _no_changes = lock_ignoring_poison(&self.shared.subscribers);
-        self.replay_state_to(|change, contents| tell(&mut late, change, contents));
-        add(late);
+        self.replay_state_to(|event, contents| notify(&mut listener, event, contents));
+        register(listener);
     }
 
     fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
@@ -165,66 +175,76 @@ impl KvCache {
         }
     }
 
-    /// Whether contents and subscribers have had the first list.
+    /// Returns whether the first list has been loaded and delivered to the subscribers.
     pub fn has_initial_list(&self) -> bool {
         lock_ignoring_poison(&self.shared.progress).revision > 0
     }
 
-    /// Whether the keys were listed and the store has not been lost since.
+    /// Returns whether the keys have been listed and the store is currently connected.
     pub fn is_current(&self) -> bool {
         lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Current
     }
 
-    /// Whether the store has stopped answering, or has not answered the first try.
+    /// Returns whether the store has stopped responding, or the first attempt to reach it failed.
     pub fn is_disconnected(&self) -> bool {
         lock_ignoring_poison(&self.shared.progress).state == ConnectionState::Lost
     }
 
-    /// The reason, if the cache [is lost](KvCache::is_disconnected).
+    /// Returns the last error if the cache [is disconnected](KvCache::is_disconnected), and
+    /// otherwise `None`.
     pub fn disconnect_reason(&self) -> Option<String> {
         self.is_disconnected()
             .then(|| lock_ignoring_poison(&self.shared.failure).clone())
     }
 
-    /// Returns when contents and subscribers have every change that the store had made before this
-    /// call. It costs one short read, and a progress request if the cache is behind.
+    /// Waits until the contents and the subscribers have every change made to the store before this
+    /// call. Costs one small read, and a progress request if the cache is behind.
     ///
     /// # Errors
-    /// Those of a read, after as long a wait; [`KvCache::is_disconnected`] does not wait.
+    ///
+    /// The read fails or times out. [`KvCache::is_disconnected`] checks the connection without
+    /// waiting.
     pub fn wait_until_current(&self) -> KvResult<()> {
         self.wait_until_current_with(&*self.shared.store.get_or_open()?)
     }
 
-    /// The same for a caller that has opened the cache's store itself, with time limits of its own.
+    /// Like [`KvCache::wait_until_current`], but reads through the caller's handle to the cached
+    /// store, which may have shorter timeouts.
     pub fn wait_until_current_with(&self, store: &dyn Kv) -> KvResult<()> {
         self.shared.wait_until_current(store)
     }
 
-    /// Reads the contents in place, without waiting; the cache stands still meanwhile.
+    /// Runs `read` on the current contents, without copying or waiting. Updates are blocked until
+    /// it returns.
     pub fn read_contents<T>(&self, read: impl FnOnce(&CacheContents) -> T) -> T {
         read(&self.shared.contents())
     }
 
-    /// Whether a request is for current keys within one of the ranges, in their order.
+    /// Returns whether the cache can serve a request: current keys, in key order, within one cached
+    /// range.
     pub fn covers_request(&self, request: &RangeRequest) -> bool {
-        let mut ranges = self.shared.ranges.iter();
         CacheContents::supports_request(request)
-            && ranges.any(|range| range.contains_range(&request.key, &request.range_end))
+            && self
+                .shared
+                .ranges
+                .iter()
+                .any(|range| range.contains_range(&request.key, &request.range_end))
     }
 
-    /// Answers a read from memory; `None` if only the store can.
+    /// Serves a read from memory. Returns `None` if the read must go to the store.
     pub fn range_from_memory(&self, request: &RangeRequest) -> Option<RangeResponse> {
         let progress = *lock_ignoring_poison(&self.shared.progress);
         if progress.revision == 0 || !self.covers_request(request) {
             return None;
         }
+
         if progress.wanted > progress.revision && progress.state != ConnectionState::Lost {
             self.shared.wait_for_revision(progress.wanted).ok()?;
         }
         Some(self.shared.contents().range(request))
     }
 
-    /// Has later reads see this revision or a newer one, unless the store is lost.
+    /// Makes later reads wait for this revision, unless the store is unreachable.
     fn raise_min_read_revision(&self, revision: Revision) {
         let mut progress = lock_ignoring_poison(&self.shared.progress);
         progress.wanted = progress.wanted.max(revision);
@@ -237,8 +257,9 @@ impl CacheInner {
     }
 
     fn contents_mut(&self) -> RwLockWriteGuard<'_, CacheContents> {
-        let contents = self.contents.write();
-        contents.unwrap_or_else(PoisonError::into_inner)
+        self.contents
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn update_progress(&self, change: impl FnOnce(&mut SyncProgress)) {
@@ -246,10 +267,10 @@ impl CacheInner {
         self.advanced.notify_all();
     }
 
-    fn notify_subscribers(&self, subscribers: &mut [SubscriberCallback], change: KvCacheEvent<'_>) {
+    fn notify_subscribers(&self, subscribers: &mut [SubscriberCallback], event: KvCacheEvent<'_>) {
         let contents = self.contents();
         for subscriber in subscribers {
-            subscriber(change, &contents);
+            subscriber(event, &contents);
         }
     }
 }
@@ -257,20 +278,23 @@ impl CacheInner {
 impl Kv for KvCache {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         match self.range_from_memory(request) {
-            Some(found) => Ok(found),
+            Some(response) => Ok(response),
             None => self.shared.store.get_or_open()?.range(request),
         }
     }
 
-    // A transaction whose compares fail counts too: its caller reads again to see why.
+    // Raise the read revision even if the compares fail, because the caller will read again to see
+    // why.
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        let done = self.shared.store.open_for_writing()?.txn(txn);
-        done.inspect(|done| self.raise_min_read_revision(done.revision))
+        let response = self.shared.store.open_for_writing()?.txn(txn)?;
+        self.raise_min_read_revision(response.revision);
+        Ok(response)
     }
 
     fn txn_unsynced(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        let done = self.shared.store.open_for_writing()?.txn_unsynced(txn);
-        done.inspect(|done| self.raise_min_read_revision(done.revision))
+        let response = self.shared.store.open_for_writing()?.txn_unsynced(txn)?;
+        self.raise_min_read_revision(response.revision);
+        Ok(response)
     }
 
     fn compact(&self, revision: Revision) -> KvResult<Revision> {
@@ -282,8 +306,9 @@ impl Kv for KvCache {
     }
 
     fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
-        let done = self.shared.store.open_for_writing()?.lease_revoke(id);
-        done.inspect(|revision| self.raise_min_read_revision(*revision))
+        let revision = self.shared.store.open_for_writing()?.lease_revoke(id)?;
+        self.raise_min_read_revision(revision);
+        Ok(revision)
     }
 
     fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {

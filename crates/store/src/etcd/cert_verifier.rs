@@ -1,7 +1,8 @@
-//! The certificates that TLS accepts: those of webpki, and certificates that are their own CA.
+//! Certificate verification that also accepts a trusted CA certificate as a server's or client's
+//! own.
 //!
-//! `openssl req -x509` makes a certificate that is a server's and a CA's at once. etcd accepts it
-//! if it is among the CAs. webpki lets no CA be a server or a client.
+//! `openssl req -x509` creates a certificate that is both a server's and a CA's. etcd accepts it if
+//! it is among the trusted CAs, but webpki never accepts a CA as an end entity.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ use tokio_rustls::rustls::{
 
 use netpipe_base::{Error, Result};
 
-/// Accepts whom another verifier does, and who has one of these certificates itself.
+/// Accepts what the inner verifier accepts, and also a peer that presents one of `ca_certs` as its
+/// own certificate.
 #[derive(Debug)]
 pub struct SelfSignedAwareVerifier<V: ?Sized> {
     usual: Arc<V>,
@@ -29,14 +31,18 @@ pub struct SelfSignedAwareVerifier<V: ?Sized> {
 }
 
 impl<V: ?Sized> SelfSignedAwareVerifier<V> {
-    pub fn new(usual: Arc<V>, themselves: Vec<CertificateDer<'static>>) -> Arc<Self> {
-        Arc::new(Self { usual, themselves })
+    pub fn new(inner: Arc<V>, ca_certs: Vec<CertificateDer<'static>>) -> Arc<Self> {
+        Arc::new(Self {
+            usual: inner,
+            themselves: ca_certs,
+        })
     }
 
-    /// Whether this is all that was wrong with a certificate. webpki says it of one that is valid
-    /// at the time, and before it looks for the certificate's CA; names are checked afterwards.
-    fn is_trusted_self_signed(&self, certificate: &CertificateDer<'_>, refused: &TlsError) -> bool {
-        let TlsError::InvalidCertificate(CertificateError::Other(cause)) = refused else {
+    /// Returns whether `certificate` is a trusted CA that was rejected only for being a CA. webpki
+    /// reports that error after checking the validity period, but before checking the issuer and
+    /// the names.
+    fn is_trusted_self_signed(&self, certificate: &CertificateDer<'_>, error: &TlsError) -> bool {
+        let TlsError::InvalidCertificate(CertificateError::Other(cause)) = error else {
             return false;
         };
         let is_ca = matches!(
@@ -47,24 +53,29 @@ impl<V: ?Sized> SelfSignedAwareVerifier<V> {
     }
 }
 
-/// Checks servers against the CAs of a PEM file.
+/// Builds a verifier that checks servers against the CAs in a PEM file.
 pub(super) fn build_server_verifier(pem: &[u8]) -> Result<Arc<dyn ServerCertVerifier>> {
-    let unusable = |cause: anyhow::Error| {
+    let unusable_error = |cause: anyhow::Error| {
         Error::failed("cannot use the certificates of CAs")
             .with_cause(cause)
             .with_hint("they are PEM: see --kv-cacert")
     };
-    let trusted: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let trusted = trusted.map_err(|cause| unusable(cause.into()))?;
+    let ca_certs = CertificateDer::pem_slice_iter(pem)
+        .collect::<std::result::Result<Vec<_>, _>>()
+        .map_err(|cause| unusable_error(cause.into()))?;
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(trusted.iter().cloned());
+    roots.add_parsable_certificates(ca_certs.iter().cloned());
+
     let provider = Arc::new(ring::default_provider());
-    let usual = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    let usual: Arc<dyn ServerCertVerifier> = usual.map_err(|cause| unusable(cause.into()))?;
-    Ok(SelfSignedAwareVerifier::new(usual, trusted))
+    let inner: Arc<dyn ServerCertVerifier> =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
+            .build()
+            .map_err(|cause| unusable_error(cause.into()))?;
+    Ok(SelfSignedAwareVerifier::new(inner, ca_certs))
 }
 
-/// The proof that the other side has the key is the usual one.
+/// Delegates the handshake signature checks, which prove possession of the key, to the inner
+/// verifier.
 macro_rules! delegate_signature_checks {
     () => {
         fn verify_tls12_signature(
@@ -100,13 +111,13 @@ impl ServerCertVerifier for SelfSignedAwareVerifier<dyn ServerCertVerifier> {
         ocsp: &[u8],
         now: UnixTime,
     ) -> std::result::Result<ServerCertVerified, TlsError> {
-        let usual = &self.usual;
-        match usual.verify_server_cert(certificate, intermediates, name, ocsp, now) {
-            Err(refused) if self.is_trusted_self_signed(certificate, &refused) => {
+        let inner = &self.usual;
+        match inner.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+            Err(error) if self.is_trusted_self_signed(certificate, &error) => {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
-            decided => decided,
+            result => result,
         }
     }
 
@@ -132,12 +143,12 @@ impl ClientCertVerifier for SelfSignedAwareVerifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> std::result::Result<ClientCertVerified, TlsError> {
-        let usual = &self.usual;
-        match usual.verify_client_cert(certificate, intermediates, now) {
-            Err(refused) if self.is_trusted_self_signed(certificate, &refused) => {
+        let inner = &self.usual;
+        match inner.verify_client_cert(certificate, intermediates, now) {
+            Err(error) if self.is_trusted_self_signed(certificate, &error) => {
                 Ok(ClientCertVerified::assertion())
             }
-            decided => decided,
+            result => result,
         }
     }
 

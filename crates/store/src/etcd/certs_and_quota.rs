@@ -1,6 +1,7 @@
-//! Reads a member's size and certificate with one request for `/metrics`.
+//! Reads a member's database size, quota and certificates with one request for `/metrics`.
 //!
-//! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases answer only root.
+//! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases
+//! allow it only for root.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -19,28 +20,28 @@ use crate::client_config::{KvClientConfig, MemberCertsAndQuota, QuotaUsage};
 
 const METRICS_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// etcd's metrics take about 200 kB.
+/// The limit on a metrics response. etcd's metrics take about 200 kB.
 const MAX_RESPONSE_BYTES: u64 = 4 << 20;
 
 impl KvClientConfig {
-    /// Asks all members at once, and leaves out those that do not answer in time.
+    /// Queries all members concurrently, and omits those that do not respond in time.
     pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
-        let Ok(access) = self.resolve_srv_endpoints() else {
+        let Ok(config) = self.resolve_srv_endpoints() else {
             return Vec::new();
         };
-        let (sender, answers) = mpsc::channel();
-        for endpoint in &access.endpoints {
-            let url = endpoint.format_url(access.tls.is_configured());
-            let access = access.clone();
+        let (sender, receiver) = mpsc::channel();
+        for endpoint in &config.endpoints {
+            let url = endpoint.format_url(config.tls.is_configured());
+            let config = config.clone();
             let sender = sender.clone();
             let _ = std::thread::Builder::new()
-                .spawn(move || sender.send(access.fetch_member_certs_and_quota(url)));
+                .spawn(move || sender.send(config.fetch_member_certs_and_quota(url)));
         }
         drop(sender);
 
         let deadline = Instant::now() + METRICS_FETCH_TIMEOUT;
         let receive = || {
-            answers
+            receiver
                 .recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 .ok()
         };
@@ -98,19 +99,21 @@ impl KvClientConfig {
 
 fn connect_tcp(address: &str) -> Option<TcpStream> {
     let mut addresses = address.to_socket_addrs().ok()?;
-    let socket =
-        addresses.find_map(|it| TcpStream::connect_timeout(&it, METRICS_FETCH_TIMEOUT / 2).ok())?;
+    let socket = addresses.find_map(|socket_address| {
+        TcpStream::connect_timeout(&socket_address, METRICS_FETCH_TIMEOUT / 2).ok()
+    })?;
     socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
     socket.set_nodelay(true).ok()?;
     Some(socket)
 }
 
 fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
-    // With HTTP/1.0, the response has no chunks.
+    // Use HTTP/1.0, so that the response is not chunked.
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;
 
-    // A server may close the connection without TLS's notice, so an error does not void the complete lines.
+    // Ignore read errors and use the complete lines, because a server may close the connection
+    // without a TLS `close_notify`.
     let mut response = Vec::new();
     let _ = stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response);
     parse_quota_usage(&String::from_utf8_lossy(&response))
@@ -122,7 +125,7 @@ fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
         rest.split_once('\n')?.0.parse::<f64>().ok()
     };
     Some(QuotaUsage {
-        // etcd's quota limits its file, and a member's only the data.
+        // etcd's quota limits its file size, while netpipe's limits only the live data.
         used: read_gauge("netpipe_member_quota_used_bytes")
             .or_else(|| read_gauge("etcd_mvcc_db_total_size_in_bytes"))?,
         quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,
@@ -139,7 +142,7 @@ mod tests {
             let used = "\netcd_mvcc_db_total_size_in_bytes 16384";
             let usage =
                 parse_quota_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
-            usage.map(|it| (it.used, it.quota))
+            usage.map(|usage| (usage.used, usage.quota))
         };
         assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));
         assert_eq!(parse("2.14"), None);

@@ -1,7 +1,7 @@
-//! Connections on which the frames of one message leave in one packet.
+//! A stream wrapper that sends the HTTP/2 frames of one message in one packet.
 //!
-//! h2 flushes after a request's head, and again between an answer and its trailers. Each packet wakes
-//! the other side, which takes longer than all else that a proxy does for a call.
+//! `h2` flushes after a request's headers, and again between a response and its trailers. Each
+//! packet wakes the receiver, which costs more than everything else that a proxy does for a call.
 
 use std::io;
 use std::pin::Pin;
@@ -10,10 +10,10 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// The most bytes that wait for others.
+/// The maximum number of bytes buffered while waiting for further frames.
 const WRITE_BUFFER_BYTES: usize = 4096;
 
-/// A stream whose flush first lets the other tasks run that are ready, which may have more to write.
+/// A stream whose flush first yields to other runnable tasks, which may have more to write.
 #[derive(Debug)]
 pub struct WriteCoalescingStream<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
@@ -30,7 +30,7 @@ impl<S: AsyncWrite + Unpin> WriteCoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Drop for WriteCoalescingStream<S> {
-    /// TLS writes the alert that says why it ends a connection, and does not flush it.
+    /// Flushes the buffer, because the TLS layer writes its final alert without flushing.
     fn drop(&mut self) {
         let mut cx = Context::from_waker(Waker::noop());
         let _ = Pin::new(&mut self.stream).poll_flush(&mut cx);
@@ -108,6 +108,7 @@ mod tests {
             assert!(written.is_ready());
             assert!(Pin::new(&mut stream).poll_flush(&mut cx).is_pending());
         }
+
         assert_eq!(stream.stream.get_ref(), b"");
         assert!(Pin::new(&mut stream).poll_flush(&mut cx).is_ready());
         assert_eq!(stream.stream.get_ref(), b"headmessage");

@@ -1,4 +1,4 @@
-//! A connection to a store: its services, and the token that says who asks.
+//! A connection to a shared store: its gRPC clients, and the handling of auth tokens.
 
 use std::time::Duration;
 
@@ -22,29 +22,32 @@ use pb::watch_client::WatchClient;
 use v3electionpb::election_client::ElectionClient;
 use v3lockpb::lock_client::LockClient;
 
-/// The longest answer that is taken, in bytes. etcd bounds requests, but not answers; this is
-/// more than the largest database that it suggests could fill with one range of interest.
+/// The maximum size of a response, in bytes. etcd limits only requests, so this is set above any
+/// realistic range read.
 const MAX_RESPONSE_BYTES: usize = 512 << 20;
 
-/// How many changes of users and roles in a row may overtake a call.
+/// How many times in a row a call is retried because users or roles changed while it was in
+/// progress.
 const MAX_STALE_AUTH_RETRIES: u32 = 64;
 
-/// The pause before a question is repeated that no member answered.
+/// The delay between attempts while waiting for a quorum.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The requests of a call that go on after the first one, as long as the sender is there: a proxy of
-/// etcd's takes their end for that of the answers. If they never ended, the call would not either.
+/// Creates a request stream that starts with `first`, and stays open until the sender is dropped.
+/// It must stay open, because etcd's proxy ends the responses when the requests end; dropping the
+/// sender ends the call.
 pub fn new_channel_with_first_request<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
     let (sender, requests) = mpsc::channel(4);
-    // There is room for it.
+    // This cannot fail: the new channel is empty.
     let _ = sender.try_send(first);
     (sender, ReceiverStream::new(requests))
 }
 
-/// A connection to whichever member of the store answers; clones share it.
+/// A connection to any reachable member of the store. Clones share the connection.
 ///
-/// Each call has the deadline of [`KvClientConfig`](super::KvClientConfig), but for those that go on. A call that
-/// fails for the member's sake fails; the next one goes to the next member.
+/// Each call has the request timeout from [`KvClientConfig`](super::KvClientConfig), except for
+/// streaming and blocking calls. If the member fails, the call fails, and the next call goes to the
+/// next member.
 #[derive(Clone)]
 pub struct EtcdConnection {
     transport: FailoverTransport,
@@ -79,7 +82,8 @@ impl EtcdConnection {
         &self.transport
     }
 
-    /// Gets a token for the user, if one was given; where authentication is off, none is needed.
+    /// Obtains a token for the configured user. Does nothing without a user, and succeeds if the
+    /// store has authentication off.
     pub async fn authenticate(&self) -> Result<()> {
         let Some(user) = &self.user else {
             return Ok(());
@@ -88,18 +92,20 @@ impl EtcdConnection {
             name: user.name.clone(),
             password: user.password.clone(),
         };
-        let mut tries = self.transport.member_count();
-        let answer = loop {
-            let answer = self.auth().authenticate(request.clone()).await;
-            tries -= 1;
-            match answer {
-                Err(status) if tries > 0 && grpc_error::is_member_unavailable(&status) => {}
-                answer => break answer,
+
+        let mut attempts_left = self.transport.member_count();
+        let result = loop {
+            let result = self.auth().authenticate(request.clone()).await;
+            attempts_left -= 1;
+            match result {
+                Err(status) if attempts_left > 0 && grpc_error::is_member_unavailable(&status) => {}
+                result => break result,
             }
         };
-        match answer {
-            Ok(answer) => {
-                let token = HeaderValue::from_str(&answer.into_inner().token)
+
+        match result {
+            Ok(result) => {
+                let token = HeaderValue::from_str(&result.into_inner().token)
                     .map_err(|_| Error::failed("the store's token is invalid"))?;
                 self.transport.set_token(Some(token));
                 Ok(())
@@ -113,50 +119,52 @@ impl EtcdConnection {
         }
     }
 
-    /// Gets a new token if that is what a call failed for; whether it did. Nothing was done by
-    /// such a call, so it can be repeated.
+    /// Obtains a new token if `status` says that the token was rejected, and returns whether it
+    /// did. The failed call was not executed, so it can be repeated.
     pub async fn renew_token_if_rejected(&self, status: &Status) -> Result<bool> {
-        let wanted = self.user.is_some() && grpc_error::needs_new_token(status);
-        if wanted {
+        let needs_token = self.user.is_some() && grpc_error::needs_new_token(status);
+        if needs_token {
             self.authenticate().await?;
         }
-        Ok(wanted)
+        Ok(needs_token)
     }
 
-    /// Renews a lease once, if the member answers within that time; a TTL of 0 says that there is
-    /// none.
+    /// Renews a lease once, and fails if the member does not respond within `timeout`. A TTL of 0
+    /// in the response means that the lease does not exist.
     pub async fn renew_lease(
         &self,
         id: LeaseId,
-        within: Duration,
+        timeout: Duration,
     ) -> std::result::Result<Response<pb::LeaseKeepAliveResponse>, Status> {
         let exchange = async {
-            let (_open, requests) =
+            let (_sender, requests) =
                 new_channel_with_first_request(pb::LeaseKeepAliveRequest { id });
-            let mut answers = self.lease().lease_keep_alive(requests).await?.into_inner();
-            let answer = answers.message().await?;
-            answer.ok_or_else(|| Status::unavailable("the server ended the stream"))
+            let mut responses = self.lease().lease_keep_alive(requests).await?.into_inner();
+            let result = responses.message().await?;
+            result.ok_or_else(|| Status::unavailable("the server ended the stream"))
         };
-        let Ok(answer) = tokio::time::timeout(within, exchange).await else {
+
+        let Ok(result) = tokio::time::timeout(timeout, exchange).await else {
             self.transport.switch_to_next_member().await;
-            let text = format!("no answer within {within:?}");
-            return Err(Status::deadline_exceeded(text));
+            let message = format!("no answer within {timeout:?}");
+            return Err(Status::deadline_exceeded(message));
         };
-        answer.map(Response::new)
+        result.map(Response::new)
     }
 
-    /// Waits until a member answers a question for which it needs a majority; a refusal is an answer.
+    /// Waits until a member responds to a linearizable read, which needs a quorum. An error such as
+    /// a denied permission counts as a response.
     pub(super) async fn wait_for_quorum(&self) {
-        let question = pb::RangeRequest {
+        let request = pb::RangeRequest {
             key: vec![0],
             ..pb::RangeRequest::default()
         };
         loop {
-            let answer = self.call_with_reauth(|to| {
-                let question = question.clone();
-                async move { to.kv().range(question).await }
+            let call = self.call_with_reauth(|connection| {
+                let request = request.clone();
+                async move { connection.kv().range(request).await }
             });
-            match answer.await {
+            match call.await {
                 Err(status) if grpc_error::is_member_unavailable(&status) => {
                     tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
                 }
@@ -165,24 +173,26 @@ impl EtcdConnection {
         }
     }
 
-    /// Makes a call, and once more if the token had to be renewed.
+    /// Makes a call, and repeats it once with a new token if the token was rejected.
     pub async fn call_with_reauth<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
     where
         F: Fn(Self) -> R,
         R: Future<Output = std::result::Result<T, Status>>,
     {
-        let mut tries = 0..MAX_STALE_AUTH_RETRIES;
+        let mut attempts = 0..MAX_STALE_AUTH_RETRIES;
         let status = loop {
             match call(self.clone()).await {
-                // A certificate's user has no token to renew, and is looked up anew for each call.
+                // A user identified by certificate has no token to renew: the member looks the user
+                // up for each call, so a plain retry is enough.
                 Err(status)
                     if self.user.is_none()
                         && grpc_error::is_old_auth_revision(&status)
-                        && tries.next().is_some() => {}
+                        && attempts.next().is_some() => {}
                 Err(status) => break status,
-                done => return done,
+                result => return result,
             }
         };
+
         match self.renew_token_if_rejected(&status).await {
             Ok(true) => call(self.clone()).await,
             Ok(false) => Err(status),

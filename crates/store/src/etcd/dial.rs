@@ -1,4 +1,4 @@
-//! The way to the members of a store: addresses, time limits, TLS.
+//! Connects to a store's members: resolves their addresses, and sets up timeouts and TLS.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,17 +15,17 @@ use crate::MemberEndpointUrl;
 use crate::client_config::KvClientConfig;
 use netpipe_base::{Error, Result, ResultExt as _, strip_bom};
 
-/// How often a connection in use is asked for a sign of life; etcd refuses more than one in 5 s
+/// The interval of HTTP/2 pings on a connection in use. etcd rejects more than one ping in 5 s
 /// (`--grpc-keepalive-min-time`).
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long that sign may take.
+/// How long to wait for the reply to an HTTP/2 ping.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long one member has to answer a first question before the next one is asked too.
+/// How long to wait for one member's first response before also trying the next member.
 const NEXT_MEMBER_DIAL_DELAY: Duration = Duration::from_millis(200);
 
-/// Where systems keep the certificates they trust.
+/// The usual locations of the system's trusted CA bundle.
 const SYSTEM_CA_BUNDLE_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -33,13 +33,13 @@ const SYSTEM_CA_BUNDLE_PATHS: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// This side's certificate, and what the other's is checked with.
+/// The client's TLS configuration, and the verifier for the server's certificate.
 type TlsConfigAndVerifier = (ClientTlsConfig, Arc<dyn ServerCertVerifier>);
 
 impl KvClientConfig {
-    /// Connects to the first member that takes a connection, and says who asks.
+    /// Connects to the first member that accepts a connection, and authenticates.
     ///
-    /// It needs a tokio runtime, in which the connection then lives.
+    /// Must be called in a tokio runtime, to which the connection then belongs.
     pub async fn connect(&self) -> Result<EtcdConnection> {
         let connection =
             EtcdConnection::new(self.resolve_and_build_transport()?, self.user.clone());
@@ -48,7 +48,7 @@ impl KvClientConfig {
         Ok(connection)
     }
 
-    /// A connection that is made when it is needed first.
+    /// Returns a connection that connects on first use.
     pub fn connect_lazily(&self) -> Result<EtcdConnection> {
         Ok(EtcdConnection::new(
             self.resolve_and_build_transport()?,
@@ -56,98 +56,115 @@ impl KvClientConfig {
         ))
     }
 
-    /// The same, with a limit only to a store that answers within it: a member without a majority
-    /// takes connections too.
+    /// Like `connect`, but with `probe_timeout` set, requires a member to complete a linearizable
+    /// read in that time, because a member without a quorum also accepts connections.
     pub(super) async fn connect_to_responsive_member(&self) -> Result<EtcdConnection> {
         let Some(limit) = self.answer_within else {
             return self.connect().await;
         };
-        let mut access = self.resolve_srv_endpoints()?;
-        let way = access.build_transport()?;
-        let mut first = Some(way.clone());
-        let members = u32::try_from(access.endpoints.len()).unwrap_or(u32::MAX);
-        let stagger = NEXT_MEMBER_DIAL_DELAY.min(limit / members.saturating_add(1));
-        let answered = async {
-            // A member that is frozen or cut off must not use up the time of the others.
-            let mut tries = JoinSet::new();
+
+        let mut config = self.resolve_srv_endpoints()?;
+        let transport = config.build_transport()?;
+        let mut first_transport = Some(transport.clone());
+        let member_count = u32::try_from(config.endpoints.len()).unwrap_or(u32::MAX);
+        let stagger = NEXT_MEMBER_DIAL_DELAY.min(limit / member_count.saturating_add(1));
+
+        let race = async {
+            // Start attempts at several members in parallel, so that a frozen or unreachable member
+            // does not use up the timeout.
+            let mut attempts = JoinSet::new();
             loop {
-                if tries.len() < access.endpoints.len() {
-                    let way = first.take().map_or_else(|| access.build_transport(), Ok)?;
-                    tries.spawn(connect_and_wait_for_quorum(EtcdConnection::new(
-                        way,
+                if attempts.len() < config.endpoints.len() {
+                    let transport = first_transport
+                        .take()
+                        .map_or_else(|| config.build_transport(), Ok)?;
+                    attempts.spawn(connect_and_wait_for_quorum(EtcdConnection::new(
+                        transport,
                         self.user.clone(),
                     )));
-                    access.endpoints.rotate_left(1);
+                    config.endpoints.rotate_left(1);
                 }
                 tokio::select! {
-                    Some(Ok(done)) = tries.join_next() => return done,
+                    Some(Ok(result)) = attempts.join_next() => return result,
                     () = sleep(stagger) => {}
                 }
             }
         };
-        let silent = |_| Err(way.unreachable_error(&format!("no answer within {limit:?}")));
-        timeout(limit, answered).await.unwrap_or_else(silent)
+
+        let timeout_error =
+            |_| Err(transport.unreachable_error(&format!("no answer within {limit:?}")));
+        timeout(limit, race).await.unwrap_or_else(timeout_error)
     }
 
-    /// The way to the members; nothing is sent to them yet.
+    /// Resolves SRV endpoints and builds the transport, without connecting to any member.
     pub fn resolve_and_build_transport(&self) -> Result<FailoverTransport> {
         self.resolve_srv_endpoints()?.build_transport()
     }
 
-    /// The same with the members that the DNS has for a domain. Their certificates must be for that domain,
-    /// as etcd has it: whoever forges answers of the DNS has none.
+    /// Returns a copy with each `srv:` endpoint replaced by the members in DNS. As in etcd, their
+    /// certificates must be valid for the domain, so that forged DNS responses cannot redirect the
+    /// client.
     pub(super) fn resolve_srv_endpoints(&self) -> Result<Self> {
-        let mut access = self.clone();
-        access.endpoints.clear();
+        let mut config = self.clone();
+        config.endpoints.clear();
+
         for url in &self.list_member_urls() {
             let Some((domain, name)) = url.srv_domain_and_name() else {
-                access.endpoints.push(url.clone());
+                config.endpoints.push(url.clone());
                 continue;
             };
-            let found = srv::lookup_service_urls(srv::CLIENT_SERVICE_NAME, name, domain)?;
-            let urls = found.iter().map(|url| url.parse());
-            access.endpoints.extend(urls.collect::<Result<Vec<_>>>()?);
-            access.tls.server_name.get_or_insert_with(|| domain.into());
+            let srv_urls = srv::lookup_service_urls(srv::CLIENT_SERVICE_NAME, name, domain)?;
+            let urls = srv_urls.iter().map(|url| url.parse());
+            config.endpoints.extend(urls.collect::<Result<Vec<_>>>()?);
+            config.tls.server_name.get_or_insert_with(|| domain.into());
         }
-        Ok(access)
+        Ok(config)
     }
 
-    /// The given members, and behind them those that only the directory has.
+    /// Returns the configured endpoints, followed by any further members from `member_provider`.
     fn list_member_urls(&self) -> Vec<MemberEndpointUrl> {
-        let current = self.directory.iter().flat_map(|it| it.list_member_urls());
-        let new = current.filter(|url| !self.endpoints.contains(url));
-        self.endpoints.iter().cloned().chain(new).collect()
+        let provided = self
+            .directory
+            .iter()
+            .flat_map(|provider| provider.list_member_urls());
+        let additional = provided.filter(|url| !self.endpoints.contains(url));
+        self.endpoints.iter().cloned().chain(additional).collect()
     }
 
     fn build_transport(&self) -> Result<FailoverTransport> {
-        let access = self.clone();
+        let config = self.clone();
         Ok(FailoverTransport::new(
             self.build_grpc_endpoints()?,
-            Box::new(move || access.build_grpc_endpoints()),
+            Box::new(move || config.build_grpc_endpoints()),
             self.dial_timeout,
             self.request_timeout,
         ))
     }
 
-    /// Each member's URL, with what is needed to connect to it.
+    /// Returns each member's URL with its gRPC endpoint settings.
     fn build_grpc_endpoints(&self) -> Result<Vec<(String, Endpoint)>> {
         if self.endpoints.is_empty() {
             return Err(Error::usage("no member of the store is given"));
         }
-        let secured = self.tls.is_configured();
-        let encrypts = |url: &MemberEndpointUrl| url.format_url(secured).starts_with("https:");
-        let tls = if self.endpoints.iter().any(encrypts) {
+
+        let default_to_tls = self.tls.is_configured();
+        let uses_tls =
+            |url: &MemberEndpointUrl| url.format_url(default_to_tls).starts_with("https:");
+        let tls = if self.endpoints.iter().any(uses_tls) {
             Some(self.load_tls_config()?)
         } else {
             None
         };
-        let endpoints = self.list_member_urls().into_iter().map(|url| {
-            let text = url.format_url(secured);
-            let tls = tls.clone().filter(|_| encrypts(&url));
-            let endpoint = self.build_grpc_endpoint(&text, tls)?;
-            Ok((text, endpoint))
-        });
-        endpoints.collect()
+
+        self.list_member_urls()
+            .into_iter()
+            .map(|url| {
+                let text = url.format_url(default_to_tls);
+                let tls = if uses_tls(&url) { tls.clone() } else { None };
+                let endpoint = self.build_grpc_endpoint(&text, tls)?;
+                Ok((text, endpoint))
+            })
+            .collect()
     }
 
     fn build_grpc_endpoint(
@@ -155,26 +172,25 @@ impl KvClientConfig {
         url: &str,
         tls: Option<TlsConfigAndVerifier>,
     ) -> Result<Endpoint> {
-        let cannot = || format!("cannot use `{url}`");
+        let invalid_url_message = || format!("cannot use `{url}`");
         let endpoint = Endpoint::from_shared(url.to_owned())
-            .or_fail_with(cannot)?
+            .or_fail_with(invalid_url_message)?
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         match tls {
-            Some((own, servers)) => {
-                let secured = endpoint.tls_config_with_verifier(own, servers);
-                secured.map_err(|cause| {
+            Some((tls_config, verifier)) => endpoint
+                .tls_config_with_verifier(tls_config, verifier)
+                .map_err(|cause| {
                     Error::failed("cannot use the files of TLS")
                         .with_cause(cause)
                         .with_hint("they are PEM: see --kv-cert and --kv-key")
-                })
-            }
+                }),
             None => Ok(endpoint),
         }
     }
 
     fn load_tls_config(&self) -> Result<TlsConfigAndVerifier> {
-        let own = match (&self.tls.cert, &self.tls.key) {
+        let identity = match (&self.tls.cert, &self.tls.key) {
             (Some(cert), Some(key)) => Some(Identity::from_pem(
                 read_pem_file(cert)?,
                 read_pem_file(key)?,
@@ -185,15 +201,16 @@ impl KvClientConfig {
                     .with_hint("give both --kv-cert and --kv-key, or neither"));
             }
         };
+
         let mut config = ClientTlsConfig::new()
-            // etcd 3.4 and proxies in front of one may not name HTTP/2 in the handshake.
+            // etcd 3.4, and proxies in front of etcd, may not announce HTTP/2 by ALPN.
             .assume_http2(true)
             .timeout(self.dial_timeout);
         if let Some(name) = &self.tls.server_name {
             config = config.domain_name(name);
         }
-        if let Some(own) = own {
-            config = config.identity(own);
+        if let Some(identity) = identity {
+            config = config.identity(identity);
         }
         Ok((config, self.load_verifier()?))
     }
@@ -215,11 +232,13 @@ async fn connect_and_wait_for_quorum(connection: EtcdConnection) -> Result<EtcdC
 }
 
 pub(super) fn read_pem_file(path: &Path) -> Result<Vec<u8>> {
-    let read = std::fs::read(path).map(strip_bom);
-    read.or_file_error("read", path)
+    std::fs::read(path)
+        .map(strip_bom)
+        .or_file_error("read", path)
 }
 
-/// Reads the certificates of CAs. With none, every server would be refused for its own.
+/// Reads a CA file. Fails if it has no certificate, because every server would then be rejected
+/// with a misleading error.
 fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
     const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
     let pem = read_pem_file(path)?;
@@ -235,10 +254,13 @@ fn read_ca_file(path: &Path) -> Result<Vec<u8>> {
 }
 
 fn read_system_ca_bundle() -> Result<Vec<u8>> {
-    let given = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    let known = SYSTEM_CA_BUNDLE_PATHS.into_iter().map(PathBuf::from);
-    let found = given.into_iter().chain(known).find(|path| path.exists());
-    match found {
+    let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+    let usual_paths = SYSTEM_CA_BUNDLE_PATHS.into_iter().map(PathBuf::from);
+    let bundle_path = from_env
+        .into_iter()
+        .chain(usual_paths)
+        .find(|path| path.exists());
+    match bundle_path {
         Some(path) => read_pem_file(&path),
         None => Err(Error::failed("this system has no trusted CA certificates")
             .with_hint("give the store's own with --kv-cacert")),

@@ -1,4 +1,4 @@
-//! Interprets a store's refusals and failures.
+//! Classifies a store's gRPC errors, and converts them to netpipe's errors.
 
 use tonic::{Code, Status};
 
@@ -17,24 +17,27 @@ const NO_SPACE_MESSAGE: &str = "etcdserver: mvcc: database space exceeded";
 const LEARNER_UNSUPPORTED_MESSAGE: &str = "etcdserver: rpc not supported for learner";
 const TOO_MANY_REQUESTS_MESSAGE: &str = "etcdserver: too many requests";
 
-/// Whether a new token is wanted; etcd says so before it does anything.
+/// Returns whether the call failed for lack of a valid token. etcd checks that before executing
+/// anything.
 pub(super) fn needs_new_token(status: &Status) -> bool {
     is_auth_token_error_text(status.message())
 }
 
 pub fn is_auth_token_error_text(text: &str) -> bool {
-    // Watches are refused without the first word.
-    let same = |known: &str| known.strip_prefix("etcdserver: ") == Some(text) || known == text;
+    // A rejected watch has the message without the `etcdserver: ` prefix.
+    let matches_text =
+        |message: &str| message.strip_prefix("etcdserver: ") == Some(text) || message == text;
     [
         INVALID_TOKEN_MESSAGE,
         OLD_AUTH_REVISION_MESSAGE,
         EMPTY_USER_MESSAGE,
     ]
     .into_iter()
-    .any(same)
+    .any(matches_text)
 }
 
-/// Whether users or roles changed between the call's arrival and its turn.
+/// Returns whether the call failed because users or roles changed between its authentication and
+/// its execution.
 pub(super) fn is_old_auth_revision(status: &Status) -> bool {
     status.message() == OLD_AUTH_REVISION_MESSAGE
 }
@@ -47,56 +50,61 @@ pub(super) fn is_auth_disabled(status: &Status) -> bool {
     status.message() == AUTH_DISABLED_MESSAGE
 }
 
-/// Whether nothing was done and another member, or the same one later, may do it.
+/// Returns whether the call was certainly not executed, so that it is safe to retry at any member.
 pub fn was_not_executed(status: &Status) -> bool {
     was_not_sent(status)
         || [LEARNER_UNSUPPORTED_MESSAGE, TOO_MANY_REQUESTS_MESSAGE].contains(&status.message())
 }
 
-/// Whether another member may answer where this one did not. The request may have been done.
+/// Returns whether the call failed because of this member, so that another member may succeed. The
+/// call may have been executed.
 pub fn is_member_unavailable(status: &Status) -> bool {
-    let by_code = matches!(
+    let has_unavailable_code = matches!(
         status.code(),
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled
     );
-    // An error of the transport has a cause; the answer of a member has none.
-    by_code || was_not_executed(status) || std::error::Error::source(status).is_some()
+    // A transport error has a source, while an error sent by the member has none.
+    has_unavailable_code || was_not_executed(status) || std::error::Error::source(status).is_some()
 }
 
 pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status) -> KvError {
-    if let Some(known) = KvError::from_etcd_message(status.message()) {
-        return known;
+    if let Some(error) = KvError::from_etcd_message(status.message()) {
+        return error;
     }
-    // Above its own limit and half a megabyte, etcd leaves the refusal to gRPC.
+
+    // For a request more than 512 KiB over its limit, etcd's gRPC layer rejects it with this error
+    // instead.
     let too_large = status.code() == Code::ResourceExhausted;
     if too_large && status.message().contains("larger than max") {
         return KvError::RequestTooLarge;
     }
+
     KvError::from_storage_error(status_to_user_error(transport, status))
 }
 
-/// A failed call as netpipe's error: etcd's own words, and what to do.
+/// Converts a failed call to a user-facing error, with etcd's message and a hint.
 pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> Error {
     let text = status.message();
-    let why = || {
+    let reason = || {
         if text.is_empty() {
             status.code().description().to_owned()
         } else {
             text.to_owned()
         }
     };
+
     match text {
         EMPTY_USER_MESSAGE => {
             Error::failed("the store requires a user").with_hint("pass --kv-user")
         }
         WRONG_PASSWORD_MESSAGE => {
-            Error::failed(why()).with_hint("see --kv-user and --kv-password-file")
+            Error::failed(reason()).with_hint("see --kv-user and --kv-password-file")
         }
-        PERMISSION_DENIED_MESSAGE => Error::failed(why()).with_hint(
+        PERMISSION_DENIED_MESSAGE => Error::failed(reason()).with_hint(
             "give another --kv-user, or a role that may read and write the keys of netpipe",
         ),
-        NO_SPACE_MESSAGE => Error::failed(why()).with_hint(STORE_FULL_HINT),
-        _ if is_member_unavailable(status) => transport.unreachable_error(&why()),
-        _ => Error::failed(format!("the store refused: {}", why())),
+        NO_SPACE_MESSAGE => Error::failed(reason()).with_hint(STORE_FULL_HINT),
+        _ if is_member_unavailable(status) => transport.unreachable_error(&reason()),
+        _ => Error::failed(format!("the store refused: {}", reason())),
     }
 }

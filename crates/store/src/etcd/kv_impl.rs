@@ -1,4 +1,4 @@
-//! The calls of [`Kv`].
+//! Implements [`Kv`] for `EtcdKv`.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -13,14 +13,14 @@ use crate::{
 impl Kv for EtcdKv {
     fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         let request = self.namespace.add_prefix_to_request(request.clone())?;
-        let found = self.block_on(self.read_range(&request))?;
-        Ok(self.namespace.unprefix_range_response(found))
+        let response = self.block_on(self.read_range(&request))?;
+        Ok(self.namespace.unprefix_range_response(response))
     }
 
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
         let txn = self.namespace.add_prefix_to_txn(txn.clone())?;
-        let done = self.block_on(self.run_txn_at_most_once(txn))?;
-        Ok(self.namespace.unprefix_txn_response(done))
+        let response = self.block_on(self.run_txn_at_most_once(txn))?;
+        Ok(self.namespace.unprefix_txn_response(response))
     }
 
     fn is_full(&self) -> bool {
@@ -28,54 +28,60 @@ impl Kv for EtcdKv {
             .unwrap_or(false)
     }
 
-    fn compact(&self, to: Revision) -> KvResult<Revision> {
+    fn compact(&self, revision: Revision) -> KvResult<Revision> {
         let request = pb::CompactionRequest {
-            revision: to,
+            revision,
             physical: false,
         };
         let compacted = self.block_on(async {
-            let call =
-                self.send_write_with_retries(|to| async move { to.kv().compact(request).await });
-            let (answer, doubt) = call.await;
-            match answer {
-                Ok(answer) => Ok(Some(header_to_revision(answer.header.as_ref()))),
+            let call = self.send_write_with_retries(|connection| async move {
+                connection.kv().compact(request).await
+            });
+            let (result, maybe_executed) = call.await;
+            match result {
+                Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
                 Err(status) => match self.status_to_kv_error(&status) {
-                    // The first attempt has done it.
-                    KvError::Compacted if doubt => Ok(None),
-                    refusal => Err(refusal),
+                    // An earlier attempt, whose response was lost, did the compaction.
+                    KvError::Compacted if maybe_executed => Ok(None),
+                    error => Err(error),
                 },
             }
         })?;
+
         compacted.map_or_else(|| self.current_revision(), Ok)
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        // An id of one's own choice tells a lease that an earlier attempt made from another's.
-        let own = RandomState::new().hash_one(()) >> 1;
-        let chosen = match id {
-            0 => i64::try_from(own).unwrap_or(i64::MAX).max(1),
-            given => given,
+        // Choose the id here, so that after a lost response `LeaseExists` proves that the earlier
+        // attempt succeeded.
+        let random = RandomState::new().hash_one(()) >> 1;
+        let lease_id = match id {
+            0 => i64::try_from(random).unwrap_or(i64::MAX).max(1),
+            requested => requested,
         };
+
         self.block_on(async {
-            let request = pb::LeaseGrantRequest { ttl, id: chosen };
-            let call = self
-                .send_write_with_retries(|to| async move { to.lease().lease_grant(request).await });
-            let (answer, doubt) = call.await;
-            let status = match answer {
-                Ok(answer) => return Ok(answer.into()),
+            let request = pb::LeaseGrantRequest { ttl, id: lease_id };
+            let call = self.send_write_with_retries(|connection| async move {
+                connection.lease().lease_grant(request).await
+            });
+            let (result, maybe_executed) = call.await;
+            let status = match result {
+                Ok(response) => return Ok(response.into()),
                 Err(status) => status,
             };
+
             match self.status_to_kv_error(&status) {
-                KvError::LeaseExists if doubt && id == 0 => {
-                    let made = self.query_lease_ttl(chosen, false).await?;
+                KvError::LeaseExists if maybe_executed && id == 0 => {
+                    let lease = self.query_lease_ttl(lease_id, false).await?;
                     Ok(LeaseGrant {
-                        id: made.id,
-                        ttl: made.granted_ttl,
-                        revision: made.revision,
+                        id: lease.id,
+                        ttl: lease.granted_ttl,
+                        revision: lease.revision,
                     })
                 }
-                _ if doubt => Err(self.unknown_outcome_error(&status)),
-                refusal => Err(refusal),
+                _ if maybe_executed => Err(self.unknown_outcome_error(&status)),
+                error => Err(error),
             }
         })
     }
@@ -83,19 +89,19 @@ impl Kv for EtcdKv {
     fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
         let revoked = self.block_on(async {
             let request = pb::LeaseRevokeRequest { id };
-            let call =
-                self.send_write_with_retries(
-                    |to| async move { to.lease().lease_revoke(request).await },
-                );
-            let (answer, doubt) = call.await;
-            match answer {
-                Ok(answer) => Ok(Some(header_to_revision(answer.header.as_ref()))),
+            let call = self.send_write_with_retries(|connection| async move {
+                connection.lease().lease_revoke(request).await
+            });
+            let (result, maybe_executed) = call.await;
+            match result {
+                Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
                 Err(status) => match self.status_to_kv_error(&status) {
-                    KvError::LeaseNotFound if doubt => Ok(None),
-                    refusal => Err(refusal),
+                    KvError::LeaseNotFound if maybe_executed => Ok(None),
+                    error => Err(error),
                 },
             }
         })?;
+
         revoked.map_or_else(|| self.current_revision(), Ok)
     }
 
@@ -104,15 +110,16 @@ impl Kv for EtcdKv {
     }
 
     fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
-        let found = self.block_on(self.query_lease_ttl(id, keys))?;
-        Ok(self.namespace.unprefix_lease_keys(found))
+        let response = self.block_on(self.query_lease_ttl(id, keys))?;
+        Ok(self.namespace.unprefix_lease_keys(response))
     }
 
     fn list_leases(&self) -> KvResult<Vec<LeaseId>> {
         self.block_on(async {
             let request = pb::LeaseLeasesRequest {};
-            let call =
-                self.call_with_retries(|to| async move { to.lease().lease_leases(request).await });
+            let call = self.call_with_retries(|connection| async move {
+                connection.lease().lease_leases(request).await
+            });
             let mut ids: Vec<_> = call.await?.leases.iter().map(|lease| lease.id).collect();
             ids.sort_unstable();
             Ok(ids)
@@ -127,10 +134,11 @@ impl EtcdKv {
 
     async fn query_lease_ttl(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
         let request = pb::LeaseTimeToLiveRequest { id, keys };
-        let call = self
-            .call_with_retries(|to| async move { to.lease().lease_time_to_live(request).await });
-        let mut found = LeaseTtl::from(call.await?);
-        found.keys.sort_unstable();
-        Ok(found)
+        let call = self.call_with_retries(|connection| async move {
+            connection.lease().lease_time_to_live(request).await
+        });
+        let mut response = LeaseTtl::from(call.await?);
+        response.keys.sort_unstable();
+        Ok(response)
     }
 }

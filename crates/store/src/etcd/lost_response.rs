@@ -1,13 +1,13 @@
-//! Finds out the result of a change whose answer was lost.
+//! Determines the outcome of a write whose response was lost.
 //!
-//! A transaction that changes something also writes a mark of its own: one key for all changes of
-//! the same writer, and a value that no other transaction has. The key's history tells whether and
-//! at which revision the transaction was done, and with which branch. A read of the changed keys
-//! alone could not: another may have written the same, or written over it since.
+//! A writing transaction also puts a marker: a key that all its writer's transactions share, with a
+//! value unique to the transaction. The key's history shows whether the transaction ran, at which
+//! revision, and with which branch. Reading the changed keys could not show that, because another
+//! writer may have written equal values or overwritten them.
 //!
-//! One that was not done may still be on its way, and be done when its conditions hold again. So
-//! each transaction has one condition more: a key that only its writer knows is missing. Before
-//! the writer asks for the outcome, it writes that key.
+//! A transaction that has not run may still be in flight, and could run later. So each transaction
+//! has one extra compare: that its fence key, which only its writer knows, is missing. The writer
+//! creates that key before it looks up the outcome.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -20,26 +20,27 @@ use crate::{
 };
 use netpipe_base::Error;
 
-/// How many later changes of the same writer are looked through.
+/// The maximum number of versions of the marker key that are searched.
 const MAX_MARKER_VERSIONS_SEARCHED: usize = 256;
 
-/// The end of a mark's value if the conditions held, and if not.
+/// The suffix of the marker's value for each branch, with that branch's `succeeded` flag.
 const MARKER_BRANCH_SUFFIXES: [(&str, bool); 2] = [(" then", true), (" else", false)];
 
-/// How long the key stays that bars a transaction, in seconds: no request is on its way longer.
+/// The TTL of a fence key in seconds; longer than any request can stay in flight.
 const FENCE_KEY_TTL_SECS: i64 = 3600;
 
-/// A transaction with its marks.
+/// A transaction with its marker puts and its fence compare added.
 pub(super) struct TxnWithCommitMarker<'a> {
     pub(super) txn: Txn,
-    /// The request, to rebuild its answer.
+    /// The caller's original transaction, from which a lost response is rebuilt.
     asked: &'a Txn,
-    /// The key of the mark, and what its value starts with; none without a mark.
+    /// The marker key, and the nonce that starts its value; `None` if the transaction has no
+    /// marker.
     mark: Option<(&'a [u8], String)>,
-    /// The key that bars the transaction; none if it has no room for the condition, or changes
-    /// something where its conditions do not hold.
+    /// The key whose existence stops the transaction from running; `None` if there is no room for
+    /// the compare, or the failure branch writes.
     bar: Option<Vec<u8>>,
-    /// Every change of this transaction comes after this revision.
+    /// A revision that the store had reached before the transaction was sent.
     floor: Revision,
 }
 
@@ -56,47 +57,52 @@ pub(super) fn is_write_op(op: &Op) -> bool {
 }
 
 impl<'a> TxnWithCommitMarker<'a> {
-    /// Adds marks to the branches that change something and have room for one.
-    pub(super) fn new(asked: &'a Txn, key: Option<&'a [u8]>, floor: Revision) -> Self {
-        let mut txn = asked.clone();
+    /// Adds a marker put to each branch that writes and has room for it, and adds the fence
+    /// compare.
+    pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
+        let mut txn = original.clone();
         let nonce = || RandomState::new().hash_one(());
-        let mark = key.map(|key| (key, format!("{:016x}{:016x}", nonce(), nonce())));
-        let mut bar = None;
-        if let Some((key, nonce)) = &mark {
+        let marker = key.map(|key| (key, format!("{:016x}{:016x}", nonce(), nonce())));
+        let mut fence_key = None;
+
+        if let Some((key, nonce)) = &marker {
             let branches = [&mut txn.success, &mut txn.failure];
-            for (ops, (tag, _)) in branches.into_iter().zip(MARKER_BRANCH_SUFFIXES) {
+            for (ops, (suffix, _)) in branches.into_iter().zip(MARKER_BRANCH_SUFFIXES) {
                 if ops.len() < MAX_TXN_OPS && ops.iter().any(is_write_op) {
-                    ops.push(Op::put(*key, format!("{nonce}{tag}")));
+                    ops.push(Op::put(*key, format!("{nonce}{suffix}")));
                 }
             }
-            if txn.compares.len() < MAX_TXN_OPS && !asked.failure.iter().any(is_write_op) {
+
+            if txn.compares.len() < MAX_TXN_OPS && !original.failure.iter().any(is_write_op) {
                 let key = [key, b"/".as_slice(), nonce.as_bytes()].concat();
                 txn.compares.push(Compare::key_missing(key.clone()));
-                bar = Some(key);
+                fence_key = Some(key);
             }
         }
+
         Self {
             txn,
-            asked,
-            mark,
-            bar,
-            floor,
+            asked: original,
+            mark: marker,
+            bar: fence_key,
+            floor: revision_before,
         }
     }
 
-    /// Whether each branch that changes something has its mark.
+    /// Returns whether every branch that writes has a marker.
     fn all_writes_have_marker(&self) -> bool {
-        let marked =
-            |sent: &[Op], asked: &[Op]| sent.len() > asked.len() || !asked.iter().any(is_write_op);
+        let is_marked = |sent: &[Op], original: &[Op]| {
+            sent.len() > original.len() || !original.iter().any(is_write_op)
+        };
         self.mark.is_some()
-            && marked(&self.txn.success, &self.asked.success)
-            && marked(&self.txn.failure, &self.asked.failure)
+            && is_marked(&self.txn.success, &self.asked.success)
+            && is_marked(&self.txn.failure, &self.asked.failure)
     }
 
-    pub(super) fn strip_marker_response(&self, mut answer: TxnResponse) -> TxnResponse {
-        let asked = self.original_branch_ops(answer.succeeded);
-        answer.responses.truncate(asked.len());
-        answer
+    pub(super) fn strip_marker_response(&self, mut response: TxnResponse) -> TxnResponse {
+        let original = self.original_branch_ops(response.succeeded);
+        response.responses.truncate(original.len());
+        response
     }
 
     fn original_branch_ops(&self, succeeded: bool) -> &[Op] {
@@ -108,12 +114,13 @@ impl<'a> TxnWithCommitMarker<'a> {
     }
 }
 
-fn unknown_outcome_error(why: &str) -> KvError {
-    KvError::from_storage_error(Error::failed(why))
+fn unknown_outcome_error(reason: &str) -> KvError {
+    KvError::from_storage_error(Error::failed(reason))
 }
 
 impl EtcdKv {
-    /// The answer that a transaction has got, if it was done; none if it was not and never will be.
+    /// Fences the transaction, and then looks up its outcome. Returns its response if it ran, or
+    /// `None` if it did not and now never will.
     pub(super) async fn fence_and_recover_response(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -123,28 +130,31 @@ impl EtcdKv {
                 ttl: FENCE_KEY_TTL_SECS,
                 id: 0,
             };
-            let lease =
-                self.call_with_retries(|to| async move { to.lease().lease_grant(request).await });
+            let lease = self.call_with_retries(|connection| async move {
+                connection.lease().lease_grant(request).await
+            });
             let request = pb::PutRequest {
                 key: key.clone(),
                 lease: lease.await?.id,
                 ..pb::PutRequest::default()
             };
-            let put = self.call_with_retries(|to| {
+
+            let put = self.call_with_retries(|connection| {
                 let request = request.clone();
-                async move { to.kv().put(request).await }
+                async move { connection.kv().put(request).await }
             });
             put.await?;
         }
+
         match self.find_response_by_marker(sent).await? {
             None if sent.bar.is_none() => {
                 Err(unknown_outcome_error("the change may still be made"))
             }
-            found => Ok(found),
+            response => Ok(response),
         }
     }
 
-    /// The answer that a transaction has got, if it was done by now.
+    /// Searches the marker's history, and returns the transaction's response if it has run by now.
     async fn find_response_by_marker(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -152,22 +162,25 @@ impl EtcdKv {
         let (Some((key, nonce)), true) = (&sent.mark, sent.all_writes_have_marker()) else {
             return Err(unknown_outcome_error("the change has no mark"));
         };
+
         let mut request = RangeRequest::for_key(*key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
-            let found = self.read_range(&request).await?.kvs.into_iter().next();
-            let Some(pair) = found.filter(|pair| pair.mod_revision > sent.floor) else {
+            let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
+            let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.floor) else {
                 return Ok(None);
             };
-            let tag = pair.value.strip_prefix(nonce.as_bytes());
+
+            let suffix = pair.value.strip_prefix(nonce.as_bytes());
             let branch = MARKER_BRANCH_SUFFIXES
                 .iter()
-                .find(|(text, _)| tag == Some(text.as_bytes()));
+                .find(|(text, _)| suffix == Some(text.as_bytes()));
             if let Some((_, succeeded)) = branch {
-                let done = self
+                let response = self
                     .rebuild_txn_response(sent, pair.mod_revision, *succeeded)
                     .await?;
-                return Ok(Some(done));
+                return Ok(Some(response));
             }
+
             if pair.version <= 1 {
                 return Ok(None);
             }
@@ -176,7 +189,7 @@ impl EtcdKv {
         Err(unknown_outcome_error("too much was changed since"))
     }
 
-    /// The answers to the operations of a transaction that was done at `revision`, from history.
+    /// Rebuilds, from the store's history, the response of a transaction that ran at `revision`.
     async fn rebuild_txn_response(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -184,27 +197,32 @@ impl EtcdKv {
         succeeded: bool,
     ) -> KvResult<TxnResponse> {
         let ops = sent.original_branch_ops(succeeded);
-        let first = ops.iter().position(is_write_op).unwrap_or(ops.len());
-        let last = ops.iter().rposition(is_write_op).unwrap_or(0);
+        let first_write = ops.iter().position(is_write_op).unwrap_or(ops.len());
+        let last_write = ops.iter().rposition(is_write_op).unwrap_or(0);
         let mut responses = Vec::with_capacity(ops.len());
-        for (place, op) in ops.iter().enumerate() {
+
+        for (index, op) in ops.iter().enumerate() {
             responses.push(match op {
                 Op::Put(put) => OpResponse::Put(self.rebuild_put_response(put, revision).await?),
                 Op::DeleteRange(delete) => {
                     OpResponse::Delete(self.rebuild_delete_response(delete, revision).await?)
                 }
                 Op::Range(range) => {
-                    let at = match (place < first, place > last) {
+                    let read_revision = match (index < first_write, index > last_write) {
                         _ if range.revision > 0 => range.revision,
                         (true, _) => revision - 1,
                         (_, true) => revision,
                         _ => return Err(unknown_outcome_error("it read between changes")),
                     };
-                    OpResponse::Range(self.read_range(&range.clone().at_revision(at)).await?)
+                    OpResponse::Range(
+                        self.read_range(&range.clone().at_revision(read_revision))
+                            .await?,
+                    )
                 }
                 Op::Txn(_) => return Err(unknown_outcome_error("it has transactions within")),
             });
         }
+
         Ok(TxnResponse {
             revision,
             succeeded,
@@ -217,9 +235,9 @@ impl EtcdKv {
         put: &PutRequest,
         revision: Revision,
     ) -> KvResult<PutResponse> {
-        let before = RangeRequest::for_key(put.key.clone()).at_revision(revision - 1);
+        let previous = RangeRequest::for_key(put.key.clone()).at_revision(revision - 1);
         let prev_kv = if put.prev_kv {
-            self.read_range(&before).await?.kvs.into_iter().next()
+            self.read_range(&previous).await?.kvs.into_iter().next()
         } else {
             None
         };
@@ -233,13 +251,13 @@ impl EtcdKv {
     ) -> KvResult<DeleteResponse> {
         let key = delete.key.clone();
         let end = delete.range_end.clone();
-        let mut before = RangeRequest::for_range(key, end).at_revision(revision - 1);
-        before.count_only = !delete.prev_kv;
-        let before = self.read_range(&before).await?;
+        let mut request = RangeRequest::for_range(key, end).at_revision(revision - 1);
+        request.count_only = !delete.prev_kv;
+        let previous = self.read_range(&request).await?;
         Ok(DeleteResponse {
             revision,
-            deleted: before.count,
-            prev_kvs: before.kvs,
+            deleted: previous.count,
+            prev_kvs: previous.kvs,
         })
     }
 }

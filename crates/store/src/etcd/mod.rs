@@ -1,7 +1,7 @@
-//! The store as a cluster: any that speaks etcd's v3 API.
+//! The client for shared stores: any cluster that serves etcd's v3 API.
 //!
-//! [`KvClientConfig`] says where it is and who asks; a [`EtcdConnection`] has its services, and [`EtcdKv`] is
-//! the store that the rest of netpipe works with.
+//! [`KvClientConfig`] has the endpoints and credentials, an [`EtcdConnection`] provides the gRPC
+//! services, and [`EtcdKv`] is the store that the rest of netpipe uses.
 
 mod cert_verifier;
 mod certs_and_quota;

@@ -1,4 +1,4 @@
-//! A part of the store as if it were the whole: every key behind a prefix (etcd:
+//! Adds and strips a key prefix, so that one part of a store appears to be the whole store (etcd:
 //! `client/v3/namespace`).
 
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     RangeRequest, RangeResponse, Txn, TxnResponse, prefix_range_end,
 };
 
-/// The prefix of all keys; an empty one stands for the whole store.
+/// The prefix added to all keys; an empty prefix leaves keys unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct KeyNamespace(Vec<u8>);
 
@@ -15,8 +15,8 @@ impl KeyNamespace {
         Self(prefix)
     }
 
-    /// A key and the end of its range, as they are in the store. An empty key is refused here:
-    /// behind a prefix, the store would take it.
+    /// Adds the prefix to a key and its range end. Rejects an empty key, which the store would
+    /// otherwise accept once prefixed.
     pub fn add_prefix_to_range(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) -> KvResult<()> {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
@@ -24,6 +24,7 @@ impl KeyNamespace {
         if self.0.is_empty() {
             return Ok(());
         }
+
         if end.as_slice() == b"\0" {
             *end = prefix_range_end(&self.0);
         } else if !end.is_empty() {
@@ -75,10 +76,9 @@ impl KeyNamespace {
     }
 
     pub(super) fn unprefix_range_response(&self, mut response: RangeResponse) -> RangeResponse {
-        response
-            .kvs
-            .iter_mut()
-            .for_each(|pair| self.strip_key_prefix(pair));
+        for pair in &mut response.kvs {
+            self.strip_key_prefix(pair);
+        }
         response
     }
 
@@ -86,17 +86,18 @@ impl KeyNamespace {
         if self.0.is_empty() {
             return response;
         }
-        for one in &mut response.responses {
-            match one {
+
+        for op_response in &mut response.responses {
+            match op_response {
                 OpResponse::Put(PutResponse { prev_kv, .. }) => {
-                    prev_kv
-                        .iter_mut()
-                        .for_each(|pair| self.strip_key_prefix(pair));
+                    if let Some(pair) = prev_kv {
+                        self.strip_key_prefix(pair);
+                    }
                 }
                 OpResponse::Delete(DeleteResponse { prev_kvs, .. }) => {
-                    prev_kvs
-                        .iter_mut()
-                        .for_each(|pair| self.strip_key_prefix(pair));
+                    for pair in prev_kvs {
+                        self.strip_key_prefix(pair);
+                    }
                 }
                 OpResponse::Range(range) => {
                     *range = self.unprefix_range_response(std::mem::take(range));
@@ -109,7 +110,7 @@ impl KeyNamespace {
         response
     }
 
-    /// The keys of a lease, those of the namespace alone.
+    /// Strips the prefix from a lease's keys, and omits keys outside the namespace.
     pub(super) fn unprefix_lease_keys(&self, mut lease: LeaseTtl) -> LeaseTtl {
         lease.keys.retain(|key| key.starts_with(&self.0));
         for key in &mut lease.keys {
@@ -133,43 +134,44 @@ mod tests {
 
     #[test]
     fn ranges_stay_within_the_prefix() {
-        let both = |key: &[u8], end: &[u8]| (key.to_vec(), end.to_vec());
-        for (prefix, request, want) in [
-            (&b"p/"[..], RangeRequest::for_key("a"), both(b"p/a", b"")),
+        let range = |key: &[u8], end: &[u8]| (key.to_vec(), end.to_vec());
+        for (prefix, request, expected) in [
+            (&b"p/"[..], RangeRequest::for_key("a"), range(b"p/a", b"")),
             (
                 b"p/",
                 RangeRequest::for_range("a", "c"),
-                both(b"p/a", b"p/c"),
+                range(b"p/a", b"p/c"),
             ),
             (
                 b"p/",
                 RangeRequest::for_range("a", "\0"),
-                both(b"p/a", b"p0"),
+                range(b"p/a", b"p0"),
             ),
-            (b"p/", RangeRequest::for_prefix(""), both(b"p/\0", b"p0")),
+            (b"p/", RangeRequest::for_prefix(""), range(b"p/\0", b"p0")),
             (
                 b"\xff",
                 RangeRequest::for_prefix(""),
-                both(b"\xff\0", b"\0"),
+                range(b"\xff\0", b"\0"),
             ),
-            (b"", RangeRequest::for_range("a", "\0"), both(b"a", b"\0")),
+            (b"", RangeRequest::for_range("a", "\0"), range(b"a", b"\0")),
         ] {
-            assert_eq!(prefixed_range(prefix, request), want);
+            assert_eq!(prefixed_range(prefix, request), expected);
         }
     }
 
     #[test]
     fn empty_keys_do_not_become_the_prefix() {
         let namespace = KeyNamespace::new(b"p/".to_vec());
-        let empty = |result: crate::KvResult<Txn>| matches!(result, Err(KvError::EmptyKey));
-        assert!(empty(
+        let is_empty_key_error =
+            |result: crate::KvResult<Txn>| matches!(result, Err(KvError::EmptyKey));
+        assert!(is_empty_key_error(
             namespace.add_prefix_to_txn(Txn::when([Compare::key_missing("")]))
         ));
-        assert!(empty(
+        assert!(is_empty_key_error(
             namespace.add_prefix_to_txn(Txn::unconditional([Op::put("", "v")]))
         ));
         let nested = Op::Txn(Txn::unconditional([Op::delete("")]));
-        assert!(empty(
+        assert!(is_empty_key_error(
             namespace.add_prefix_to_txn(Txn::when([]).otherwise([nested]))
         ));
     }

@@ -1,4 +1,4 @@
-//! Members by the DNS: SRV records (RFC 2782), under the names that etcd has for them.
+//! Finds members through DNS SRV records (RFC 2782), using etcd's service names.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read as _, Write as _};
@@ -10,67 +10,74 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE
 
 use netpipe_base::{Error, Result};
 
-/// The service for clients.
+/// The SRV service name of the members' client ports.
 pub const CLIENT_SERVICE_NAME: &str = "etcd-client";
 
-/// The service for other members.
+/// The SRV service name of the members' peer ports.
 pub const PEER_SERVICE_NAME: &str = "etcd-server";
 
 const DNS_PORT: u16 = 53;
 
-/// How long a server of the DNS has for an answer, and how often all are asked.
+/// How long to wait for one name server's response.
 const DNS_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const TRIES_PER_NAMESERVER: usize = 2;
 
-/// The most servers that are asked, as the C library has it (resolv.conf(5)).
+/// The maximum number of name servers used, as in the C library (resolv.conf(5)).
 const MAX_NAMESERVERS: usize = 3;
 
-/// The URLs of a service in a domain; of one with a name, if there are several. Those with TLS come first.
+/// Returns the URLs of `service` in `domain`, with the TLS URLs first. A non-empty `name` selects
+/// one of several clusters in the domain.
 ///
 /// # Errors
-/// There are none, or the DNS does not answer.
+///
+/// There are no SRV records, or DNS does not respond.
 pub fn lookup_service_urls(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
     let name = match name {
         "" => String::new(),
         name => format!("-{name}"),
     };
+
     let mut urls = Vec::new();
     for (scheme, suffix) in [("https", "-ssl"), ("http", "")] {
-        let found = lookup_srv_targets(&format!("_{service}{suffix}{name}._tcp.{domain}"))?;
-        urls.extend(found.iter().map(|server| format!("{scheme}://{server}")));
+        let targets = lookup_srv_targets(&format!("_{service}{suffix}{name}._tcp.{domain}"))?;
+        urls.extend(targets.iter().map(|server| format!("{scheme}://{server}")));
     }
+
     if urls.is_empty() {
-        let text = format!("the DNS has no SRV record of _{service}{name}._tcp.{domain}");
-        return Err(Error::not_found(text).with_hint(format!(
+        let message = format!("the DNS has no SRV record of _{service}{name}._tcp.{domain}");
+        return Err(Error::not_found(message).with_hint(format!(
             "look with `dig _{service}{name}._tcp.{domain} SRV`"
         )));
     }
     Ok(urls)
 }
 
-/// The servers of a name as `HOST:PORT`, the preferred ones first.
+/// Returns the targets of the SRV records for `name` as `HOST:PORT`, in order of preference.
 fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     let servers =
         parse_nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-    let mut failed = None;
+    let mut last_error = None;
     let mut refused = false;
+
     for server in servers
         .iter()
         .cycle()
         .take(TRIES_PER_NAMESERVER * servers.len())
     {
         match query_srv_records(SocketAddr::new(*server, DNS_PORT), name) {
-            Ok(found) => return Ok(found),
-            // dnsmasq refuses a name that it has no record of; another server may have one.
+            Ok(targets) => return Ok(targets),
+            // dnsmasq answers REFUSED for a name that it has no record for; another server may have
+            // one.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => refused = true,
-            Err(error) => failed = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    if refused && failed.is_none() {
+
+    if refused && last_error.is_none() {
         return Ok(Vec::new());
     }
     let error = Error::unreachable(format!("the DNS does not tell the servers of {name}"));
-    Err(match failed {
+    Err(match last_error {
         Some(cause) => error.with_cause(cause),
         None => error,
     })
@@ -94,58 +101,61 @@ fn invalid_data_error(cause: impl std::fmt::Display) -> io::Error {
 
 fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
     let id = (RandomState::new().hash_one(name) & u64::from(u16::MAX)) as u16;
-    let mut question = Packet::new_query(id);
-    question.set_flags(PacketFlag::RECURSION_DESIRED);
-    let asked = Name::new(name).map_err(invalid_data_error)?;
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    let domain_name = Name::new(name).map_err(invalid_data_error)?;
     let kind = QTYPE::TYPE(TYPE::SRV);
     let class = QCLASS::CLASS(CLASS::IN);
-    question
+    query
         .questions
-        .push(Question::new(asked, kind, class, false));
-    let question = question.build_bytes_vec().map_err(invalid_data_error)?;
-    let answer = query_over_udp(server, &question)?;
-    let packet = Packet::parse(&answer).map_err(invalid_data_error)?;
+        .push(Question::new(domain_name, kind, class, false));
+    let query = query.build_bytes_vec().map_err(invalid_data_error)?;
+
+    let response = query_over_udp(server, &query)?;
+    let packet = Packet::parse(&response).map_err(invalid_data_error)?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
-        return parse_srv_response(&query_over_tcp(server, &question)?);
+        return parse_srv_response(&query_over_tcp(server, &query)?);
     }
-    parse_srv_response(&answer)
+    parse_srv_response(&response)
 }
 
-fn query_over_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
-    let any: SocketAddr = match server {
+fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let local_address: SocketAddr = match server {
         SocketAddr::V4(_) => ([0; 4], 0).into(),
         SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
     };
-    let socket = UdpSocket::bind(any)?;
-    // Only its own answers arrive then.
+    let socket = UdpSocket::bind(local_address)?;
+    // Connect the socket, so that only this server's datagrams are received.
     socket.connect(server)?;
-    socket.send(question)?;
-    let mut answer = vec![0; 4096];
+    socket.send(query)?;
+    let mut response = vec![0; 4096];
 
     let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
     loop {
         socket.set_read_timeout(Some(time_until(deadline)?))?;
-        let length = socket.recv(&mut answer)?;
-        if answer.get(..2) == question.get(..2) {
-            answer.truncate(length);
-            return Ok(answer);
+        let length = socket.recv(&mut response)?;
+        if response.get(..2) == query.get(..2) {
+            response.truncate(length);
+            return Ok(response);
         }
     }
 }
 
-fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+fn query_over_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&server, DNS_QUERY_TIMEOUT)?;
     let deadline = Instant::now() + DNS_QUERY_TIMEOUT;
-    let length = u16::try_from(question.len()).map_err(invalid_data_error)?;
-    stream.write_all(&[&length.to_be_bytes(), question].concat())?;
+    let length = u16::try_from(query.len()).map_err(invalid_data_error)?;
+    stream.write_all(&[&length.to_be_bytes(), query].concat())?;
+
     let mut length = [0; 2];
     read_exact_before(&stream, &mut length, deadline)?;
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    read_exact_before(&stream, &mut answer, deadline)?;
-    Ok(answer)
+    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
+    read_exact_before(&stream, &mut response, deadline)?;
+    Ok(response)
 }
 
-/// A socket's timeout starts again with each read, so it alone would not stop a server that sends byte by byte.
+/// Fills `buffer`, and fails at `deadline`. A socket's timeout restarts with each read, so it
+/// cannot stop a server that sends one byte at a time.
 fn read_exact_before(
     mut stream: &TcpStream,
     buffer: &mut [u8],
@@ -172,30 +182,31 @@ fn time_until(deadline: Instant) -> io::Result<Duration> {
     Ok(remaining)
 }
 
-/// The servers in an answer.
-fn parse_srv_response(answer: &[u8]) -> io::Result<Vec<String>> {
-    let packet = Packet::parse(answer).map_err(invalid_data_error)?;
+/// Returns the targets in an SRV response as `HOST:PORT`, ordered by priority and then weight.
+fn parse_srv_response(response: &[u8]) -> io::Result<Vec<String>> {
+    let packet = Packet::parse(response).map_err(invalid_data_error)?;
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => {}
         RCODE::Refused => return Err(io::ErrorKind::PermissionDenied.into()),
         code => return Err(invalid_data_error(format!("it answers {code:?}"))),
     }
-    let found = packet
+    let mut records: Vec<_> = packet
         .answers
         .iter()
         .filter_map(|record| match &record.rdata {
             RData::SRV(server) => Some(server),
             _ => None,
-        });
-    let mut found: Vec<_> = found.collect();
-    found.sort_by_key(|server| (server.priority, u16::MAX - server.weight));
-    let server = |one: &&simple_dns::rdata::SRV<'_>| {
-        let host = one.target.to_string().to_ascii_lowercase();
+        })
+        .collect();
+    records.sort_by_key(|server| (server.priority, u16::MAX - server.weight));
+
+    let format_target = |record: &&simple_dns::rdata::SRV<'_>| {
+        let host = record.target.to_string().to_ascii_lowercase();
         let host = host.trim_end_matches('.');
-        // The root is how a domain says that it has no such service.
-        (!host.is_empty()).then(|| format!("{host}:{}", one.port))
+        // The target `.` means that the domain does not offer the service.
+        (!host.is_empty()).then(|| format!("{host}:{}", record.port))
     };
-    Ok(found.iter().filter_map(server).collect())
+    Ok(records.iter().filter_map(format_target).collect())
 }
 
 #[cfg(test)]
@@ -206,11 +217,11 @@ mod tests {
     fn three_servers_are_asked_or_this_host() {
         let text = "# nameserver 9.9.9.9\nsearch lab\nnameserver 10.0.0.1\nnameserver fd00::1\n\
                     nameserver x\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
-        let found = parse_nameservers(text)
+        let servers = parse_nameservers(text)
             .iter()
             .map(ToString::to_string)
             .collect::<Vec<_>>();
-        assert_eq!(found, ["10.0.0.1", "fd00::1", "10.0.0.3"]);
+        assert_eq!(servers, ["10.0.0.1", "fd00::1", "10.0.0.3"]);
         assert_eq!(parse_nameservers("")[0].to_string(), "127.0.0.1");
     }
 

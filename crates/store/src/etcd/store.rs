@@ -1,4 +1,4 @@
-//! [`Kv`] on a store that speaks etcd's API.
+//! `EtcdKv`, a blocking [`Kv`] on a store that serves etcd's API, with its retry logic.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -19,36 +19,37 @@ use crate::{
 };
 use netpipe_base::{Error, ResultExt as _, lock_ignoring_poison};
 
-/// How many times the deadline of one request all attempts at one may take together: time for a
-/// cluster to elect another leader.
+/// The total time for all attempts at a request, as a multiple of the request timeout; enough for a
+/// leader election.
 const RETRY_DEADLINE_FACTOR: u32 = 3;
 
-/// The wait before a second attempt; it doubles with each further one.
+/// The delay before the first retry; doubled for each further retry.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Between calls nobody listens to the connection. After so long a pause...
+/// The time without calls after which a connection counts as idle. Nothing polls the connection
+/// between calls.
 const IDLE_CONNECTION_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// ...it is listened to for a moment, so that one that has ended is not sent a change on.
+/// How long to poll an idle connection before using it, so that no write is sent on a closed one.
 const IDLE_CONNECTION_POLL_TIME: Duration = Duration::from_millis(1);
 
-/// The longest delay that the question whether the store is full may cause.
+/// The timeout for checking whether the store is full.
 const SPACE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A store that speaks etcd's v3 API, from anywhere: each call waits for its answer, on a runtime
-/// of the store's own.
+/// A client for a store that serves etcd's v3 API. Each call blocks on the client's private
+/// runtime, so it works from any thread.
 ///
-/// Reads are repeated on other members until one answers. A change whose answer is lost is looked
-/// up (see [`EtcdKv::with_marker_key`]), and repeated only if it was not made and never will be.
+/// Reads are retried at other members until one responds. A write whose response is lost is looked
+/// up (see [`EtcdKv::with_marker_key`]), and retried only if it was not applied and never will be.
 pub struct EtcdKv {
-    /// None only while it is dropped.
+    /// The private runtime; `None` only during `drop`.
     runtime: Option<Runtime>,
     pub(super) connection: EtcdConnection,
     pub(super) namespace: KeyNamespace,
     mark: Option<Vec<u8>>,
-    /// The highest revision that an answer had.
+    /// The highest revision seen in any response.
     seen: AtomicI64,
     used: Mutex<Instant>,
 }
@@ -67,11 +68,13 @@ impl EtcdKv {
         {
             Ok(connection) => connection,
             Err(error) => {
-                // Dropping the runtime would wait for a name server that does not answer either.
+                // Shut down in the background: dropping the runtime would wait for a pending DNS
+                // lookup.
                 runtime.shutdown_background();
                 return Err(error);
             }
         };
+
         Ok(Self {
             runtime: Some(runtime),
             connection,
@@ -82,16 +85,16 @@ impl EtcdKv {
         })
     }
 
-    /// The part of the store whose keys start with `prefix`, as if it were the whole (etcd:
-    /// `client/v3/namespace`).
+    /// Restricts the client to the keys under `prefix`, which it adds and strips transparently
+    /// (etcd: `client/v3/namespace`).
     #[must_use]
     pub fn with_key_prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
         self.namespace = KeyNamespace::new(prefix.into());
         self
     }
 
-    /// Has each change write `key` along, so that the outcome of one that nobody answered for can
-    /// be looked up. Writers may share the key.
+    /// Makes each write also put `key`, so that the outcome of a write whose response was lost can
+    /// be looked up. Several writers may share the key.
     #[must_use]
     pub fn with_marker_key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.mark = Some(key.into());
@@ -100,27 +103,30 @@ impl EtcdKv {
 
     pub(super) fn block_on<T: Send>(
         &self,
-        work: impl Future<Output = KvResult<T>> + Send,
+        future: impl Future<Output = KvResult<T>> + Send,
     ) -> KvResult<T> {
         let Some(runtime) = &self.runtime else {
             return Err(KvError::from_storage_error(Error::failed(
                 "the store is closed",
             )));
         };
-        let used = || lock_ignoring_poison(&self.used);
-        let paused = used().elapsed() >= IDLE_CONNECTION_THRESHOLD;
-        let work = async {
-            if paused {
+
+        let last_used = || lock_ignoring_poison(&self.used);
+        let was_idle = last_used().elapsed() >= IDLE_CONNECTION_THRESHOLD;
+        let future = async {
+            if was_idle {
                 sleep(IDLE_CONNECTION_POLL_TIME).await;
             }
-            work.await
+            future.await
         };
-        let done = block_on_runtime(runtime, work).map_err(KvError::from_storage_error);
-        *used() = Instant::now();
-        done?
+
+        let result = block_on_runtime(runtime, future).map_err(KvError::from_storage_error);
+        *last_used() = Instant::now();
+        result?
     }
 
-    /// Makes a call of another service than the keys', again and again until a member answers.
+    /// Makes a repeatable call to any gRPC service, and blocks. Retries until a member responds or
+    /// the retry deadline passes.
     pub fn blocking_call_with_retries<T: Send, F, R>(&self, call: F) -> KvResult<T>
     where
         F: Fn(EtcdConnection) -> R + Send + Sync,
@@ -141,19 +147,19 @@ impl EtcdKv {
         grpc_error::status_to_kv_error(self.connection.transport(), status)
     }
 
-    /// Makes a call that can be repeated, until a member answers.
+    /// Makes a repeatable call, and retries until a member responds or the retry deadline passes.
     pub(super) async fn call_with_retries<T, F, R>(&self, call: F) -> KvResult<T>
     where
         F: Fn(EtcdConnection) -> R,
         R: Future<Output = std::result::Result<Response<T>, Status>>,
     {
-        let mut patience = self.new_backoff();
+        let mut backoff = self.new_backoff();
         loop {
             match self.connection.call_with_reauth(&call).await {
-                Ok(answer) => return Ok(answer.into_inner()),
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status)
                     if grpc_error::is_member_unavailable(&status)
-                        && patience.sleep_before_retry().await =>
+                        && backoff.sleep_before_retry().await =>
                 {
                     tracing::debug!("asking again: {}", status.message());
                 }
@@ -164,82 +170,95 @@ impl EtcdKv {
 
     pub(super) async fn read_range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         let request = pb::RangeRequest::from(request.clone());
-        let answer = self.call_with_retries(|to| {
+        let call = self.call_with_retries(|connection| {
             let request = request.clone();
-            async move { to.kv().range(request).await }
+            async move { connection.kv().range(request).await }
         });
-        let found = RangeResponse::from(answer.await?);
-        self.update_highest_revision(found.revision);
-        Ok(found)
+        let response = RangeResponse::from(call.await?);
+        self.update_highest_revision(response.revision);
+        Ok(response)
     }
 
-    /// A revision that the store has reached; asked for if no answer had one yet.
+    /// Returns a revision that the store has already reached. Reads one if no response has been
+    /// seen yet.
     async fn revision_lower_bound(&self) -> KvResult<Revision> {
         match (self.seen.load(Ordering::Relaxed), &self.mark) {
-            (0, Some(mark)) => Ok(self
-                .read_range(&RangeRequest::for_key(self.namespace.prefixed_key(mark)))
+            (0, Some(marker_key)) => Ok(self
+                .read_range(&RangeRequest::for_key(
+                    self.namespace.prefixed_key(marker_key),
+                ))
                 .await?
                 .revision),
-            (seen, _) => Ok(seen),
+            (highest_revision, _) => Ok(highest_revision),
         }
     }
 
     pub(super) async fn run_txn_at_most_once(&self, txn: Txn) -> KvResult<TxnResponse> {
-        let only_reads = !txn.success.iter().chain(&txn.failure).any(is_write_op);
-        let mark = self.mark.as_deref().filter(|_| !only_reads);
-        let floor = match mark {
+        let is_read_only = !txn.success.iter().chain(&txn.failure).any(is_write_op);
+        let marker_key = if is_read_only {
+            None
+        } else {
+            self.mark.as_deref()
+        };
+        let revision_before = match marker_key {
             Some(_) => self.revision_lower_bound().await?,
             None => 0,
         };
-        let mark = mark.map(|mark| self.namespace.prefixed_key(mark));
-        let mut patience = self.new_backoff();
+        let marker_key = marker_key.map(|marker_key| self.namespace.prefixed_key(marker_key));
+
+        let mut backoff = self.new_backoff();
         loop {
-            let sent = TxnWithCommitMarker::new(&txn, mark.as_deref(), floor);
-            let request = pb::TxnRequest::from(sent.txn.clone());
-            let answer = self.connection.call_with_reauth(|to| {
+            let marked_txn = TxnWithCommitMarker::new(&txn, marker_key.as_deref(), revision_before);
+            let request = pb::TxnRequest::from(marked_txn.txn.clone());
+            let call = self.connection.call_with_reauth(|connection| {
                 let request = request.clone();
-                async move { to.kv().txn(request).await }
+                async move { connection.kv().txn(request).await }
             });
-            let status = match answer.await {
-                Ok(answer) => {
-                    let answer = sent.strip_marker_response(answer.into_inner().try_into()?);
-                    self.update_highest_revision(answer.revision);
-                    return Ok(answer);
+
+            let status = match call.await {
+                Ok(call) => {
+                    let call = marked_txn.strip_marker_response(call.into_inner().try_into()?);
+                    self.update_highest_revision(call.revision);
+                    return Ok(call);
                 }
                 Err(status) if !grpc_error::is_member_unavailable(&status) => {
                     return Err(self.status_to_kv_error(&status));
                 }
                 Err(status) => status,
             };
-            if !only_reads && !grpc_error::was_not_executed(&status) {
+
+            if !is_read_only && !grpc_error::was_not_executed(&status) {
                 tracing::debug!("looking up a change: {}", status.message());
-                match self.fence_and_recover_response(&sent).await {
-                    Ok(Some(done)) => return Ok(done),
+                match self.fence_and_recover_response(&marked_txn).await {
+                    Ok(Some(response)) => return Ok(response),
                     Ok(None) => {}
                     Err(_) => return Err(self.unknown_outcome_error(&status)),
                 }
             }
-            if !patience.sleep_before_retry().await {
+
+            if !backoff.sleep_before_retry().await {
                 return Err(self.status_to_kv_error(&status));
             }
         }
     }
 
-    /// Whether the store has no space for a write whose condition never holds. A full store refuses it before it looks at
-    /// the condition (etcd: `applierV3Capped.Txn`). Unlike the alarms, this needs no role, and also shows a full disk.
+    /// Returns whether the store is full, by sending a write whose compare never holds. A full
+    /// store rejects it before evaluating the compare (etcd: `applierV3Capped.Txn`). Unlike reading
+    /// the alarms, this needs no role, and also detects a full disk.
     pub(super) async fn is_out_of_space(&self) -> bool {
-        let Some(mark) = &self.mark else {
+        let Some(marker_key) = &self.mark else {
             return false;
         };
-        let key = self.namespace.prefixed_key(mark);
+        let key = self.namespace.prefixed_key(marker_key);
         let txn = Txn::when([Compare::mod_revision_equals(key.clone(), -1)])
             .then([Op::put(key, Vec::new())]);
-        let answer = self.connection.call_with_reauth(|to| {
+
+        let call = self.connection.call_with_reauth(|connection| {
             let request = pb::TxnRequest::from(txn.clone());
-            async move { to.kv().txn(request).await }
+            async move { connection.kv().txn(request).await }
         });
-        let answer = tokio::time::timeout(SPACE_PROBE_TIMEOUT, answer).await;
-        matches!(answer, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
+        let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, call).await;
+        matches!(result, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
     }
 
     pub(super) fn unknown_outcome_error(&self, status: &Status) -> KvError {
@@ -255,8 +274,8 @@ impl EtcdKv {
         )
     }
 
-    /// Makes a call that changes something, once more if nothing was done; the second value is
-    /// whether an earlier attempt may have been done.
+    /// Makes a writing call, and retries while members are unavailable. Also returns whether an
+    /// attempt without a response may have been executed.
     pub(super) async fn send_write_with_retries<T, F, R>(
         &self,
         call: F,
@@ -265,62 +284,64 @@ impl EtcdKv {
         F: Fn(EtcdConnection) -> R,
         R: Future<Output = std::result::Result<Response<T>, Status>>,
     {
-        let mut patience = self.new_backoff();
-        let mut doubt = false;
+        let mut backoff = self.new_backoff();
+        let mut maybe_executed = false;
         loop {
             match self.connection.call_with_reauth(&call).await {
-                Ok(answer) => return (Ok(answer.into_inner()), doubt),
+                Ok(response) => return (Ok(response.into_inner()), maybe_executed),
                 Err(status) if grpc_error::is_member_unavailable(&status) => {
-                    let unsent = grpc_error::was_not_executed(&status);
-                    if !patience.sleep_before_retry().await {
-                        return (Err(status), doubt || !unsent);
+                    let not_executed = grpc_error::was_not_executed(&status);
+                    if !backoff.sleep_before_retry().await {
+                        return (Err(status), maybe_executed || !not_executed);
                     }
-                    doubt |= !unsent;
+                    maybe_executed |= !not_executed;
                 }
-                Err(status) => return (Err(status), doubt),
+                Err(status) => return (Err(status), maybe_executed),
             }
         }
     }
 
     pub(super) async fn renew_lease(&self, id: LeaseId) -> KvResult<i64> {
         let limit = self.connection.transport().request_timeout();
-        let answer = self.call_with_retries(|to| async move { to.renew_lease(id, limit).await });
-        let answer = answer.await?;
-        self.update_highest_revision(header_to_revision(answer.header.as_ref()));
-        Ok(answer.ttl)
+        let call = self
+            .call_with_retries(|connection| async move { connection.renew_lease(id, limit).await });
+        let response = call.await?;
+        self.update_highest_revision(header_to_revision(response.header.as_ref()));
+        Ok(response.ttl)
     }
 }
 
 impl Drop for EtcdKv {
     fn drop(&mut self) {
-        // A runtime may not be waited for within another one.
+        // Dropping a runtime blocks, which panics inside another runtime.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-/// Waits for a future; within another runtime on a thread of its own, for there one may not wait.
+/// Runs `future` to completion on `runtime`. Inside another runtime, where blocking would panic,
+/// uses a separate thread.
 fn block_on_runtime<T: Send>(
     runtime: &Runtime,
-    work: impl Future<Output = T> + Send,
+    future: impl Future<Output = T> + Send,
 ) -> netpipe_base::Result<T> {
     if Handle::try_current().is_err() {
-        return Ok(runtime.block_on(work));
+        return Ok(runtime.block_on(future));
     }
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().name("kv".into());
-        let worker = thread
-            .spawn_scoped(scope, || runtime.block_on(work))
+        let worker = std::thread::Builder::new()
+            .name("kv".into())
+            .spawn_scoped(scope, || runtime.block_on(future))
             .or_fail_with(|| "cannot start a thread".into())?;
         match worker.join() {
-            Ok(done) => Ok(done),
+            Ok(output) => Ok(output),
             Err(panic) => std::panic::resume_unwind(panic),
         }
     })
 }
 
-/// The time that all attempts at one request have.
+/// The overall deadline and the exponential backoff for the attempts at one request.
 struct RetryBackoff {
     until: Instant,
     wait: Duration,
@@ -334,7 +355,8 @@ impl RetryBackoff {
         }
     }
 
-    /// Waits before another attempt; whether there is time for one.
+    /// Sleeps before the next attempt. Returns false, without sleeping, if the deadline leaves no
+    /// time for it.
     async fn sleep_before_retry(&mut self) -> bool {
         if Instant::now() + self.wait >= self.until {
             return false;

@@ -1,7 +1,7 @@
-//! The way to the members of a store: one connection at a time, and another member when it fails.
+//! A gRPC transport that uses one member at a time, and fails over to the next member.
 //!
-//! Requests are never sent twice from here: whether a repeat is harmless, the caller knows.
-//! [`was_not_sent`] tells it what cannot have reached a member.
+//! It never resends a request, because only the caller knows whether that is safe. [`was_not_sent`]
+//! identifies failures in which the request cannot have reached a member.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -22,13 +22,14 @@ use tower::ServiceExt as _;
 use super::WriteCoalescingStream;
 use netpipe_base::{Error, Result};
 
-/// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
+/// The metadata key that carries the auth token (etcd: `rpctypes.TokenFieldNameGRPC`).
 const TOKEN_HEADER: &str = "token";
 
-/// The method that gives a token. etcd 3.4 refuses it if it comes with a token that has ended.
+/// The method that issues tokens. It is sent without a token, because etcd 3.4 rejects it if the
+/// token has expired.
 const AUTHENTICATE_METHOD: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// The methods that answer when something happens, or go on: they have no deadline.
+/// The methods that stream, or block until something happens, and so have no timeout.
 const LONG_RUNNING_METHODS: [&str; 7] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -39,18 +40,19 @@ const LONG_RUNNING_METHODS: [&str; 7] = [
     "/etcdserverpb.Maintenance/Defragment",
 ];
 
-/// Whether a method answers when something happens, or goes on: its silence says nothing of the member.
+/// Returns whether a method streams or blocks, so that a long silence does not mean that the member
+/// has failed.
 pub fn is_streaming_or_blocking_rpc(method: &str) -> bool {
     LONG_RUNNING_METHODS.contains(&method)
 }
 
-/// A gRPC transport to whichever member answers. Clones share the connection.
+/// A gRPC transport to any reachable member. Clones share the connection.
 #[derive(Clone)]
 pub struct FailoverTransport {
     shared: Arc<TransportInner>,
 }
 
-/// Makes the endpoints of the current members, with the files of TLS as they are now.
+/// Builds the endpoints of the current members, reading the TLS files again.
 pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
 
 struct TransportInner {
@@ -63,15 +65,16 @@ struct TransportInner {
 }
 
 struct ConnectionState {
-    /// The member to dial next, or that is connected.
+    /// The index of the connected member, or of the member to try next.
     member: usize,
-    /// Counts connections, so that a late failure of an old one does not end a new one.
+    /// Incremented for each new connection, so that a late failure on an old connection does not
+    /// close the new one.
     number: u64,
     channel: Option<Channel>,
     has_dialled: bool,
 }
 
-/// Why nothing was sent: no member takes a connection.
+/// Marks a request that was not sent, because no member accepted a connection.
 #[derive(Debug)]
 struct NotSentError;
 
@@ -83,7 +86,7 @@ impl fmt::Display for NotSentError {
 
 impl std::error::Error for NotSentError {}
 
-/// Whether a request that failed so cannot have reached a member.
+/// Returns whether the request that failed with `status` cannot have reached any member.
 pub fn was_not_sent(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
@@ -102,7 +105,7 @@ impl FailoverTransport {
         dial_timeout: Duration,
         request_timeout: Duration,
     ) -> Self {
-        let line = ConnectionState {
+        let connection = ConnectionState {
             member: 0,
             number: 0,
             channel: None,
@@ -114,7 +117,7 @@ impl FailoverTransport {
                 reload,
                 dial_timeout,
                 request_timeout,
-                line: Mutex::new(line),
+                line: Mutex::new(connection),
                 token: RwLock::new(None),
             }),
         }
@@ -129,40 +132,44 @@ impl FailoverTransport {
     }
 
     pub(super) fn set_token(&self, token: Option<HeaderValue>) {
-        let mut known = self.shared.token.write();
-        *known
+        let mut guard = self.shared.token.write();
+        *guard
             .as_deref_mut()
             .unwrap_or_else(|poisoned| poisoned.get_mut()) = token;
     }
 
-    /// Has the next request go to another member: this one does not answer what has no deadline.
+    /// Makes the next request go to another member. For callers that detect a silent member on a
+    /// call without a timeout.
     pub async fn switch_to_next_member(&self) {
-        let number = self.shared.line.lock().await.number;
-        self.shared.switch_to_next_member(number).await;
+        let generation = self.shared.line.lock().await.number;
+        self.shared.switch_to_next_member(generation).await;
     }
 
     pub async fn ensure_connected(&self) -> Result<()> {
-        let answer = self.shared.get_or_connect_channel().await;
-        answer
+        self.shared
+            .get_or_connect_channel()
+            .await
             .map(drop)
             .map_err(|status| self.unreachable_error(status.message()))
     }
 
-    pub fn unreachable_error(&self, why: &str) -> Error {
+    pub fn unreachable_error(&self, reason: &str) -> Error {
         let urls: Vec<_> = self
             .shared
             .members
             .iter()
             .map(|(url, _)| url.as_str())
             .collect();
-        let which = match &urls[..] {
-            [one] => format!("the store at {one} does not answer"),
-            all => format!("no member of the store answers ({})", all.join(", ")),
+        let summary = match &urls[..] {
+            [url] => format!("the store at {url} does not answer"),
+            urls => format!("no member of the store answers ({})", urls.join(", ")),
         };
-        let error = Error::unreachable(format!("{which}: {why}"));
-        if let Some(hint) = hint_for_tls_error_text(why) {
+
+        let error = Error::unreachable(format!("{summary}: {reason}"));
+        if let Some(hint) = hint_for_tls_error_text(reason) {
             return error.with_hint(hint);
         }
+
         let error = error.with_hint("start it, or name members that run with --kv");
         if urls.iter().any(|url| url.starts_with("http:")) {
             error.with_hint("if it uses TLS, write https:// and see --kv-cacert")
@@ -172,8 +179,9 @@ impl FailoverTransport {
     }
 }
 
-/// The remedy for a failure of TLS, which shows that the member runs. Only rustls's text passes gRPC.
-pub fn hint_for_tls_error_text(why: &str) -> Option<&'static str> {
+/// Returns a hint for a TLS error, which shows that the member is running. Matches rustls's
+/// message, because only the text survives gRPC.
+pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
     const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
     const TLS_ERROR_HINTS: [(&str, &str); 9] = [
         ("UnknownIssuer", WRONG_CA_HINT),
@@ -206,42 +214,51 @@ pub fn hint_for_tls_error_text(why: &str) -> Option<&'static str> {
     ];
     TLS_ERROR_HINTS
         .iter()
-        .find(|(text, _)| why.contains(text))
+        .find(|(text, _)| reason.contains(text))
         .map(|(_, hint)| *hint)
 }
 
 impl TransportInner {
-    /// The connection in use, or a new one to the first member that takes it.
+    /// Returns the current channel and its generation, or connects to the first member that
+    /// accepts.
     async fn get_or_connect_channel(&self) -> std::result::Result<(Channel, u64), Status> {
-        let mut line = self.line.lock().await;
-        if let Some(channel) = &line.channel {
-            return Ok((channel.clone(), line.number));
+        let mut connection = self.line.lock().await;
+        if let Some(channel) = &connection.channel {
+            return Ok((channel.clone(), connection.number));
         }
-        // The last connection may have ended because the certificates or the members were replaced.
-        let is_again = std::mem::replace(&mut line.has_dialled, true);
-        let reloaded = is_again.then(|| (self.reload)().ok()).flatten();
+
+        // Reload the endpoints when reconnecting: the certificates or the members may have been
+        // replaced.
+        let is_reconnect = std::mem::replace(&mut connection.has_dialled, true);
+        let reloaded = if is_reconnect {
+            (self.reload)().ok()
+        } else {
+            None
+        };
         let members = reloaded.as_ref().unwrap_or(&self.members);
+
         let mut failures = Vec::new();
         for _ in 0..members.len() {
-            line.member %= members.len();
-            let (url, endpoint) = &members[line.member];
-            let why = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
+            connection.member %= members.len();
+            let (url, endpoint) = &members[connection.member];
+            let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
                 Ok(Ok(channel)) => {
-                    line.number += 1;
-                    line.channel = Some(channel.clone());
+                    connection.number += 1;
+                    connection.channel = Some(channel.clone());
                     tracing::debug!("connected to {url}");
-                    return Ok((channel, line.number));
+                    return Ok((channel, connection.number));
                 }
                 Ok(Err(error)) => root_cause_text(&error),
                 Err(_) => format!("no answer within {:?}", self.dial_timeout),
             };
-            tracing::debug!("cannot connect to {url}: {why}");
+            tracing::debug!("cannot connect to {url}: {reason}");
             failures.push(match members.len() {
-                1 => why,
-                _ => format!("{url}: {why}"),
+                1 => reason,
+                _ => format!("{url}: {reason}"),
             });
-            line.member += 1;
+            connection.member += 1;
         }
+
         let mut status = Status::unavailable(failures.join("; "));
         status.set_source(Arc::new(NotSentError));
         Err(status)
@@ -255,22 +272,24 @@ impl TransportInner {
         if url.starts_with("unix:") {
             return endpoint.connect().await;
         }
+
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.dial_timeout));
-        let gathered =
+        let coalesce_writes =
             |stream: TokioIo<_>| TokioIo::new(WriteCoalescingStream::new(stream.into_inner()));
-        let connector = tcp.map_response(gathered);
+        let connector = tcp.map_response(coalesce_writes);
         endpoint.connect_with_connector(connector).await
     }
 
-    /// Has the next request go to the next member, unless that is so already.
-    async fn switch_to_next_member(&self, number: u64) {
-        let mut line = self.line.lock().await;
-        if line.number == number && line.channel.is_some() {
-            line.channel = None;
-            line.member += 1;
+    /// Drops the connection `generation` and advances to the next member, unless that connection
+    /// has already been replaced.
+    async fn switch_to_next_member(&self, generation: u64) {
+        let mut connection = self.line.lock().await;
+        if connection.number == generation && connection.channel.is_some() {
+            connection.channel = None;
+            connection.member += 1;
         }
     }
 
@@ -278,26 +297,28 @@ impl TransportInner {
         &self,
         mut request: Request<Body>,
     ) -> std::result::Result<Response<Body>, Status> {
-        let endless = is_streaming_or_blocking_rpc(request.uri().path());
+        let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
         if request.uri().path() != AUTHENTICATE_METHOD
             && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
         {
             request.headers_mut().insert(TOKEN_HEADER, token.clone());
         }
-        let (mut channel, number) = self.get_or_connect_channel().await?;
+
+        let (mut channel, generation) = self.get_or_connect_channel().await?;
         let exchange = async {
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
             channel.call(request).await
         };
-        let answer = if endless {
+        let result = if is_long_running {
             Ok(exchange.await)
         } else {
             timeout(self.request_timeout, exchange).await
         };
-        let failure = match answer {
+
+        let failure = match result {
             Ok(Ok(response)) => {
                 if has_unavailable_status(&response) {
-                    self.switch_to_next_member(number).await;
+                    self.switch_to_next_member(generation).await;
                 }
                 return Ok(response);
             }
@@ -306,36 +327,37 @@ impl TransportInner {
                 Status::deadline_exceeded(format!("no answer within {:?}", self.request_timeout))
             }
         };
-        self.switch_to_next_member(number).await;
+        self.switch_to_next_member(generation).await;
         Err(failure)
     }
 }
 
-/// A failure of the transport as a status, with the reason in its message.
+/// Converts a transport error to a status whose message is the root cause.
 fn transport_error_to_status(error: tonic::transport::Error) -> Status {
-    let why = root_cause_text(&error);
-    let found = Status::from_error(Box::new(error));
+    let reason = root_cause_text(&error);
+    let original = Status::from_error(Box::new(error));
     let mut status = Status::new(
-        match found.code() {
+        match original.code() {
             Code::Unknown => Code::Unavailable,
             code => code,
         },
-        why,
+        reason,
     );
-    status.set_source(Arc::new(found));
+    status.set_source(Arc::new(original));
     status
 }
 
-/// The last of a chain of causes, which names the reason: those before it only say that it failed.
+/// Returns the message of an error's root cause; the outer errors only say that something failed.
 fn root_cause_text(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut last = error;
-    while let Some(cause) = last.source() {
-        last = cause;
+    let mut root = error;
+    while let Some(cause) = root.source() {
+        root = cause;
     }
-    last.to_string()
+    root.to_string()
 }
 
-/// Whether a member says that it cannot serve now; the error of a unary call comes in the head.
+/// Returns whether a response has the gRPC status `Unavailable` in its headers, where a failed
+/// unary call puts it.
 fn has_unavailable_status(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status");
     let unavailable = (Code::Unavailable as i32).to_string();
@@ -352,7 +374,7 @@ impl Service<Request<Body>> for FailoverTransport {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move { shared.send_request(request).await })
+        let inner = Arc::clone(&self.shared);
+        Box::pin(async move { inner.send_request(request).await })
     }
 }

@@ -1,4 +1,4 @@
-//! The watch of a store that speaks etcd's API: one stream to one member.
+//! Watches on a store that serves etcd's API. Each watch is one stream to one member.
 
 use std::sync::Arc;
 
@@ -17,11 +17,12 @@ use crate::state::KvEvent;
 use crate::watch::{KvWatch, WatchBatch, WatchWaker, WatchableKv};
 use crate::{KeyRange, KeyValue, KvError, KvResult, Revision};
 
-/// A request that a member refuses or ends when it has no leader, instead of waiting for one.
+/// Wraps a message in a request that fails when the member has no leader, instead of waiting for
+/// one.
 pub fn request_requiring_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    let yes = MetadataValue::from_static("true");
-    request.metadata_mut().insert("hasleader", yes);
+    let true_value = MetadataValue::from_static("true");
+    request.metadata_mut().insert("hasleader", true_value);
     request
 }
 
@@ -30,9 +31,9 @@ type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>
 struct EtcdWatch {
     stream: WatchStream,
     woken: UnixDatagram,
-    /// Whether the member can be asked how far the watch is: see [`supports_ordered_progress`].
+    /// Whether the member's progress responses are reliable: see [`supports_ordered_progress`].
     asks_progress: bool,
-    /// Last, because the fields above live in its runtime.
+    /// Declared last, so that its runtime outlives the stream and the socket above.
     kv: Arc<EtcdKv>,
 }
 
@@ -40,30 +41,32 @@ impl WatchableKv for EtcdKv {
     fn watch(
         self: Arc<Self>,
         range: &KeyRange,
-        from: Revision,
+        start_revision: Revision,
         waker: &WatchWaker,
     ) -> KvResult<Box<dyn KvWatch>> {
         let mut request = pb::WatchCreateRequest {
             key: range.key.clone(),
             range_end: range.end.clone(),
-            start_revision: from,
-            // A quiet range then resumes at a revision that is not compacted yet.
+            start_revision,
+            // Request progress notifications, so that a quiet watch can resume at a revision that
+            // is not compacted yet.
             progress_notify: true,
             fragment: true,
             ..pb::WatchCreateRequest::default()
         };
         self.namespace
             .add_prefix_to_range(&mut request.key, &mut request.range_end)?;
-        let woken = waker.receiver.try_clone()?;
+
+        let waker_socket = waker.receiver.try_clone()?;
         let watch = self.block_on(async {
             let stream = self.create_watch_on_any_member(&request).await?;
             let mut maintenance = self.connection.maintenance();
             let status = maintenance.status(pb::StatusRequest {}).await;
             Ok(EtcdWatch {
                 stream,
-                woken: UnixDatagram::from_std(woken)?,
+                woken: UnixDatagram::from_std(waker_socket)?,
                 asks_progress: status
-                    .is_ok_and(|found| supports_ordered_progress(&found.get_ref().version)),
+                    .is_ok_and(|response| supports_ordered_progress(&response.get_ref().version)),
                 kv: Arc::clone(&self),
             })
         })?;
@@ -72,21 +75,21 @@ impl WatchableKv for EtcdKv {
 }
 
 impl EtcdKv {
-    /// Tries each member once.
+    /// Creates the watch, trying each member at most once.
     async fn create_watch_on_any_member(
         &self,
         request: &pb::WatchCreateRequest,
     ) -> KvResult<WatchStream> {
-        let mut tries = self.connection.transport().member_count();
+        let mut attempts_left = self.connection.transport().member_count();
         loop {
-            tries -= 1;
+            attempts_left -= 1;
             match self
                 .connection
-                .call_with_reauth(|to| create_watch(to, request))
+                .call_with_reauth(|connection| create_watch(connection, request))
                 .await
             {
                 Ok(stream) => return Ok(stream),
-                Err(status) if tries > 0 && grpc_error::is_member_unavailable(&status) => {}
+                Err(status) if attempts_left > 0 && grpc_error::is_member_unavailable(&status) => {}
                 Err(status) => return Err(self.status_to_kv_error(&status)),
             }
         }
@@ -95,51 +98,54 @@ impl EtcdKv {
 
 /// Opens a stream, and waits until the member has created the watch.
 async fn create_watch(
-    to: EtcdConnection,
+    connection: EtcdConnection,
     request: &pb::WatchCreateRequest,
 ) -> KvResult<WatchStream, Status> {
-    let limit = to.transport().request_timeout();
-    let created = async {
+    let request_timeout = connection.transport().request_timeout();
+    let creation = async {
         let (sender, requests) = new_channel_with_first_request(wrap_union_in_watch_request(
             RequestUnion::CreateRequest(request.clone()),
         ));
-        // The transport leaves a member that fails here.
-        let mut answers = to
+        // If this call fails, the transport switches to the next member by itself.
+        let mut responses = connection
             .watch()
             .watch(request_requiring_leader(requests))
             .await?
             .into_inner();
-        receive_response_or_fail_over(&to, &mut answers).await?;
-        Ok((sender, answers))
+        receive_response_or_fail_over(&connection, &mut responses).await?;
+        Ok((sender, responses))
     };
-    let Ok(created) = timeout(limit, created).await else {
-        to.transport().switch_to_next_member().await;
-        let text = format!("no answer within {limit:?}");
-        return Err(Status::deadline_exceeded(text));
+
+    let Ok(result) = timeout(request_timeout, creation).await else {
+        connection.transport().switch_to_next_member().await;
+        let message = format!("no answer within {request_timeout:?}");
+        return Err(Status::deadline_exceeded(message));
     };
-    created
+    result
 }
 
-/// The next answer of a stream. A cancelled watch is an error, with etcd's text.
+/// Receives the next response. A cancelled watch becomes an error with etcd's message; a broken
+/// stream also switches to the next member.
 async fn receive_response_or_fail_over(
-    to: &EtcdConnection,
-    answers: &mut Streaming<pb::WatchResponse>,
+    connection: &EtcdConnection,
+    responses: &mut Streaming<pb::WatchResponse>,
 ) -> KvResult<pb::WatchResponse, Status> {
-    let broken = match answers.message().await {
-        Ok(Some(answer)) if answer.compact_revision > 0 => {
+    let status = match responses.message().await {
+        Ok(Some(response)) if response.compact_revision > 0 => {
             return Err(Status::out_of_range(KvError::Compacted.to_string()));
         }
-        Ok(Some(answer)) if answer.canceled => {
+        Ok(Some(response)) if response.canceled => {
             // etcd gives the reason as a Go error: `rpc error: code = … desc = TEXT`.
-            let reason = answer.cancel_reason.rsplit("desc = ").next();
+            let reason = response.cancel_reason.rsplit("desc = ").next();
             return Err(Status::aborted(reason.unwrap_or_default()));
         }
-        Ok(Some(answer)) => return Ok(answer),
+        Ok(Some(response)) => return Ok(response),
         Ok(None) => Status::unavailable("the server ended the watch"),
         Err(status) => status,
     };
-    to.transport().switch_to_next_member().await;
-    Err(broken)
+
+    connection.transport().switch_to_next_member().await;
+    Err(status)
 }
 
 fn wrap_union_in_watch_request(request: RequestUnion) -> pb::WatchRequest {
@@ -151,27 +157,29 @@ fn wrap_union_in_watch_request(request: RequestUnion) -> pb::WatchRequest {
 impl KvWatch for EtcdWatch {
     fn next_batch(&mut self) -> KvResult<WatchBatch> {
         let kv = &*self.kv;
-        let (requests, answers) = &mut self.stream;
-        let woken = &self.woken;
-        let asks_progress = self.asks_progress;
+        let (requests, responses) = &mut self.stream;
+        let waker_socket = &self.woken;
+        let can_request_progress = self.asks_progress;
+
         kv.block_on(async {
             let mut batch = WatchBatch::default();
             let mut byte = [0];
             loop {
-                let answer = tokio::select! {
-                    answer = receive_response_or_fail_over(&kv.connection, answers) => answer,
-                    // Not between the fragments of a revision.
-                    _ = woken.recv(&mut byte), if batch.events.is_empty() => {
-                        while woken.try_recv(&mut [0]).is_ok() {}
-                        if asks_progress {
-                            let ask = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                            let _ = requests.try_send(wrap_union_in_watch_request(ask));
+                let response = tokio::select! {
+                    response = receive_response_or_fail_over(&kv.connection, responses) => response,
+                    // Handle a wake-up only between batches, never between the fragments of a
+                    // response.
+                    _ = waker_socket.recv(&mut byte), if batch.events.is_empty() => {
+                        while waker_socket.try_recv(&mut [0]).is_ok() {}
+                        if can_request_progress {
+                            let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+                            let _ = requests.try_send(wrap_union_in_watch_request(request));
                         }
                         return Ok(batch);
                     }
                 };
-                let answer = answer.map_err(|status| kv.status_to_kv_error(&status))?;
-                let events = answer.events.into_iter().map(|event| {
+                let response = response.map_err(|status| kv.status_to_kv_error(&status))?;
+                let events = response.events.into_iter().map(|event| {
                     let is_put = event.r#type() == EventType::Put;
                     let mut pair = KeyValue::from(event.kv.unwrap_or_default());
                     kv.namespace.strip_key_prefix(&mut pair);
@@ -182,11 +190,13 @@ impl KvWatch for EtcdWatch {
                     }
                 });
                 batch.events.extend(events);
-                if !answer.fragment {
-                    // The header of old events names the store's revision, not the watch's.
-                    let last = batch.events.last().map(|event| event.kv.mod_revision);
+
+                if !response.fragment {
+                    // Prefer the last event's revision: for historical events, the header has the
+                    // store's current revision.
+                    let last_revision = batch.events.last().map(|event| event.kv.mod_revision);
                     batch.revision =
-                        last.unwrap_or_else(|| header_to_revision(answer.header.as_ref()));
+                        last_revision.unwrap_or_else(|| header_to_revision(response.header.as_ref()));
                     return Ok(batch);
                 }
             }
@@ -194,8 +204,9 @@ impl KvWatch for EtcdWatch {
     }
 }
 
-/// Whether an etcd of this version answers a progress request only after the events up to the
-/// revision that it names. Before 3.4.31 and 3.5.13 the answer can overtake them, or never come.
+/// Returns whether this etcd version answers a progress request only after sending all events up to
+/// the reported revision. Before 3.4.31 and 3.5.13, the response can overtake events, or never
+/// arrive.
 fn supports_ordered_progress(version: &str) -> bool {
     let numbers = version
         .split(['.', '-'])

@@ -1,9 +1,9 @@
-//! redb's part of the file: as redb writes it, only that it does not begin at the file's begin.
+//! The redb database within the embedded store's file, at an offset after the journal.
 //!
-//! It is opened for reading, which changes nothing, and for writing just while the journal is
-//! checkpointed into it. Then everything is redb's own: two syncs for the commit, "quick repair"
-//! (the allocator's state is kept in the file, so that recovery costs the same however much is
-//! stored), and a few syncs more to open and close it.
+//! It is normally opened read-only, and is opened for writing only to checkpoint the journal. A
+//! checkpoint takes two syncs for the commit, and a few more to open and close the database. redb's
+//! quick repair keeps the allocator's state in the file, so that recovery time does not grow with
+//! the data.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use super::file_header::CHECKPOINT_DB_OFFSET;
 use crate::state::{MvccTables, purge_compacted_rows};
 use crate::{KvError, KvResult};
 
-/// redb's cache. Its default, 1 GiB, would be room for what a registry never holds; a commit may
-/// be written early, but stays correct, if it does not fit.
+/// The size of redb's cache; the default of 1 GiB is far more than netpipe's records need. A commit
+/// that does not fit is written out early, but stays correct.
 const CACHE_BYTES: usize = 16 << 20;
 
-/// redb's header, as much of it as every commit changes: 64 bytes and two commit slots (redb's
-/// `docs/design.md`).
+/// The size of the part of redb's header that every commit changes: 64 bytes and two commit slots
+/// (redb's `docs/design.md`).
 pub(super) const REDB_HEADER_BYTES: usize = 320;
 
 const REDB_MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
 
-/// How many changes a checkpoint removes at most of a history that is to be forgotten. That of one
-/// journal is less; more is only in files that were never rid of any.
+/// The maximum number of compacted changes that one checkpoint deletes. One journal holds fewer;
+/// only a file that was never purged has more.
 const MAX_PURGED_PER_CHECKPOINT: usize = 10_000;
 
-/// The identity of a state of redb's part.
+/// Reads redb's header, which changes with every commit and so identifies the database's state.
 pub(super) fn read_redb_header_bytes(disk: &impl StorageFile) -> KvResult<[u8; REDB_HEADER_BYTES]> {
     let mut bytes = [0; REDB_HEADER_BYTES];
     disk.read(CHECKPOINT_DB_OFFSET, &mut bytes)?;
@@ -42,11 +42,12 @@ pub(super) fn read_redb_header_bytes(disk: &impl StorageFile) -> KvResult<[u8; R
     Ok(bytes)
 }
 
-/// Opens it for reading; `None` if its last writer died and it must be [`recover_after_crash`]ed first.
+/// Begins a read transaction. Returns `None` if the last writer crashed, and
+/// [`recover_after_crash`] must run first.
 pub(super) fn begin_read_txn<D: StorageFile>(disk: &Arc<D>) -> KvResult<Option<ReadTransaction>> {
-    let opened = redb_builder().open_read_only_with_backend(RedbFileRegion::new(disk));
-    match opened {
-        // The transaction keeps alive what it needs of the database.
+    let result = redb_builder().open_read_only_with_backend(RedbFileRegion::new(disk));
+    match result {
+        // The transaction keeps the parts of `db` that it needs alive.
         Ok(db) => Ok(Some(db.begin_read()?)),
         Err(DatabaseError::RepairAborted) => Ok(None),
         Err(error) => Err(error.into()),
@@ -56,49 +57,49 @@ pub(super) fn begin_read_txn<D: StorageFile>(disk: &Arc<D>) -> KvResult<Option<R
 pub(super) fn recover_after_crash<D: StorageFile>(disk: &Arc<D>) -> KvResult<()> {
     match with_writable_db(disk, |_| Ok(())) {
         (_, true) => Err(disk_full_error()),
-        (repaired, false) => repaired,
+        (result, false) => result,
     }
 }
 
-/// Writes every change of the tables into it, durably, as a generation, and removes what a
-/// compaction has ended. It is made if there is nothing.
+/// Durably writes all changes in `tables` to redb as `generation`, and deletes compacted rows.
+/// Creates the database if there is none.
 pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     disk: &Arc<D>,
     tables: &mut MvccTables,
     generation: u64,
 ) -> KvResult<()> {
-    let checkpointed = with_writable_db(disk, |db| {
+    let result = with_writable_db(disk, |db| {
         let mut txn = db.begin_write()?;
         txn.set_quick_repair(true);
-        let done = tables.write_checkpoint(&txn, generation);
-        match done.and_then(|()| purge_compacted_rows(&txn, MAX_PURGED_PER_CHECKPOINT)) {
+        let written = tables.write_checkpoint(&txn, generation);
+        match written.and_then(|()| purge_compacted_rows(&txn, MAX_PURGED_PER_CHECKPOINT)) {
             Ok(_) => txn.commit().map_err(KvError::from),
             Err(error) => {
-                // The first error is the one that tells.
+                // Ignore an abort error: the original error is more useful.
                 let _ = txn.abort();
                 Err(error)
             }
         }
     });
-    match checkpointed {
+    match result {
         (Err(_), true) => Err(disk_full_error()),
-        (checkpointed, _) => checkpointed,
+        (result, _) => result,
     }
 }
 
-/// Opens it for writing, and closes it; returns what came of the work, and whether the disk was
-/// full at any time. redb says so of the first write alone, and never of those that close it.
+/// Opens the database for writing, runs `work`, and closes it. Also returns whether the disk was
+/// ever full, which redb reports only for the first failed write, and never while closing.
 fn with_writable_db<D: StorageFile, T>(
     disk: &Arc<D>,
     work: impl FnOnce(&Database) -> KvResult<T>,
 ) -> (KvResult<T>, bool) {
-    let part = RedbFileRegion::new(disk);
-    let full = part.full.clone();
-    let opened = redb_builder()
-        .create_with_backend(part)
+    let region = RedbFileRegion::new(disk);
+    let disk_full = region.full.clone();
+    let db = redb_builder()
+        .create_with_backend(region)
         .map_err(KvError::from);
-    let done = opened.and_then(|db| work(&db));
-    (done, full.load(Ordering::Relaxed))
+    let result = db.and_then(|db| work(&db));
+    (result, disk_full.load(Ordering::Relaxed))
 }
 
 fn disk_full_error() -> KvError {
@@ -111,11 +112,11 @@ fn redb_builder() -> Builder {
     builder
 }
 
-/// The file from the image on.
+/// The part of the store's file from `CHECKPOINT_DB_OFFSET` on, as redb's storage backend.
 #[derive(Debug)]
 struct RedbFileRegion<D> {
     disk: Arc<D>,
-    /// Whether the disk ever had no room.
+    /// Whether any operation failed because the disk was full.
     full: Arc<AtomicBool>,
 }
 
@@ -127,13 +128,13 @@ impl<D: StorageFile> RedbFileRegion<D> {
         }
     }
 
-    fn flag_if_disk_full(&self, done: io::Result<()>) -> io::Result<()> {
-        if let Err(error) = &done
+    fn flag_if_disk_full(&self, result: io::Result<()>) -> io::Result<()> {
+        if let Err(error) = &result
             && error.kind() == io::ErrorKind::StorageFull
         {
             self.full.store(true, Ordering::Relaxed);
         }
-        done
+        result
     }
 }
 

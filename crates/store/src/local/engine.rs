@@ -1,15 +1,16 @@
-//! The store on a disk that its caller has locked: opening, recovering, reading and writing.
+//! The embedded store's engine: opens, recovers, reads and writes a file that the caller has
+//! locked.
 //!
-//! A change is an entry of the journal, synced before it is acknowledged; when the journal has no
-//! room left, all of it is checkpointed into redb. Why nothing that was acknowledged is ever lost:
+//! A change is a journal entry, synced before it is acknowledged. When the journal is full, all of
+//! it is checkpointed into redb. No acknowledged change is ever lost:
 //!
-//! *A process dies*: the page cache has what it wrote, in the order it wrote it. An entry is there
-//! or its sum is wrong. A checkpoint is redb's commit; redb recovers to before it, where the
-//! journal still counts, or to after it, where the new generation ends the journal.
+//! *If a process dies*, the page cache has its writes in order, so an entry is either complete or
+//! has a wrong checksum. A checkpoint is a redb commit: redb recovers either to before it, where
+//! the journal is still valid, or to after it, where the new generation invalidates the journal.
 //!
-//! *The power goes*: entries that were synced are there, and so is what they follow, for a sync is
-//! for all that was written before. A torn one has a wrong sum, and nothing after it counts. The
-//! journal is written from its begin again only once the checkpoint that ended it is durable.
+//! *If the power fails*, synced entries survive, and so do all entries before them. A torn entry
+//! has a wrong checksum, and ends the journal. The journal is overwritten from its start only after
+//! the checkpoint that replaced it is durable.
 
 use std::io;
 use std::sync::Arc;
@@ -24,39 +25,41 @@ use crate::state::{
 use crate::{KvError, KvResult, Revision};
 use netpipe_base::Error;
 
-/// How much of the journal is read at once: all that most hold; and of a store that was read
-/// before, what one change adds.
+/// The size of the first journal read when a store is opened; most journals fit into it.
 const INITIAL_JOURNAL_READ_BYTES: usize = 32 << 10;
+/// The size of a journal read when catching up; about what one change adds.
 const CATCH_UP_READ_BYTES: usize = 256;
 
-/// How many revisions can be read, and told of, besides the current one. netpipe itself needs none;
-/// without a bound they would be nearly all of the file after a while.
+/// The number of past revisions kept for reads and watches. netpipe itself needs none, and without
+/// a limit they would soon fill most of the file.
 const RETAINED_REVISIONS: Revision = 1000;
 
-/// The store, open on a disk. The caller holds the lock that keeps other openers away.
+/// An open embedded store. The caller must hold the file's lock during each call.
 #[derive(Debug)]
 pub struct StorageEngine<D: StorageFile> {
     disk: Arc<D>,
-    /// redb's part as it was read; `None` if nothing was checkpointed yet.
+    /// redb's header as last read, to detect other processes' checkpoints; `None` before the first
+    /// checkpoint.
     image: Option<[u8; REDB_HEADER_BYTES]>,
     tables: MvccTables,
     generation: u64,
     journal: JournalCursor,
     made: bool,
-    /// The data on the disk could not be read again after a checkpoint: that must succeed before
-    /// anything is written.
+    /// Whether reloading failed after a checkpoint. The engine must then be reloaded before the
+    /// next write.
     stale: bool,
 }
 
 impl<D: StorageFile> StorageEngine<D> {
-    /// Opens the store for writing, makes it if the disk is empty, and recovers it if its last
-    /// user died. Needs an exclusive lock.
+    /// Opens the store for writing. Creates it if the file is empty, and recovers it after a crash.
+    /// Needs the exclusive lock.
     pub fn open_or_create(disk: D) -> KvResult<Self> {
         let disk = Arc::new(disk);
         let engine = Self::load_or_repair(&disk)?;
         if engine.made {
             return Ok(engine);
         }
+
         init_empty_store(&*disk)?;
         Self::load_or_repair(&disk)
     }
@@ -65,61 +68,65 @@ impl<D: StorageFile> StorageEngine<D> {
         self.image.is_none() && self.journal.is_empty()
     }
 
-    /// Opens the store for reading, and changes nothing; `None` if it must be opened for writing
-    /// first, because its last user died. A shared lock is enough.
+    /// Opens the store without changing it. Returns `None` if it needs crash recovery, which
+    /// requires opening it for writing. A shared lock is enough.
     pub fn open_read_only(disk: D) -> KvResult<Option<Self>> {
         Self::load(&Arc::new(disk))
     }
 
     fn load(disk: &Arc<D>) -> KvResult<Option<Self>> {
-        let found = validate_file_header(&**disk)?;
-        let (stamp, read) = match found {
+        let has_checkpoint_db = validate_file_header(&**disk)?;
+        let (redb_header, read_txn) = match has_checkpoint_db {
             Some(true) => {
-                let stamp = checkpoint_db::read_redb_header_bytes(&**disk)?;
+                let redb_header = checkpoint_db::read_redb_header_bytes(&**disk)?;
                 match checkpoint_db::begin_read_txn(disk)? {
-                    Some(read) => (Some(stamp), Some(Arc::new(read))),
+                    Some(read_txn) => (Some(redb_header), Some(Arc::new(read_txn))),
                     None => return Ok(None),
                 }
             }
             _ => (None, None),
         };
-        let mut tables = MvccTables::new(read.as_ref());
+
+        let mut tables = MvccTables::new(read_txn.as_ref());
         let generation = tables.checkpoint_generation()?;
         let mut journal = JournalCursor::for_generation(generation);
-        if found.is_some() {
+        if has_checkpoint_db.is_some() {
             journal.replay_new_entries(&**disk, &mut tables, INITIAL_JOURNAL_READ_BYTES)?;
         }
+
         Ok(Some(Self {
             disk: disk.clone(),
-            image: stamp,
+            image: redb_header,
             tables,
             generation,
             journal,
-            made: found.is_some(),
+            made: has_checkpoint_db.is_some(),
             stale: false,
         }))
     }
 
-    /// Catches up with the disk after its caller has not had the lock for a while; returns whether
-    /// that could be: `false` if the engine is of no use any more.
+    /// Reads what other processes have written since the caller last held the lock. Returns false
+    /// if the engine cannot catch up and must be reopened.
     pub fn catch_up_with_disk(&mut self) -> KvResult<bool> {
         if self.stale {
             return Ok(false);
         }
-        let same = match self.image {
-            Some(stamp) => checkpoint_db::read_redb_header_bytes(&*self.disk)? == stamp,
+
+        let is_current = match self.image {
+            Some(redb_header) => checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header,
             None => {
                 self.made
                     && file_header::read(&*self.disk)?
                         == StoreFileHeaderKind::Store(FORMAT_VERSION, false)
             }
         };
-        let same = same && self.journal.matches_disk(&*self.disk)?;
-        if same {
+
+        let is_current = is_current && self.journal.matches_disk(&*self.disk)?;
+        if is_current {
             self.journal
                 .replay_new_entries(&*self.disk, &mut self.tables, CATCH_UP_READ_BYTES)?;
         }
-        Ok(same)
+        Ok(is_current)
     }
 
     /// Runs `work` on the current state. A shared lock is enough.
@@ -131,7 +138,7 @@ impl<D: StorageFile> StorageEngine<D> {
         work(&MvccReader::begin(&self.tables, now)?)
     }
 
-    /// Returns all rows, for a store whose leases begin at `now`.
+    /// Exports all rows, with every lease restarted at `now`.
     pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         self.tables.export_rows(now)
     }
@@ -140,10 +147,12 @@ impl<D: StorageFile> StorageEngine<D> {
         disk: D,
         rows: impl Iterator<Item = KvResult<SnapshotRow>>,
     ) -> KvResult<()> {
-        /// How many bytes of memory rows take before they are written.
+        /// The bytes of rows that are collected in memory before each checkpoint.
         const IMPORT_BATCH_BYTES: usize = 16 << 20;
+
         let disk = Arc::new(disk);
         init_empty_store(&*disk)?;
+
         let mut rows = rows.peekable();
         let mut generation = 1;
         while rows.peek().is_some() || generation == 1 {
@@ -158,12 +167,13 @@ impl<D: StorageFile> StorageEngine<D> {
             checkpoint_db::checkpoint_tables_into_redb(&disk, &mut tables, generation)?;
             generation += 1;
         }
+
         file_header::write(&*disk, true)?;
         Ok(disk.sync()?)
     }
 
-    /// Runs `work`, and makes what it changed durable; nothing is kept if it fails, and nothing is
-    /// synced if it changes nothing.
+    /// Runs `work`, and makes its changes durable. If it fails, its changes are rolled back; if it
+    /// changes nothing, nothing is synced.
     pub fn write<T>(
         &mut self,
         now: UnixMillis,
@@ -172,8 +182,8 @@ impl<D: StorageFile> StorageEngine<D> {
         self.run_write_txn(now, true, work)
     }
 
-    /// As [`StorageEngine::write`], but a power cut may undo the change until the next one is durable. A
-    /// crash of this process does not undo it.
+    /// Like [`StorageEngine::write`], but without the sync: a power cut may undo the change until
+    /// the next synced write. A process crash does not undo it.
     pub fn write_unsynced<T>(
         &mut self,
         now: UnixMillis,
@@ -191,19 +201,21 @@ impl<D: StorageFile> StorageEngine<D> {
         if self.stale {
             *self = Self::load_or_repair(&self.disk)?;
         }
-        let done =
+
+        let result =
             MvccWriter::begin_and_expire_leases(&mut self.tables, now).and_then(|mut writer| {
-                let out = work(&mut writer)?;
-                Ok((out, writer.finish()))
+                let output = work(&mut writer)?;
+                Ok((output, writer.finish()))
             });
-        match done {
-            Ok((out, true)) => {
+
+        match result {
+            Ok((output, true)) => {
                 self.persist_changes(sync)?;
-                Ok(out)
+                Ok(output)
             }
-            Ok((out, false)) => {
+            Ok((output, false)) => {
                 self.tables.roll_back();
-                Ok(out)
+                Ok(output)
             }
             Err(error) => {
                 self.tables.roll_back();
@@ -214,18 +226,20 @@ impl<D: StorageFile> StorageEngine<D> {
 
     fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
         if self.generation == 1 && self.journal.is_empty() {
-            // The process that wrote the image may have died before its mark was synced. Later
-            // checkpoints need no such care: redb syncs last.
+            // The process that wrote the first checkpoint may have died before syncing the file
+            // header's flag. Later checkpoints do not need this, because they end with redb's sync.
             file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
+
         if self.journal.append(&*self.disk, &self.tables, sync)? {
             self.tables.commit_in_memory();
             return Ok(());
         }
-        let first = self.image.is_none();
-        if first {
-            // The existing data was left by a process that died here, before it counted.
+
+        let is_first_checkpoint = self.image.is_none();
+        if is_first_checkpoint {
+            // Discard anything left by a process that died during the first checkpoint.
             self.disk.set_len(CHECKPOINT_DB_OFFSET)?;
         }
         mark_old_revisions_compacted(&mut self.tables, RETAINED_REVISIONS)?;
@@ -234,34 +248,37 @@ impl<D: StorageFile> StorageEngine<D> {
             &mut self.tables,
             self.generation + 1,
         )?;
-        if first {
+
+        if is_first_checkpoint {
             file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
+
         match Self::load_or_repair(&self.disk) {
             Ok(engine) => *self = engine,
-            // The change is durable all the same.
+            // The change is already durable, so report success and reload later.
             Err(_) => self.stale = true,
         }
         Ok(())
     }
 
-    /// Loads the store, after redb's recovery if it needs one.
+    /// Loads the store, and first runs redb's crash recovery if needed.
     fn load_or_repair(disk: &Arc<D>) -> KvResult<Self> {
         if let Some(engine) = Self::load(disk)? {
             return Ok(engine);
         }
-        let repaired = checkpoint_db::recover_after_crash(disk);
-        let lost = || {
-            repaired
+
+        let recovery_result = checkpoint_db::recover_after_crash(disk);
+        let recovery_error = || {
+            recovery_result
                 .err()
                 .unwrap_or_else(|| damaged_store_error("it cannot be recovered"))
         };
-        Self::load(disk)?.ok_or_else(lost)
+        Self::load(disk)?.ok_or_else(recovery_error)
     }
 }
 
-/// Makes an empty store. Its first bytes tell that the rest is there.
+/// Initialises an empty store. The header is written last, so that it marks the file as complete.
 fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     disk.set_len(0)?;
     disk.set_len(CHECKPOINT_DB_OFFSET)?;
@@ -270,8 +287,8 @@ fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     Ok(disk.sync()?)
 }
 
-/// Looks at the first bytes: `None` if nothing was ever acknowledged, else whether there is an
-/// image.
+/// Checks the file's header. Returns `None` if the file was never initialised, and otherwise
+/// whether it has a redb database.
 fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
     let len = disk.len()?;
     if len == 0 {
@@ -280,6 +297,7 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
     if len < file_header::JOURNAL_OFFSET {
         return Err(damaged_store_error("the file was cut off"));
     }
+
     match file_header::read(disk)? {
         StoreFileHeaderKind::Blank => Ok(None),
         StoreFileHeaderKind::Foreign => Err(not_a_store_error()),
@@ -289,22 +307,22 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<Option<bool>> {
         StoreFileHeaderKind::Store(..) if len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
-        StoreFileHeaderKind::Store(_, image) => Ok(Some(image)),
+        StoreFileHeaderKind::Store(_, has_checkpoint_db) => Ok(Some(has_checkpoint_db)),
     }
 }
 
 impl From<io::Error> for KvError {
     fn from(error: io::Error) -> Self {
         match error.downcast::<Self>() {
-            // It has its words already.
+            // The I/O error wraps a `KvError`, which already has its message.
             Ok(error) => error,
             Err(error) => redb::StorageError::Io(error).into(),
         }
     }
 }
 
-pub(super) fn damaged_store_error(why: &str) -> KvError {
-    KvError::from_storage_error(crate::damaged_store_error(why))
+pub(super) fn damaged_store_error(reason: &str) -> KvError {
+    KvError::from_storage_error(crate::damaged_store_error(reason))
 }
 
 fn not_a_store_error() -> KvError {

@@ -1,9 +1,9 @@
-//! The file's layout, and its first bytes.
+//! The layout and the header of the embedded store's file.
 //!
 //! ```text
-//!      0  magic (8), format version (4), whether there is an image (4)
+//!      0  magic (8), format version (4), whether there is a redb database (4)
 //!   4096  journal, see [`super::journal`]
-//! 135168  image: redb's database, see [`super::checkpoint_db`]
+//! 135168  redb's database, see [`super::checkpoint_db`]
 //! ```
 //!
 //! Numbers are big-endian.
@@ -12,31 +12,30 @@ use std::io;
 
 use super::disk::StorageFile;
 
-/// The version of the file's layout; a file with another one is refused.
+/// The version of the file format. A file with another version is rejected.
 pub(super) const FORMAT_VERSION: u32 = 4;
 
-/// Where the journal begins.
+/// The offset of the journal in the file.
 pub(super) const JOURNAL_OFFSET: u64 = 4096;
 
-/// The length of the journal. Each opener of the file reads it, about 0.5 µs for each change, and
-/// when it is full it is checkpointed into redb, which takes about 3 ms: this is where the sum of
-/// both is least.
+/// The size of the journal. Opening the file replays it, at about 0.5 µs per change, and a full
+/// journal takes about 3 ms to checkpoint. This size minimises the sum of both costs.
 pub(super) const JOURNAL_BYTES: u64 = 128 << 10;
 
-/// Where redb's part begins.
+/// The offset of the redb database in the file.
 pub(super) const CHECKPOINT_DB_OFFSET: u64 = JOURNAL_OFFSET + JOURNAL_BYTES;
 
 const MAGIC: &[u8; 8] = b"netpipe\n";
 const HEADER_BYTES: usize = 16;
 
-/// The contents of the first bytes.
+/// What a file's header identifies it as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreFileHeaderKind {
-    /// Zeroes: the file was being made and never held anything that was acknowledged.
+    /// All zeroes: the file's creation never finished, so it holds no acknowledged data.
     Blank,
-    /// Something that netpipe did not write.
+    /// A file that netpipe did not write.
     Foreign,
-    /// A store of this format, and whether all of an image is there.
+    /// A store: its format version, and whether it has a complete redb database.
     Store(u32, bool),
 }
 
@@ -54,7 +53,7 @@ pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     })
 }
 
-pub(super) fn write(disk: &impl StorageFile, image: bool) -> io::Result<()> {
-    let [format, image] = [FORMAT_VERSION, u32::from(image)].map(u32::to_be_bytes);
-    disk.write(0, &[&MAGIC[..], &format, &image].concat())
+pub(super) fn write(disk: &impl StorageFile, has_checkpoint_db: bool) -> io::Result<()> {
+    let [format, flag] = [FORMAT_VERSION, u32::from(has_checkpoint_db)].map(u32::to_be_bytes);
+    disk.write(0, &[&MAGIC[..], &format, &flag].concat())
 }

@@ -1,4 +1,4 @@
-//! Where a store is read from: its file, or a copy in memory.
+//! The backing storage of an embedded store: its file, or a copy in memory.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ use netpipe_base::lock_ignoring_poison;
 #[derive(Debug)]
 pub(super) enum FileOrMemory {
     File(Arc<File>),
-    /// All that was in the file. Writes to it are lost with it.
+    /// A copy of the file's contents. Writes to the copy never reach the file.
     Copy(Mutex<Vec<u8>>),
 }
 
@@ -41,8 +41,8 @@ impl StorageFile for FileOrMemory {
             Self::Copy(copy) => {
                 let start = offset_to_usize(offset)?;
                 let copy = lock_ignoring_poison(copy);
-                let found = copy.get(start..start + out.len());
-                out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
+                let bytes = copy.get(start..start + out.len());
+                out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
                 Ok(())
             }
         }

@@ -1,5 +1,5 @@
-//! The lock that keeps processes apart: `flock` on the store's own file, one writer or many
-//! readers, with a bounded wait.
+//! The inter-process lock: `flock` on the store's file, for one writer or many readers, with a
+//! timeout.
 
 use std::fs::{File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
@@ -13,46 +13,49 @@ use crate::{KvError, KvResult};
 use netpipe_base::lock_holder::find_lock_holder_pid;
 use netpipe_base::{Error, private_open_options};
 
-/// The other openers that a lock keeps out.
+/// Whether a lock excludes all other processes, or only writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FlockMode {
     Exclusive,
     Shared,
 }
 
-/// The file, open and locked until this is dropped.
+/// The store's open file, locked until this value is dropped.
 #[derive(Debug)]
 pub(super) struct StoreFileLock {
     file: Arc<File>,
     inode: DeviceAndInode,
 }
 
-/// The identity of a file: its device, and its inode.
+/// A file's identity: its device and inode numbers.
 pub(super) type DeviceAndInode = (u64, u64);
 
 impl StoreFileLock {
-    /// Opens and locks the file, waiting up to `wait` for others; `None` if there is no file and
-    /// it is not to be made.
+    /// Opens and locks the file, waiting up to `timeout` for other processes. Returns `None` if the
+    /// file is missing and `create` is false.
     pub(super) fn acquire(
         path: &Path,
-        share: FlockMode,
+        mode: FlockMode,
         create: bool,
-        wait: Duration,
+        timeout: Duration,
     ) -> KvResult<Option<Self>> {
-        let end = Instant::now() + wait;
+        let deadline = Instant::now() + timeout;
         loop {
             let file = match open_store_file(path, create) {
                 Ok(file) => file,
                 Err(error) if !create && error.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(error) => return Err(cannot_open_store_error(path, error)),
             };
-            let left = end.saturating_duration_since(Instant::now());
-            let mut lock = match lock_with_timeout(file, share, left) {
+
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let mut lock = match lock_with_timeout(file, mode, remaining) {
                 Ok(Some(lock)) => lock,
-                Ok(None) => return Err(lock_timeout_error(path, wait)),
+                Ok(None) => return Err(lock_timeout_error(path, timeout)),
                 Err(error) => return Err(cannot_open_store_error(path, error)),
             };
-            // The file may have been moved away while this waited; a lock on it locks nobody.
+
+            // Retry if the file was replaced during the wait: a lock on the old file excludes no
+            // other process.
             lock.inode = device_and_inode(&lock.file.metadata()?);
             if path_has_inode(path, lock.inode) {
                 return Ok(Some(lock));
@@ -60,14 +63,15 @@ impl StoreFileLock {
         }
     }
 
-    /// Locks a file that is open, if nobody has a lock in the way and it is still at its place.
+    /// Locks an already open file without waiting. Returns `None` if another process holds a
+    /// conflicting lock, or the file is no longer at `path`.
     pub(super) fn try_reacquire(
         file: &Arc<File>,
         path: &Path,
         inode: DeviceAndInode,
-        share: FlockMode,
+        mode: FlockMode,
     ) -> KvResult<Option<Self>> {
-        if !try_flock(file, share).map_err(|error| cannot_open_store_error(path, error))? {
+        if !try_flock(file, mode).map_err(|error| cannot_open_store_error(path, error))? {
             return Ok(None);
         }
         let lock = Self {
@@ -90,13 +94,13 @@ fn device_and_inode(metadata: &Metadata) -> DeviceAndInode {
     (metadata.dev(), metadata.ino())
 }
 
-fn path_has_inode(path: &Path, wanted: DeviceAndInode) -> bool {
-    std::fs::metadata(path).is_ok_and(|there| device_and_inode(&there) == wanted)
+fn path_has_inode(path: &Path, inode: DeviceAndInode) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| device_and_inode(&metadata) == inode)
 }
 
 impl Drop for StoreFileLock {
     fn drop(&mut self) {
-        // Explicitly, for the store keeps the file open.
+        // Unlock explicitly, because the store keeps the file open between calls.
         let _ = self.file.unlock();
     }
 }
@@ -104,31 +108,32 @@ impl Drop for StoreFileLock {
 fn open_store_file(path: &Path, create: bool) -> io::Result<File> {
     let mut options = private_open_options();
     options.create(create).truncate(false);
-    let only_read = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
+    let read_only_errors = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     match options.open(path) {
-        // Reading is possible for whoever may only read.
-        Err(error) if !create && only_read.contains(&error.kind()) => File::open(path),
+        // Fall back to read-only, so that a user without write access can still read.
+        Err(error) if !create && read_only_errors.contains(&error.kind()) => File::open(path),
         result => result,
     }
 }
 
-/// Locks the file, or gives up. The wait is a thread that blocks in `flock`, so that the lock is
-/// handed over at once and in turn; polling would be later, and unfair. A thread left behind by a
-/// timeout lets go of what it gets, because nobody receives it.
+/// Locks the file, or returns `None` after `timeout`. A helper thread blocks in `flock`, which is
+/// prompt and fair, unlike polling. If that thread gets the lock after the timeout, it drops the
+/// lock, because the receiver is gone.
 fn lock_with_timeout(
     file: File,
-    share: FlockMode,
-    wait: Duration,
+    mode: FlockMode,
+    timeout: Duration,
 ) -> io::Result<Option<StoreFileLock>> {
-    if try_flock(&file, share)? {
+    if try_flock(&file, mode)? {
         return Ok(Some(locked_file_to_guard(file)));
     }
+
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new()
         .name("kv-lock".into())
         .spawn(move || {
             let result = loop {
-                let result = match share {
+                let result = match mode {
                     FlockMode::Exclusive => file.lock(),
                     FlockMode::Shared => file.lock_shared(),
                 };
@@ -139,25 +144,26 @@ fn lock_with_timeout(
             };
             let _ = sender.send(result);
         })?;
+
     receiver
-        .recv_timeout(wait)
+        .recv_timeout(timeout)
         .map_or(Ok(None), |result| result.map(Some))
 }
 
-/// Locks the file if nobody has a lock in the way; returns whether.
-fn try_flock(file: &File, share: FlockMode) -> io::Result<bool> {
-    let tried = match share {
+/// Tries to lock the file without waiting, and returns whether that succeeded.
+fn try_flock(file: &File, mode: FlockMode) -> io::Result<bool> {
+    let result = match mode {
         FlockMode::Exclusive => file.try_lock(),
         FlockMode::Shared => file.try_lock_shared(),
     };
-    match tried {
+    match result {
         Ok(()) => Ok(true),
         Err(TryLockError::WouldBlock) => Ok(false),
         Err(TryLockError::Error(error)) => Err(error),
     }
 }
 
-/// A lock on a file that is not looked at yet.
+/// Wraps a locked file. The caller fills in its inode.
 fn locked_file_to_guard(file: File) -> StoreFileLock {
     StoreFileLock {
         file: Arc::new(file),
@@ -166,34 +172,36 @@ fn locked_file_to_guard(file: File) -> StoreFileLock {
 }
 
 fn cannot_open_store_error(path: &Path, error: io::Error) -> KvError {
-    let out = Error::failed(format!(
+    let open_error = Error::failed(format!(
         "cannot open the key-value store {}",
         path.display()
     ));
     KvError::from_storage_error(
         match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-                out.with_hint("run as root, or name another place with --state-dir")
+                open_error.with_hint("run as root, or name another place with --state-dir")
             }
             ErrorKind::StorageFull => {
-                out.with_hint("the disk is full: free some space and try again")
+                open_error.with_hint("the disk is full: free some space and try again")
             }
-            _ => out,
+            _ => open_error,
         }
         .with_cause(error),
     )
 }
 
-fn lock_timeout_error(path: &Path, wait: Duration) -> KvError {
-    let holder = std::fs::metadata(path)
+fn lock_timeout_error(path: &Path, timeout: Duration) -> KvError {
+    let holder_pid = std::fs::metadata(path)
         .ok()
-        .and_then(|file| find_lock_holder_pid(file.ino()));
-    let who = holder.map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
+        .and_then(|metadata| find_lock_holder_pid(metadata.ino()));
+    let holder =
+        holder_pid.map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
+
     let error = Error::failed(format!(
-        "cannot lock the key-value store {}: {who} has held it for {wait:?}",
+        "cannot lock the key-value store {}: {holder} has held it for {timeout:?}",
         path.display()
     ));
-    KvError::from_storage_error(match holder {
+    KvError::from_storage_error(match holder_pid {
         Some(pid) => error.with_hint(format!("to see that process: ps -fp {pid}")),
         None => error.with_hint(format!("to find the process: fuser -v {}", path.display())),
     })

@@ -1,4 +1,4 @@
-//! The embedded store: one file, no server, any number of netpipe processes at once.
+//! The embedded store: one file and no server, shared by any number of netpipe processes.
 
 mod checkpoint_db;
 pub mod disk;
@@ -32,13 +32,13 @@ use lock::{DeviceAndInode, FlockMode, StoreFileLock};
 
 pub const STORE_FILE_NAME: &str = "kv.redb";
 
-/// The version of the file's layout: a file with a higher one is refused.
+/// The version of the store's file format. A file with another version is rejected.
 pub const FILE_FORMAT_VERSION: u32 = file_header::FORMAT_VERSION;
 
-/// How long to wait for other processes, unless [`LocalKv::with_lock_timeout`] says otherwise.
+/// How long a call waits for other processes' locks by default; see [`LocalKv::with_lock_timeout`].
 pub const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes the state directory (0700) if it is missing.
+/// Creates the state directory with mode 0700 if it is missing.
 pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
     create_private_dir(state_dir).map_err(|cause| {
         Error::failed(format!(
@@ -52,10 +52,9 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
 
 /// The embedded store.
 ///
-/// The lock is held for one call at a time, never between calls, so that a process that keeps its
-/// store open (the agent) keeps nobody out for longer than a commit, which is about half a
-/// millisecond. Data read from the file is kept between calls, and only the additions of other
-/// processes are read again.
+/// The file lock is held only during a call, so a long-running process such as the agent blocks
+/// others for at most one commit, about half a millisecond. Data read from the file is cached
+/// between calls, and only other processes' additions are read again.
 #[derive(Debug)]
 pub struct LocalKv {
     path: PathBuf,
@@ -64,7 +63,7 @@ pub struct LocalKv {
     kept: Mutex<Option<CachedEngine>>,
 }
 
-/// An engine kept between calls, with the file that it is for, open.
+/// An engine that is kept between calls, with its open file.
 #[derive(Debug)]
 struct CachedEngine {
     engine: StorageEngine<FileOrMemory>,
@@ -73,15 +72,15 @@ struct CachedEngine {
 }
 
 impl LocalKv {
-    /// Opens the store in `state_dir`, and makes the directory (0700) if it is missing; the first
-    /// call makes the file (0600).
+    /// Opens the store in `state_dir`, and creates the directory (0700) if it is missing. The first
+    /// call creates the file (0600).
     pub fn open(state_dir: &Path) -> netpipe_base::Result<Self> {
         ensure_state_dir(state_dir)?;
         Ok(Self::new(state_dir, true))
     }
 
-    /// Opens the store in `state_dir` for reading. Without a file it reads as empty, and nothing
-    /// is made; changes through this handle fail while there is no file.
+    /// Opens the store in `state_dir` without creating anything. While there is no file, it reads
+    /// as empty and writes fail.
     pub fn open_read_only(state_dir: &Path) -> Self {
         Self::new(state_dir, false)
     }
@@ -97,8 +96,8 @@ impl LocalKv {
 
     /// Sets how long a call waits for other processes before it fails.
     #[must_use]
-    pub fn with_lock_timeout(mut self, wait: Duration) -> Self {
-        self.lock_wait = wait;
+    pub fn with_lock_timeout(mut self, timeout: Duration) -> Self {
+        self.lock_wait = timeout;
         self
     }
 
@@ -106,16 +105,16 @@ impl LocalKv {
         &self.path
     }
 
-    /// Returns all rows, for a store of another kind whose leases begin at `now`. Expired leases
-    /// and their keys are left out.
-    pub fn export_rows(&self, to: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
+    /// Exports all rows for another kind of store, with every lease restarted at `lease_start`.
+    /// Expired leases and their keys are omitted.
+    pub fn export_rows(&self, lease_start: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         self.with_exclusive_engine(|engine| {
             engine.write(unix_millis_now(), |_| Ok(()))?;
-            engine.export_rows(to)
+            engine.export_rows(lease_start)
         })
     }
 
-    /// Makes a store of such rows in `state_dir`, where there must be none.
+    /// Creates a store in `state_dir` from exported rows. Fails if there is already a store.
     pub fn create_from_rows(
         state_dir: &Path,
         rows: impl Iterator<Item = KvResult<SnapshotRow>>,
@@ -127,9 +126,10 @@ impl LocalKv {
                     .with_hint("move it away first"),
             ));
         }
-        let new = AtomicFile::create(&path, FileMode::Private)?;
-        StorageEngine::create_from_rows(Arc::new(new.file.try_clone()?), rows)?;
-        Ok(new.commit(Durability::Synced)?)
+
+        let store_file = AtomicFile::create(&path, FileMode::Private)?;
+        StorageEngine::create_from_rows(Arc::new(store_file.file.try_clone()?), rows)?;
+        Ok(store_file.commit(Durability::Synced)?)
     }
 
     fn with_writer<T>(&self, work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>) -> KvResult<T> {
@@ -140,71 +140,80 @@ impl LocalKv {
         &self,
         work: impl FnOnce(&mut StorageEngine<FileOrMemory>) -> KvResult<T>,
     ) -> KvResult<T> {
-        let mut kept = lock_ignoring_poison(&self.kept);
+        let mut cached = lock_ignoring_poison(&self.kept);
         let Some((_lock, mut current)) =
-            self.lock_and_load_engine(kept.take(), FlockMode::Exclusive)?
+            self.lock_and_load_engine(cached.take(), FlockMode::Exclusive)?
         else {
             return Err(KvError::from_storage_error(Error::not_found(format!(
                 "there is no key-value store at {}",
                 self.path.display()
             ))));
         };
+
         let result = work(&mut current.engine);
-        // After a failure of the disk, what is in memory may not be what is in the file.
+        // After a disk error, drop the cached engine: its memory may differ from the file.
         if !matches!(result, Err(KvError::Storage(_))) {
-            *kept = Some(current);
+            *cached = Some(current);
         }
         result.map_err(|error| self.add_path_to_error(error))
     }
 
-    /// Runs `work` under the shared lock; a store that is not there reads as empty.
+    /// Runs `work` under the shared lock. A missing store reads as empty.
     fn with_reader<T>(&self, work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
-        let mut kept = lock_ignoring_poison(&self.kept);
-        let Some((_lock, current)) = self.lock_and_load_engine(kept.take(), FlockMode::Shared)?
+        let mut cached = lock_ignoring_poison(&self.kept);
+        let Some((_lock, current)) = self.lock_and_load_engine(cached.take(), FlockMode::Shared)?
         else {
             return work(&MvccReader::begin(
                 &MvccTables::new(None),
                 unix_millis_now(),
             )?);
         };
+
         let result = current.engine.with_reader(unix_millis_now(), work);
-        *kept = Some(current);
+        *cached = Some(current);
         result.map_err(|error| self.add_path_to_error(error))
     }
 
-    /// Takes the lock, and brings an engine up to date; `None` if there is no file.
+    /// Takes the file lock, and returns it with an up-to-date engine, reusing `cached` if possible.
+    /// Returns `None` if there is no file.
     fn lock_and_load_engine(
         &self,
-        kept: Option<CachedEngine>,
-        share: FlockMode,
+        cached: Option<CachedEngine>,
+        mode: FlockMode,
     ) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
-        let mut lock = match &kept {
-            Some(kept) => StoreFileLock::try_reacquire(&kept.file, &self.path, kept.inode, share)?,
+        let mut lock = match &cached {
+            Some(cached) => {
+                StoreFileLock::try_reacquire(&cached.file, &self.path, cached.inode, mode)?
+            }
             None => None,
         };
         if lock.is_none() {
-            lock = StoreFileLock::acquire(&self.path, share, self.create, self.lock_wait)?;
+            lock = StoreFileLock::acquire(&self.path, mode, self.create, self.lock_wait)?;
         }
         let Some(lock) = lock else {
             return Ok(None);
         };
-        if let Some(mut kept) = kept.filter(|kept| kept.inode == lock.inode())
-            && kept
+
+        if let Some(mut cached) = cached.filter(|cached| cached.inode == lock.inode())
+            && cached
                 .engine
                 .catch_up_with_disk()
-                .map_err(|e| self.add_path_to_error(e))?
+                .map_err(|error| self.add_path_to_error(error))?
         {
-            return Ok(Some((lock, kept)));
+            return Ok(Some((lock, cached)));
         }
+
         let file = lock.file().clone();
         let inode = lock.inode();
-        let engine = match share {
+        let engine = match mode {
             FlockMode::Exclusive => Some(self.open_engine(&lock)?),
             FlockMode::Shared => {
                 let source = FileOrMemory::File(lock.file().clone());
-                StorageEngine::open_read_only(source).map_err(|e| self.add_path_to_error(e))?
+                StorageEngine::open_read_only(source)
+                    .map_err(|error| self.add_path_to_error(error))?
             }
         };
+
         match engine {
             Some(engine) => Ok(Some((
                 lock,
@@ -214,37 +223,38 @@ impl LocalKv {
                     inode,
                 },
             ))),
-            // It must be recovered, which readers must not see.
+            // The file needs crash recovery, which requires the exclusive lock.
             None => {
                 drop(lock);
                 let recovered = self.lock_and_load_engine(None, FlockMode::Exclusive);
-                recovered.or_else(|refused| self.recover_copy_in_memory().map_err(|_| refused))
+                recovered.or_else(|error| self.recover_copy_in_memory().map_err(|_| error))
             }
         }
     }
 
-    /// Recovers a copy, for readers: the file cannot be written, as on a full disk.
+    /// Recovers an in-memory copy, so that reads work when the file cannot be written, as on a full
+    /// disk.
     fn recover_copy_in_memory(&self) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
         let Some(lock) =
             StoreFileLock::acquire(&self.path, FlockMode::Shared, false, Duration::ZERO)?
         else {
             return Ok(None);
         };
-        let kept = CachedEngine {
+        let cached = CachedEngine {
             engine: StorageEngine::open_or_create(FileOrMemory::copy_into_memory(lock.file())?)?,
             file: lock.file().clone(),
-            // That of no file: the copy is not used again.
+            // This inode matches no file, so the copy is never reused.
             inode: DeviceAndInode::default(),
         };
-        Ok(Some((lock, kept)))
+        Ok(Some((lock, cached)))
     }
 
     fn open_engine(&self, lock: &StoreFileLock) -> KvResult<StorageEngine<FileOrMemory>> {
         let source = FileOrMemory::File(lock.file().clone());
         let engine =
-            StorageEngine::open_or_create(source).map_err(|e| self.add_path_to_error(e))?;
+            StorageEngine::open_or_create(source).map_err(|error| self.add_path_to_error(error))?;
         if engine.is_empty_store() {
-            // The name must survive a power cut as the contents do.
+            // Sync the directory and its parent, so that the new file's name survives a power cut.
             let dir = self.path.parent().unwrap_or(Path::new("/"));
             for dir in [Some(dir), dir.parent()].into_iter().flatten() {
                 let dir = if dir.as_os_str().is_empty() {
@@ -290,7 +300,8 @@ impl Kv for LocalKv {
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        // A chosen id that is taken by chance (one in 2^63) shows as `LeaseExists`.
+        // If the random id is already in use (a chance of 1 in 2^63), the grant fails with
+        // `LeaseExists`.
         self.with_writer(|writer| {
             writer.lease_grant(ttl, if id == 0 { random_lease_id() } else { id })
         })
@@ -313,14 +324,14 @@ impl Kv for LocalKv {
     }
 }
 
-/// The time by the wall clock; before 1970 counts as 1970.
+/// Returns the wall-clock time in milliseconds since the Unix epoch; 0 before 1970.
 pub fn unix_millis_now() -> UnixMillis {
     u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A positive lease id that others are not likely to choose.
+/// Returns a random positive lease id.
 fn random_lease_id() -> LeaseId {
-    // Seeded by the kernel for each process, and different for each call.
+    // `RandomState` is seeded by the kernel, and differs for each call.
     let bits = RandomState::new().hash_one((std::process::id(), unix_millis_now()));
     i64::try_from(bits >> 1).unwrap_or(1).max(1)
 }

@@ -1,18 +1,19 @@
-//! A store that a member of a cluster has taken over.
+//! Detects that a cluster member has imported the embedded store.
 
 use std::fs;
 use std::path::Path;
 
 use super::STORE_FILE_NAME;
 
-/// The text in place of the store's file then.
+/// The text of the placeholder that replaces the store's file once a member has imported it.
 pub const PLACEHOLDER_FILE_TEXT: &str =
     "The store of this host is a member of a cluster: see `netpipe kv serve`.\n";
 
-/// Whether the store of a state directory was taken over by a member.
+/// Returns whether a member has imported the embedded store in `state_dir`.
 pub fn is_taken_over_by_member(state_dir: &Path) -> bool {
     let path = state_dir.join(STORE_FILE_NAME);
-    let as_long =
-        fs::metadata(&path).is_ok_and(|found| found.len() == PLACEHOLDER_FILE_TEXT.len() as u64);
-    as_long && fs::read(&path).is_ok_and(|found| found == PLACEHOLDER_FILE_TEXT.as_bytes())
+    let has_placeholder_len = fs::metadata(&path)
+        .is_ok_and(|metadata| metadata.len() == PLACEHOLDER_FILE_TEXT.len() as u64);
+    has_placeholder_len
+        && fs::read(&path).is_ok_and(|contents| contents == PLACEHOLDER_FILE_TEXT.as_bytes())
 }

@@ -1,6 +1,8 @@
-//! The watch of the embedded store: inotify reports a write, and the history has its events.
+//! Watches on the embedded store: inotify reports each write, and the events are then read from the
+//! history.
 //!
-//! Readers open the file for writing too, so `IN_CLOSE_WRITE` would report them. `IN_MODIFY` does not.
+//! It uses `IN_MODIFY`, because readers also open the file for writing, and would trigger
+//! `IN_CLOSE_WRITE`.
 
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixDatagram;
@@ -19,26 +21,26 @@ use crate::watch::{
 use crate::{KeyRange, KvError, KvResult, Revision};
 use netpipe_base::Error;
 
-/// A command writes several times in a row, and would wait for the lock of a watch that reads after
-/// each write. So the watch reads when the file was left alone for this long...
+/// How long the file must be quiet before the watch reads it. A command writes several times in a
+/// row, and a read after each write would make it wait for the lock.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// ...or this long after the first write.
+/// The maximum delay from the first write until the watch reads, even if writes continue.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// How many changes are read under one lock.
+/// The maximum number of changes read while holding the lock once.
 const MAX_CHANGES_PER_READ: usize = 1000;
 
 struct LocalWatch {
     kv: Arc<LocalKv>,
     request: EventHistoryRequest,
     inotify: Inotify,
-    /// The store's file, if there was one when the watch began.
+    /// The inotify watch on the store's file; `None` while the file does not exist.
     file: Option<WatchDescriptor>,
-    /// The nearest directory above the file that exists.
+    /// The inotify watch on the nearest existing ancestor directory of the file.
     directory: Option<WatchDescriptor>,
     woken: UnixDatagram,
-    /// Whether the store may have events that were not read yet.
+    /// Whether the store may have events that have not been read yet.
     behind: bool,
 }
 
@@ -46,7 +48,7 @@ impl WatchableKv for LocalKv {
     fn watch(
         self: Arc<Self>,
         range: &KeyRange,
-        from: Revision,
+        start_revision: Revision,
         waker: &WatchWaker,
     ) -> KvResult<Box<dyn KvWatch>> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC);
@@ -56,7 +58,7 @@ impl WatchableKv for LocalKv {
             request: EventHistoryRequest {
                 key: range.key.clone(),
                 range_end: range.end.clone(),
-                from,
+                from: start_revision,
                 prev_kv: false,
                 limit: MAX_CHANGES_PER_READ,
             },
@@ -65,8 +67,9 @@ impl WatchableKv for LocalKv {
             woken: waker.receiver.try_clone()?,
             behind: true,
         };
+
         watch.refresh_inotify_watches()?;
-        if from <= 0 {
+        if start_revision <= 0 {
             watch.request.from = watch.kv.with_reader(|reader| Ok(reader.revision()))? + 1;
         }
         Ok(Box::new(watch))
@@ -74,26 +77,31 @@ impl WatchableKv for LocalKv {
 }
 
 impl LocalWatch {
-    /// Subscribes to the file and the directory that are at the store's path now.
+    /// Updates the inotify watches for the file and its nearest existing directory. Fails if the
+    /// file was replaced.
     fn refresh_inotify_watches(&mut self) -> KvResult<()> {
-        let entries = AddWatchFlags::IN_CREATE
+        let directory_events = AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE
             | AddWatchFlags::IN_MOVE
             | AddWatchFlags::IN_MOVE_SELF;
-        // Until it stays the same: the next directory may have been made meanwhile.
+
+        // Repeat until the nearest directory is stable, because a deeper directory may be created
+        // meanwhile.
         loop {
-            let mut above = self.kv.path.ancestors().skip(1);
-            let nearest = above.find_map(|path| self.add_inotify_watch(path, entries).transpose());
+            let mut ancestors = self.kv.path.ancestors().skip(1);
+            let nearest = ancestors
+                .find_map(|path| self.add_inotify_watch(path, directory_events).transpose());
             let nearest = nearest.transpose()?;
             match std::mem::replace(&mut self.directory, nearest) {
-                old if old == nearest => break,
-                Some(old) => drop(self.inotify.rm_watch(old)),
+                previous if previous == nearest => break,
+                Some(previous) => drop(self.inotify.rm_watch(previous)),
                 None => {}
             }
         }
+
         let file = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
         match std::mem::replace(&mut self.file, file) {
-            Some(old) if Some(old) != file => Err(self.store_replaced_error()),
+            Some(previous) if Some(previous) != file => Err(self.store_replaced_error()),
             _ => Ok(()),
         }
     }
@@ -104,7 +112,7 @@ impl LocalWatch {
         events: AddWatchFlags,
     ) -> KvResult<Option<WatchDescriptor>> {
         match self.inotify.add_watch(&Path::new(".").join(path), events) {
-            Ok(added) => Ok(Some(added)),
+            Ok(descriptor) => Ok(Some(descriptor)),
             Err(Errno::ENOENT) => Ok(None),
             Err(cause) => Err(cannot_watch_error(path, cause)),
         }
@@ -117,15 +125,15 @@ impl LocalWatch {
         )))
     }
 
-    /// Returns after a series of writes, or at once when woken.
+    /// Waits until a burst of writes has ended, or until woken.
     fn wait_for_writes(&self) -> KvResult<()> {
         let files = [self.inotify.as_fd(), self.woken.as_fd()];
         wait_until_readable(&files, None)?;
-        let first = Instant::now();
+        let first_write = Instant::now();
         loop {
             while self.inotify.read_events().is_ok() {}
             if drain_waker_socket(&self.woken)
-                || first.elapsed() >= MAX_DEBOUNCE_DELAY
+                || first_write.elapsed() >= MAX_DEBOUNCE_DELAY
                 || !wait_until_readable(&files, Some(DEBOUNCE_INTERVAL))?
             {
                 return Ok(());
@@ -140,17 +148,19 @@ impl KvWatch for LocalWatch {
             self.wait_for_writes()?;
             self.refresh_inotify_watches()?;
         }
-        let found = self
+
+        let history = self
             .kv
             .with_reader(|reader| reader.read_events(&self.request))?;
-        if found.revision + 1 < self.request.from {
+        if history.revision + 1 < self.request.from {
             return Err(self.store_replaced_error());
         }
-        self.request.from = found.next;
-        self.behind = found.next <= found.revision;
+
+        self.request.from = history.next;
+        self.behind = history.next <= history.revision;
         Ok(WatchBatch {
-            events: found.events,
-            revision: found.next - 1,
+            events: history.events,
+            revision: history.next - 1,
         })
     }
 }

@@ -1,8 +1,8 @@
-//! etcd's messages and the store's own types, each made from the other: a server reads requests
-//! and writes answers, a client the other way round.
+//! Conversions between etcd's protobuf messages and the store's own types, for both servers and
+//! clients.
 //!
-//! Meaningless values in a message, such as an order that does not exist, are refused with etcd's
-//! text. A header made here has only its revision: a server adds who it is.
+//! Invalid values in a message, such as an unknown sort order, fail with etcd's error. A header
+//! created here has only the revision; a server adds its ids.
 
 mod request;
 mod response;
@@ -10,43 +10,43 @@ mod response;
 use super::proto::{etcdserverpb as pb, mvccpb};
 use super::{CompareOp, DeleteRequest, KeyValue, PutRequest, SortOrder, SortTarget};
 
-/// How deep transactions may lie within each other. Each level takes one of the 128 operations
-/// that the whole may have, so etcd's own bound is not much higher.
+/// The maximum nesting depth of transactions. Each level uses one of the 128 allowed operations, so
+/// etcd's effective limit is not much higher.
 pub const MAX_TXN_DEPTH: usize = 64;
 
-/// Conversions both ways between types whose fields have the same names.
+/// Implements `From` in both directions between structs whose fields have the same names.
 macro_rules! impl_struct_conversions {
-    ($($ours:ty, $theirs:ty { $($field:ident),* })*) => {$(
-        impl From<$theirs> for $ours {
-            fn from(from: $theirs) -> Self {
-                Self { $($field: from.$field),* }
+    ($($native:ty, $proto:ty { $($field:ident),* })*) => {$(
+            impl From<$proto> for $native {
+                fn from(source: $proto) -> Self {
+                    Self { $($field: source.$field),* }
+                }
             }
-        }
 
-        impl From<$ours> for $theirs {
-            fn from(from: $ours) -> Self {
-                Self { $($field: from.$field),* }
+            impl From<$native> for $proto {
+                fn from(source: $native) -> Self {
+                    Self { $($field: source.$field),* }
+                }
             }
-        }
-    )*};
+        )*};
 }
 
-/// The same between enums without values.
+/// Implements `From` in both directions between fieldless enums whose variants have the same names.
 macro_rules! impl_enum_conversions {
-    ($($ours:ident, $theirs:ty { $($name:ident),* })*) => {$(
-        impl From<$theirs> for $ours {
-            fn from(from: $theirs) -> Self {
-                type Theirs = $theirs;
-                match from { $(Theirs::$name => Self::$name),* }
+    ($($native:ident, $proto:ty { $($name:ident),* })*) => {$(
+            impl From<$proto> for $native {
+                fn from(source: $proto) -> Self {
+                    type Proto = $proto;
+                    match source { $(Proto::$name => Self::$name),* }
+                }
             }
-        }
 
-        impl From<$ours> for $theirs {
-            fn from(from: $ours) -> Self {
-                match from { $($ours::$name => Self::$name),* }
+            impl From<$native> for $proto {
+                fn from(source: $native) -> Self {
+                    match source { $($native::$name => Self::$name),* }
+                }
             }
-        }
-    )*};
+        )*};
 }
 
 impl_struct_conversions! {
@@ -61,7 +61,7 @@ impl_enum_conversions! {
     CompareOp, pb::compare::CompareResult { Equal, NotEqual, Less, Greater }
 }
 
-/// A header that says only at which revision the store is.
+/// Returns a response header that has only the revision.
 pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
     pb::ResponseHeader {
         revision,
@@ -69,7 +69,7 @@ pub fn revision_to_header(revision: i64) -> pb::ResponseHeader {
     }
 }
 
-/// The revision in a header; 0 without one.
+/// Returns the revision in a header, or 0 if there is no header.
 pub fn header_to_revision(header: Option<&pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -129,6 +129,7 @@ mod tests {
             CompareOp::Greater,
             CompareOp::Equal,
         ];
+
         let compares = ops.into_iter().zip(targets);
         Txn::when(compares.map(|(op, target)| Compare::new("k", op, target).with_range_end("z")))
             .then([Op::Put(put), Op::DeleteRange(delete)])
@@ -140,13 +141,13 @@ mod tests {
 
     #[test]
     fn requests_come_back_as_they_were() {
-        let sent = pb::RangeRequest::from(sample_range_request());
+        let message = pb::RangeRequest::from(sample_range_request());
         assert_eq!(
-            RangeRequest::try_from(sent).unwrap(),
+            RangeRequest::try_from(message).unwrap(),
             sample_range_request()
         );
-        let sent = pb::TxnRequest::from(sample_txn());
-        assert_eq!(Txn::try_from(sent).unwrap(), sample_txn());
+        let message = pb::TxnRequest::from(sample_txn());
+        assert_eq!(Txn::try_from(message).unwrap(), sample_txn());
     }
 
     #[test]
@@ -177,32 +178,35 @@ mod tests {
             }),
             OpResponse::Txn(TxnResponse::default()),
         ];
-        let answer = TxnResponse {
+        let response = TxnResponse {
             revision: 9,
             succeeded: true,
             responses,
         };
-        let sent = pb::TxnResponse::from(answer.clone());
-        assert_eq!(TxnResponse::try_from(sent).unwrap(), answer);
+
+        let message = pb::TxnResponse::from(response.clone());
+        assert_eq!(TxnResponse::try_from(message).unwrap(), response);
     }
 
     #[test]
     fn what_has_no_meaning_is_refused() {
-        let odd = pb::RangeRequest {
+        let unknown_sort_order = pb::RangeRequest {
             sort_order: 9,
             ..pb::RangeRequest::from(sample_range_request())
         };
-        let refused = RangeRequest::try_from(odd).unwrap_err();
-        assert!(matches!(refused, KvError::InvalidSortOption));
+        let error = RangeRequest::try_from(unknown_sort_order).unwrap_err();
+        assert!(matches!(error, KvError::InvalidSortOption));
+
         let empty = pb::TxnRequest {
             success: vec![pb::RequestOp { request: None }],
             ..pb::TxnRequest::default()
         };
-        let refused = Txn::try_from(empty).unwrap_err();
-        assert!(matches!(refused, KvError::KeyNotFound));
+        let error = Txn::try_from(empty).unwrap_err();
+        assert!(matches!(error, KvError::KeyNotFound));
+
         let nest = |inner: Txn| Txn::unconditional([Op::Txn(inner)]);
         let deep = (0..=super::MAX_TXN_DEPTH).fold(Txn::default(), |inner, _| nest(inner));
-        let refused = Txn::try_from(pb::TxnRequest::from(deep)).unwrap_err();
-        assert!(matches!(refused, KvError::TooManyOps));
+        let error = Txn::try_from(pb::TxnRequest::from(deep)).unwrap_err();
+        assert!(matches!(error, KvError::TooManyOps));
     }
 }

@@ -1,4 +1,4 @@
-//! Answers.
+//! Conversions between etcd's response messages and the store's response types.
 
 use pb::response_op::Response;
 
@@ -8,30 +8,30 @@ use crate::{
     TxnResponse,
 };
 
-/// Conversions both ways between answers with the same fields, but for the header; those in
-/// brackets are lists whose items are converted.
+/// Implements `From` in both directions between responses that differ only in the header. A field
+/// in brackets is a list whose items are converted too.
 macro_rules! impl_response_conversions {
-    ($($ours:ty, $theirs:ty { $($field:ident),* } [$($list:ident)?])*) => {$(
-        impl From<$theirs> for $ours {
-            fn from(from: $theirs) -> Self {
-                Self {
-                    revision: header_to_revision(from.header.as_ref()),
-                    $($list: from.$list.into_iter().map(Into::into).collect(),)?
-                    $($field: from.$field),*
+    ($($native:ty, $proto:ty { $($field:ident),* } [$($list:ident)?])*) => {$(
+            impl From<$proto> for $native {
+                fn from(source: $proto) -> Self {
+                    Self {
+                        revision: header_to_revision(source.header.as_ref()),
+                        $($list: source.$list.into_iter().map(Into::into).collect(),)?
+                        $($field: source.$field),*
+                    }
                 }
             }
-        }
 
-        impl From<$ours> for $theirs {
-            fn from(from: $ours) -> Self {
-                Self {
-                    header: Some(revision_to_header(from.revision)),
-                    $($list: from.$list.into_iter().map(Into::into).collect(),)?
-                    $($field: from.$field),*
+            impl From<$native> for $proto {
+                fn from(source: $native) -> Self {
+                    Self {
+                        header: Some(revision_to_header(source.revision)),
+                        $($list: source.$list.into_iter().map(Into::into).collect(),)?
+                        $($field: source.$field),*
+                    }
                 }
             }
-        }
-    )*};
+        )*};
 }
 
 impl_response_conversions! {
@@ -41,32 +41,32 @@ impl_response_conversions! {
 }
 
 impl From<pb::PutResponse> for PutResponse {
-    fn from(from: pb::PutResponse) -> Self {
+    fn from(source: pb::PutResponse) -> Self {
         Self {
-            revision: header_to_revision(from.header.as_ref()),
-            prev_kv: from.prev_kv.map(Into::into),
+            revision: header_to_revision(source.header.as_ref()),
+            prev_kv: source.prev_kv.map(Into::into),
         }
     }
 }
 
 impl From<PutResponse> for pb::PutResponse {
-    fn from(from: PutResponse) -> Self {
+    fn from(source: PutResponse) -> Self {
         Self {
-            header: Some(revision_to_header(from.revision)),
-            prev_kv: from.prev_kv.map(Into::into),
+            header: Some(revision_to_header(source.revision)),
+            prev_kv: source.prev_kv.map(Into::into),
         }
     }
 }
 
-/// Refused: an answer to an operation that is none, which no server gives.
+/// Fails if the response to an operation is empty, which no correct server sends.
 impl TryFrom<pb::TxnResponse> for TxnResponse {
     type Error = KvError;
 
-    fn try_from(from: pb::TxnResponse) -> Result<Self, KvError> {
-        let responses = from.responses.into_iter().map(TryInto::try_into);
+    fn try_from(source: pb::TxnResponse) -> Result<Self, KvError> {
+        let responses = source.responses.into_iter().map(TryInto::try_into);
         Ok(Self {
-            revision: header_to_revision(from.header.as_ref()),
-            succeeded: from.succeeded,
+            revision: header_to_revision(source.header.as_ref()),
+            succeeded: source.succeeded,
             responses: responses.collect::<Result<_, _>>()?,
         })
     }
@@ -75,17 +75,17 @@ impl TryFrom<pb::TxnResponse> for TxnResponse {
 impl TryFrom<pb::ResponseOp> for OpResponse {
     type Error = KvError;
 
-    fn try_from(from: pb::ResponseOp) -> Result<Self, KvError> {
-        Ok(match from.response {
+    fn try_from(source: pb::ResponseOp) -> Result<Self, KvError> {
+        Ok(match source.response {
             Some(Response::ResponseRange(range)) => Self::Range(range.into()),
             Some(Response::ResponsePut(put)) => Self::Put(put.into()),
             Some(Response::ResponseDeleteRange(delete)) => Self::Delete(delete.into()),
-            // How deep it can be, prost bounds when it reads it.
+            // The recursion is bounded, because prost limits the nesting depth when decoding.
             Some(Response::ResponseTxn(nested)) => Self::Txn(nested.try_into()?),
             None => {
-                let empty = "the store's answer lacks a response";
+                let message = "the store's answer lacks a response";
                 return Err(KvError::from_storage_error(netpipe_base::Error::failed(
-                    empty,
+                    message,
                 )));
             }
         })
@@ -93,18 +93,18 @@ impl TryFrom<pb::ResponseOp> for OpResponse {
 }
 
 impl From<TxnResponse> for pb::TxnResponse {
-    fn from(from: TxnResponse) -> Self {
+    fn from(source: TxnResponse) -> Self {
         Self {
-            header: Some(revision_to_header(from.revision)),
-            succeeded: from.succeeded,
-            responses: from.responses.into_iter().map(Into::into).collect(),
+            header: Some(revision_to_header(source.revision)),
+            succeeded: source.succeeded,
+            responses: source.responses.into_iter().map(Into::into).collect(),
         }
     }
 }
 
 impl From<OpResponse> for pb::ResponseOp {
-    fn from(from: OpResponse) -> Self {
-        let response = match from {
+    fn from(source: OpResponse) -> Self {
+        let response = match source {
             OpResponse::Range(range) => Response::ResponseRange(range.into()),
             OpResponse::Put(put) => Response::ResponsePut(put.into()),
             OpResponse::Delete(delete) => Response::ResponseDeleteRange(delete.into()),
@@ -117,21 +117,21 @@ impl From<OpResponse> for pb::ResponseOp {
 }
 
 impl From<pb::LeaseGrantResponse> for LeaseGrant {
-    fn from(from: pb::LeaseGrantResponse) -> Self {
+    fn from(source: pb::LeaseGrantResponse) -> Self {
         Self {
-            id: from.id,
-            ttl: from.ttl,
-            revision: header_to_revision(from.header.as_ref()),
+            id: source.id,
+            ttl: source.ttl,
+            revision: header_to_revision(source.header.as_ref()),
         }
     }
 }
 
 impl From<LeaseGrant> for pb::LeaseGrantResponse {
-    fn from(from: LeaseGrant) -> Self {
+    fn from(source: LeaseGrant) -> Self {
         Self {
-            header: Some(revision_to_header(from.revision)),
-            id: from.id,
-            ttl: from.ttl,
+            header: Some(revision_to_header(source.revision)),
+            id: source.id,
+            ttl: source.ttl,
             error: String::new(),
         }
     }

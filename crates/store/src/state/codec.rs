@@ -1,12 +1,13 @@
-//! How keys and records are written: numbers big-endian, so that byte order is numeric order.
+//! The encodings of table keys and rows. Numbers are big-endian, so that byte order matches numeric
+//! order.
 
 use crate::{KeyValue, KvError, KvResult, LeaseId, Revision};
 
 use super::UnixMillis;
 
-/// Reports a row that this code cannot have written.
-pub(super) fn damaged_store_error(what: &str) -> KvError {
-    KvError::from_storage_error(crate::damaged_store_error(what))
+/// Returns the error for a malformed row.
+pub(super) fn damaged_store_error(reason: &str) -> KvError {
+    KvError::from_storage_error(crate::damaged_store_error(reason))
 }
 
 pub(super) fn split_leading_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
@@ -23,18 +24,14 @@ pub(super) fn split_leading_unix_millis(bytes: &[u8]) -> KvResult<(UnixMillis, &
     Ok((u64::from_be_bytes(*head), rest))
 }
 
-/// How many bytes of a record come before the value.
+/// The size of an encoded version's header: create revision, mod revision, version and lease.
 const RECORD_HEADER_BYTES: usize = 32;
 
-/// Everything of a [`KeyValue`] but the key: a row of `current`.
-pub(super) fn encode_mvcc_version(numbers: &KeyValue, value: &[u8]) -> Vec<u8> {
+/// Encodes a row of the `current` table: the revisions, version and lease of `kv`, followed by
+/// `value`.
+pub(super) fn encode_mvcc_version(kv: &KeyValue, value: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(RECORD_HEADER_BYTES + value.len());
-    for number in [
-        numbers.create_revision,
-        numbers.mod_revision,
-        numbers.version,
-        numbers.lease,
-    ] {
+    for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease] {
         row.extend_from_slice(&number.to_be_bytes());
     }
     row.extend_from_slice(value);
@@ -45,7 +42,8 @@ pub(super) fn value_of_encoded_mvcc_version(record: &[u8]) -> &[u8] {
     record.get(RECORD_HEADER_BYTES..).unwrap_or_default()
 }
 
-/// Reads [`encode_mvcc_version`]'s row back; the value is copied only if it is wanted.
+/// Decodes a row written by [`encode_mvcc_version`]. The value is copied only if `with_value` is
+/// set.
 pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> KvResult<KeyValue> {
     let (create_revision, row) = split_leading_i64(row)?;
     let (mod_revision, row) = split_leading_i64(row)?;
@@ -62,8 +60,8 @@ pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> K
     })
 }
 
-/// Writes a key of any bytes so that it can be followed by more and still sorts as it did: 0 is
-/// written `00 ff`, the end `00 01`.
+/// Escapes a key so that more bytes can be appended without changing its sort order: a zero byte
+/// becomes `00 ff`, and `00 01` ends the key.
 pub(super) fn escape_key_preserving_order(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
     for &byte in key {
@@ -76,14 +74,14 @@ pub(super) fn escape_key_preserving_order(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A key of `history`: all versions of a key lie together, oldest first.
+/// Encodes a key of the `history` table, in which all versions of a key are adjacent, oldest first.
 pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
     let mut out = escape_key_preserving_order(key);
     out.extend_from_slice(&revision.to_be_bytes());
     out
 }
 
-/// Reads [`encode_history_key`] back into the key and its mod revision.
+/// Decodes an [`encode_history_key`] into the key and its mod revision.
 pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
     let mut key = Vec::with_capacity(row.len());
     let mut rest = row;
@@ -103,7 +101,8 @@ pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
     }
 }
 
-/// A key of `changes`: by revision, then by the order within it.
+/// Encodes a key of the `changes` table, which sorts by revision and then by index within the
+/// revision.
 pub(super) fn encode_change_log_key(revision: Revision, sub: u32) -> [u8; 12] {
     let mut out = [0; 12];
     let (head, tail) = out.split_at_mut(8);
@@ -112,17 +111,18 @@ pub(super) fn encode_change_log_key(revision: Revision, sub: u32) -> [u8; 12] {
     out
 }
 
-/// The row of a lease itself in `leases`.
+/// Encodes the key of a lease's own row in the `leases` table.
 pub(super) fn encode_lease_key(id: LeaseId) -> Vec<u8> {
     [&b"l"[..], &id.to_be_bytes()].concat()
 }
 
-/// The row that ties a key to its lease in `leases`; with an empty key, the start of all of them.
+/// Encodes the key of the `leases` row that attaches `key` to a lease. An empty `key` gives the
+/// prefix of all those rows.
 pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
     [&b"k"[..], &id.to_be_bytes(), key].concat()
 }
 
-/// The row that sorts a lease by its deadline in `leases`.
+/// Encodes the key of the `leases` row that orders a lease by its deadline.
 pub(super) fn encode_lease_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
     [&b"d"[..], &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
 }

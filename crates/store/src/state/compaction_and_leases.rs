@@ -11,11 +11,12 @@ use super::tables::MvccTables;
 use super::write::MvccWriter;
 use super::{MAX_LEASE_TTL_SECS, MIN_LEASE_TTL_SECS};
 
-/// Compacts all but the last revisions, so many of them; [`super::purge_compacted_rows`] removes the rows.
-pub fn mark_old_revisions_compacted(tables: &mut MvccTables, kept: Revision) -> KvResult<()> {
-    // At the begin of time no lease has expired.
+/// Marks all but the last `retained` revisions as compacted. [`super::purge_compacted_rows`]
+/// deletes their rows later.
+pub fn mark_old_revisions_compacted(tables: &mut MvccTables, retained: Revision) -> KvResult<()> {
+    // Use the time 0, so that no lease expires here.
     let mut writer = MvccWriter::begin_and_expire_leases(tables, 0)?;
-    let oldest = writer.meta.revision - kept;
+    let oldest = writer.meta.revision - retained;
     if oldest > writer.meta.compacted {
         writer.mark_compacted(oldest)?;
     }
@@ -30,21 +31,24 @@ impl MvccWriter<'_> {
         let current = self.mark_compacted(revision)?;
         let end = encode_change_log_key(revision, 0);
         let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
-        let mut forgotten = Vec::new();
+
+        let mut obsolete_keys = Vec::new();
         for entry in self.tables.changes.range(bounds)? {
-            let (place, row) = entry?;
+            let (change_key, row) = entry?;
             let change = ChangeLogRow::decode(row.value())?;
-            let version = encode_history_key(change.key, change.previous_mod_revision()?);
-            forgotten.push((place.value().to_vec(), version));
+            let history_key = encode_history_key(change.key, change.previous_mod_revision()?);
+            obsolete_keys.push((change_key.value().to_vec(), history_key));
         }
-        for (change, version) in forgotten {
-            self.tables.changes.remove(&change);
-            self.tables.history.remove(&version);
+
+        for (change_key, history_key) in obsolete_keys {
+            self.tables.changes.remove(&change_key);
+            self.tables.history.remove(&history_key);
         }
         Ok(current)
     }
 
-    /// As [`MvccWriter::compact`], but the rows are left for [`super::purge_compacted_rows`]: they are invisible.
+    /// Like [`MvccWriter::compact`], but only hides the rows, and leaves their deletion to
+    /// [`super::purge_compacted_rows`].
     pub fn mark_compacted(&mut self, revision: Revision) -> KvResult<Revision> {
         if revision <= self.meta.compacted {
             return Err(KvError::Compacted);
@@ -56,8 +60,8 @@ impl MvccWriter<'_> {
         Ok(self.meta.revision)
     }
 
-    /// Grants a lease under an id that the caller chose; 0 is not an id here, since a replicated
-    /// store must choose before it replicates.
+    /// Grants a lease with the caller's id. The id must not be 0, because a replicated store has to
+    /// choose it before replicating.
     ///
     /// # Errors
     /// As [`crate::Kv::lease_grant`]; [`KvError::LeaseNotFound`] for the id 0.
@@ -71,6 +75,7 @@ impl MvccWriter<'_> {
         if lease::find(&self.tables.leases, id)?.is_some() {
             return Err(KvError::LeaseExists);
         }
+
         let ttl = ttl.max(MIN_LEASE_TTL_SECS);
         self.tables
             .put_lease(id, LeaseRow::starting_at(ttl, self.now))?;
@@ -82,11 +87,12 @@ impl MvccWriter<'_> {
         })
     }
 
-    /// Ends a lease and deletes its keys in one revision; returns the current revision.
+    /// Revokes a lease and deletes its keys in one revision. Returns the current revision.
     pub fn lease_revoke(&mut self, id: LeaseId) -> KvResult<Revision> {
         if lease::find(&self.tables.leases, id)?.is_none() {
             return Err(KvError::LeaseNotFound);
         }
+
         for key in lease::list_attached_keys(&self.tables.leases, id)? {
             if let Some(kv) = self.find_key(&key)? {
                 self.delete(&kv);
@@ -98,11 +104,13 @@ impl MvccWriter<'_> {
         Ok(self.meta.revision)
     }
 
-    /// Renews a lease from now on; returns its TTL in seconds, or 0 if there is none.
+    /// Restarts a lease's TTL from now. Returns the TTL in seconds, or 0 if the lease does not
+    /// exist.
     pub fn lease_keepalive(&mut self, id: LeaseId) -> KvResult<i64> {
         let Some(lease) = lease::find(&self.tables.leases, id)? else {
             return Ok(0);
         };
+
         self.tables
             .put_lease(id, LeaseRow::starting_at(lease.ttl, self.now))?;
         self.touched = true;

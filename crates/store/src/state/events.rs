@@ -1,4 +1,4 @@
-//! The events of keys: as they happen, and later from the tables.
+//! Key events, and reading past events from the `changes` table.
 
 use std::ops::Bound;
 
@@ -20,18 +20,19 @@ pub enum KvEventKind {
     Delete,
 }
 
-/// One thing that happened to one key (etcd: `mvccpb.Event`).
+/// A put or deletion of one key (etcd: `mvccpb.Event`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KvEvent {
     pub kind: KvEventKind,
-    /// The key as it was then; of a delete, the key and the mod revision alone.
+    /// The key's new version. For a deletion, only the key and the mod revision are set.
     pub kv: KeyValue,
-    /// The previous version, if there was one and it is not compacted.
+    /// The key's previous version; `None` if it had none, it was compacted, or it was not
+    /// requested.
     pub prev_kv: Option<KeyValue>,
 }
 
 impl KvEvent {
-    /// A put of `kv` over what was there before.
+    /// Creates the event for a put of `kv`, which replaces `prev_kv`.
     pub fn new_put(kv: KeyValue, prev_kv: Option<KeyValue>) -> Self {
         Self {
             kind: KvEventKind::Put,
@@ -40,7 +41,7 @@ impl KvEvent {
         }
     }
 
-    /// The deletion of a key at a revision.
+    /// Creates the event for the deletion of `key` at `revision`.
     pub fn new_delete(key: Vec<u8>, revision: Revision, prev_kv: Option<KeyValue>) -> Self {
         let kv = KeyValue {
             key,
@@ -54,39 +55,39 @@ impl KvEvent {
         }
     }
 
-    /// Whether the key is in the range that a key and a range end stand for, by etcd's rules.
+    /// Returns whether the event's key is in the range given by etcd's `key` and `range_end`.
     pub fn is_in_range(&self, key: &[u8], range_end: &[u8]) -> bool {
         KeySpan::new(key, range_end).contains(&self.kv.key)
     }
 }
 
-/// Which events are asked for.
+/// A request for the past events of a key range.
 #[derive(Debug, Clone)]
 pub struct EventHistoryRequest {
     pub key: Vec<u8>,
     pub range_end: Vec<u8>,
     pub from: Revision,
-    /// Whether [`KvEvent::prev_kv`] is wanted.
+    /// Whether to fill in [`KvEvent::prev_kv`].
     pub prev_kv: bool,
-    /// About how many changes are looked at, whether they match or not: so that no answer takes
-    /// long. One that ended a long value counts as several. The events of one revision are never
-    /// split.
+    /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
+    /// duration. A change that replaced a long value counts as several. The events of one revision
+    /// are never split.
     pub limit: usize,
 }
 
-/// The answer to an [`EventHistoryRequest`].
+/// The response to an [`EventHistoryRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventHistoryResponse {
     /// The events, in the order in which they happened.
     pub events: Vec<KvEvent>,
-    /// From where to ask on: the first revision that was not looked at.
+    /// The first revision that was not scanned, from which the next request should continue.
     pub next: Revision,
-    /// The store's revision; `next` is above it when there is no more.
+    /// The store's current revision. `next_revision` is greater once all events have been read.
     pub revision: Revision,
 }
 
 impl MvccReader<'_> {
-    /// Returns what happened from a revision on.
+    /// Returns a batch of the events from the request's start revision on.
     ///
     /// # Errors
     /// [`KvError::Compacted`] below [`MvccReader::compacted_revision`]; or a storage failure.
@@ -94,33 +95,36 @@ impl MvccReader<'_> {
         if request.from < self.compacted_revision() {
             return Err(KvError::Compacted);
         }
+
         let span = KeySpan::new(&request.key, &request.range_end);
         let start = encode_change_log_key(request.from.max(0), 0);
         let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
-        let mut found = EventHistoryResponse {
+        let mut response = EventHistoryResponse {
             events: Vec::new(),
             next: request.from.max(self.revision() + 1),
             revision: self.revision(),
         };
-        let mut last = 0;
-        let mut seen = 0;
+
+        let mut last_revision = 0;
+        let mut scanned = 0;
         for entry in self.tables().changes.range(bounds)? {
-            let (place, row) = entry?;
-            let (revision, _) = split_leading_i64(place.value())?;
-            if seen >= request.limit && revision != last {
-                found.next = revision;
+            let (change_key, row) = entry?;
+            let (revision, _) = split_leading_i64(change_key.value())?;
+            if scanned >= request.limit && revision != last_revision {
+                response.next = revision;
                 break;
             }
-            last = revision;
-            seen += 1 + row.value().len() / ROW_LOOKUP_COST_BYTES;
+
+            last_revision = revision;
+            scanned += 1 + row.value().len() / ROW_LOOKUP_COST_BYTES;
             let change = ChangeLogRow::decode(row.value())?;
             if span.contains(change.key) {
-                found
+                response
                     .events
                     .push(self.change_to_event(&change, revision, request.prev_kv)?);
             }
         }
-        Ok(found)
+        Ok(response)
     }
 
     pub(super) fn change_to_event(
@@ -129,13 +133,15 @@ impl MvccReader<'_> {
         revision: Revision,
         prev_kv: bool,
     ) -> KvResult<KvEvent> {
-        // A version that a compaction at this very revision ended may or may not exist.
+        // Omit the previous version at the compacted revision itself, where it may already have
+        // been deleted.
         let prev_kv =
             if prev_kv && !change.record.is_empty() && revision > self.compacted_revision() {
                 Some(decode_mvcc_version(change.key, change.record, true)?)
             } else {
                 None
             };
+
         match change.kind {
             CHANGE_KIND_PUT => {
                 let kv = self.find_key_version(change.key, revision)?;
@@ -160,20 +166,24 @@ impl MvccReader<'_> {
                 return decode_mvcc_version(key, row.value(), true).map(Some);
             }
         }
-        let place = encode_history_key(key, revision);
-        let Some(end) = self.tables().history.get(&place)? else {
+
+        let history_key = encode_history_key(key, revision);
+        let Some(superseded_by) = self.tables().history.get(&history_key)? else {
             return Ok(None);
         };
-        let row = self.tables().find_superseding_change(end.value())?;
+        let row = self
+            .tables()
+            .find_superseding_change(superseded_by.value())?;
         decode_mvcc_version(key, ChangeLogRow::decode(row.value())?.record, true).map(Some)
     }
 }
 
-/// A row of `changes`.
+/// A row of the `changes` table: one put or deletion.
 pub(super) struct ChangeLogRow<'a> {
     pub(super) kind: u8,
     pub(super) key: &'a [u8],
-    /// The version that it ended, as that was in `current`; empty if there was none.
+    /// The version that this change replaced, encoded as in the `current` table; empty if there was
+    /// none.
     pub(super) record: &'a [u8],
 }
 
@@ -181,7 +191,7 @@ impl<'a> ChangeLogRow<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut row = Vec::with_capacity(5 + self.key.len() + self.record.len());
         row.push(self.kind);
-        // Longer ones than that are refused long before.
+        // The request size limit keeps keys far below `u32::MAX`.
         let key_len = u32::try_from(self.key.len()).unwrap_or(u32::MAX);
         row.extend_from_slice(&key_len.to_be_bytes());
         row.extend_from_slice(self.key);
@@ -189,7 +199,7 @@ impl<'a> ChangeLogRow<'a> {
         row
     }
 
-    /// The mod revision of the version that it ended; 0 if there was none.
+    /// Returns the mod revision of the version that this change replaced, or 0 if there was none.
     pub(super) fn previous_mod_revision(&self) -> KvResult<Revision> {
         if self.record.is_empty() {
             return Ok(0);
@@ -198,11 +208,11 @@ impl<'a> ChangeLogRow<'a> {
     }
 
     pub(super) fn decode(row: &'a [u8]) -> KvResult<Self> {
-        let short = || damaged_store_error("a row is too short");
-        let (&kind, rest) = row.split_first().ok_or_else(short)?;
-        let (key_len, rest) = rest.split_first_chunk().ok_or_else(short)?;
+        let too_short = || damaged_store_error("a row is too short");
+        let (&kind, rest) = row.split_first().ok_or_else(too_short)?;
+        let (key_len, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
         let key_len = u32::from_be_bytes(*key_len) as usize;
-        let (key, record) = rest.split_at_checked(key_len).ok_or_else(short)?;
+        let (key, record) = rest.split_at_checked(key_len).ok_or_else(too_short)?;
         Ok(Self { kind, key, record })
     }
 }
@@ -218,10 +228,11 @@ mod tests {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for _ in 0..20 {
-            let long = Op::put("long", vec![b'x'; 100 << 10]);
-            writer.txn(&Txn::unconditional([long])).unwrap();
+            let long_put = Op::put("long", vec![b'x'; 100 << 10]);
+            writer.txn(&Txn::unconditional([long_put])).unwrap();
         }
         writer.finish();
+
         let reader = MvccReader::begin(&tables, 0).unwrap();
         let mut request = EventHistoryRequest {
             key: b"other".to_vec(),
@@ -230,12 +241,13 @@ mod tests {
             prev_kv: false,
             limit: 64,
         };
-        let mut asked = 0;
+
+        let mut requests = 0;
         while request.from <= reader.revision() {
             request.from = reader.read_events(&request).unwrap().next;
-            asked += 1;
+            requests += 1;
         }
-        // The first ended nothing.
-        assert_eq!(asked, 19);
+        // The first put replaced no value, so it shares a request with the second.
+        assert_eq!(requests, 19);
     }
 }

@@ -1,4 +1,4 @@
-//! All that the last compaction has left, in the order in which it happened: as etcd keeps it.
+//! Exports the uncompacted history in revision order, as etcd stores it.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -13,31 +13,32 @@ use super::events::{ChangeLogRow, KvEvent};
 use super::layered_table;
 use super::read::MvccReader;
 
-/// How many bytes of memory the sorting of old versions takes at most.
+/// The maximum memory in bytes for sorting the versions from before the last compaction.
 const MAX_SORT_MEMORY_BYTES: usize = 64 << 20;
 
-/// The memory of a place beyond its key.
+/// The approximate memory of one sort entry in bytes, besides its key.
 const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// A version of a key: the revision that made it, and the key.
+/// Identifies a version of a key: its mod revision, and the key.
 type RevisionAndKey = (Revision, Vec<u8>);
 
 impl MvccReader<'_> {
-    /// Hands on each change that a store needs to have this one's history, and its place among the
-    /// changes of its revision.
+    /// Visits, in order, every change needed to rebuild this store's history. `visit` also gets the
+    /// change's index within its revision.
     pub fn for_each_change(
         &self,
         visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
     ) -> KvResult<()> {
         self.visit_pre_compaction_versions(MAX_SORT_MEMORY_BYTES, visit)?;
+
         let start = encode_change_log_key(self.compacted_revision(), 0);
         for entry in self
             .tables()
             .changes
             .range(layered_table::open_ended_bounds_from(&start))?
         {
-            let (place, row) = entry?;
-            let (revision, sub) = split_leading_i64(place.value())?;
+            let (change_key, row) = entry?;
+            let (revision, sub) = split_leading_i64(change_key.value())?;
             let sub = sub
                 .first_chunk()
                 .ok_or_else(|| damaged_store_error("a row is too short"))?;
@@ -48,70 +49,73 @@ impl MvccReader<'_> {
         Ok(())
     }
 
-    /// Hands on the versions from before the last compaction that it did not end. `for_each_change` has
-    /// forgotten them, so they are sorted here, as many at a time as memory is meant for; which of
-    /// one revision was first nobody knows any more.
+    /// Visits the versions written before the last compaction that survived it. The `changes` table
+    /// no longer has them, so they are sorted here, in batches of `max_bytes`. Their original order
+    /// within a revision is lost.
     fn visit_pre_compaction_versions(
         &self,
-        most: usize,
+        max_bytes: usize,
         visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
     ) -> KvResult<()> {
-        let mut last = (0, Vec::new());
+        let mut previous = (0, Vec::new());
         let mut sub = 0;
-        let mut more = self.compacted_revision() > 0;
-        while more {
-            let places;
-            (places, more) = self.next_pre_compaction_batch(&last, most)?;
-            for place in places {
-                sub = if place.0 == last.0 { sub + 1 } else { 0 };
-                let kv = self.find_key_version(&place.1, place.0)?;
+        let mut has_more = self.compacted_revision() > 0;
+        while has_more {
+            let batch;
+            (batch, has_more) = self.next_pre_compaction_batch(&previous, max_bytes)?;
+
+            for version in batch {
+                sub = if version.0 == previous.0 { sub + 1 } else { 0 };
+                let kv = self.find_key_version(&version.1, version.0)?;
                 let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
                 visit(sub, KvEvent::new_put(kv, None))?;
-                last = place;
+                previous = version;
             }
         }
         Ok(())
     }
 
-    /// The first of these versions after a place, which take about `most` bytes, and whether there
-    /// are more.
+    /// Returns the next versions from before the last compaction that sort after `after`, up to
+    /// about `max_bytes`, and whether more remain.
     fn next_pre_compaction_batch(
         &self,
         after: &RevisionAndKey,
-        most: usize,
+        max_bytes: usize,
     ) -> KvResult<(BTreeSet<RevisionAndKey>, bool)> {
-        let all = (Bound::Unbounded, Bound::Unbounded);
-        let mut found = BTreeSet::new();
+        let all_rows = (Bound::Unbounded, Bound::Unbounded);
+        let mut batch = BTreeSet::new();
         let mut size = 0;
-        // The first that was left for later, and with it all behind it.
+        // The first version left for a later batch; all greater versions are left too.
         let mut end: Option<RevisionAndKey> = None;
-        let mut note = |place: RevisionAndKey| {
-            let later = end.as_ref().is_some_and(|end| place >= *end);
-            if place.0 >= self.compacted_revision() || place <= *after || later {
+
+        let mut consider = |version: RevisionAndKey| {
+            let beyond_batch = end.as_ref().is_some_and(|end| version >= *end);
+            if version.0 >= self.compacted_revision() || version <= *after || beyond_batch {
                 return;
             }
-            size += place.1.len() + SORT_ENTRY_OVERHEAD_BYTES;
-            found.insert(place);
-            while size > most && found.len() > 1 {
-                end = found.pop_last();
+            size += version.1.len() + SORT_ENTRY_OVERHEAD_BYTES;
+            batch.insert(version);
+            while size > max_bytes && batch.len() > 1 {
+                end = batch.pop_last();
                 size -= end
                     .as_ref()
                     .map_or(0, |(_, key)| key.len() + SORT_ENTRY_OVERHEAD_BYTES);
             }
         };
-        for entry in self.tables().current.range(all)? {
+
+        for entry in self.tables().current.range(all_rows)? {
             let (key, row) = entry?;
-            let begun = decode_mvcc_version(&[], row.value(), false)?.mod_revision;
-            note((begun, key.value().to_vec()));
+            let mod_revision = decode_mvcc_version(&[], row.value(), false)?.mod_revision;
+            consider((mod_revision, key.value().to_vec()));
         }
-        for entry in self.tables().history.range(all)? {
+        for entry in self.tables().history.range(all_rows)? {
             let (key, row) = entry?;
-            let (key, begun) = decode_history_key(key.value())?;
+            let (key, mod_revision) = decode_history_key(key.value())?;
             if split_leading_i64(row.value())?.0 > self.compacted_revision() {
-                note((begun, key));
+                consider((mod_revision, key));
             }
         }
-        Ok((found, end.is_some()))
+        Ok((batch, end.is_some()))
     }
 }
 
@@ -125,28 +129,30 @@ mod tests {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for number in 0..40 {
-            // The order of the keys is not that of the revisions.
+            // Make the key order differ from the revision order.
             let puts = [7, 11].map(|step| Op::put(format!("{step}/{}", number * step % 13), "v"));
             writer.txn(&Txn::unconditional(puts)).unwrap();
         }
         writer.compact(38).unwrap();
         writer.finish();
+
         let reader = MvccReader::begin(&tables, 0).unwrap();
-        let sorted = |most| {
-            let mut found = Vec::new();
-            let mut note = |sub, event: crate::state::KvEvent| {
-                found.push((event.kv.mod_revision, sub, event.kv.key));
+        let sorted = |max_bytes| {
+            let mut versions = Vec::new();
+            let mut collect = |sub, event: crate::state::KvEvent| {
+                versions.push((event.kv.mod_revision, sub, event.kv.key));
                 Ok(())
             };
             reader
-                .visit_pre_compaction_versions(most, &mut note)
+                .visit_pre_compaction_versions(max_bytes, &mut collect)
                 .unwrap();
-            found
+            versions
         };
-        let all = sorted(usize::MAX);
-        assert!(all.len() > 10 && all.is_sorted(), "{all:?}");
-        for most in [1, 200, 500] {
-            assert_eq!(sorted(most), all);
+
+        let expected = sorted(usize::MAX);
+        assert!(expected.len() > 10 && expected.is_sorted(), "{expected:?}");
+        for max_bytes in [1, 200, 500] {
+            assert_eq!(sorted(max_bytes), expected);
         }
     }
 }

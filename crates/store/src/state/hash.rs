@@ -17,14 +17,14 @@ use super::write::CHANGE_KIND_DELETE;
 pub struct StoreHash {
     pub hash: u32,
     pub revision: Revision,
-    /// The revision of the last compaction: hashes can only be compared where this is the same.
+    /// The revision of the last compaction. Two hashes are comparable only if this is equal.
     pub compacted: Revision,
 }
 
 const UNBOUNDED_RANGE: KeyBounds<'_> = (Bound::Unbounded, Bound::Unbounded);
 
-/// A hash in the making. The order in which rows are found depends on which table they are in, and
-/// that on the revision; a sum of the rows' hashes does not.
+/// Accumulates a hash as the sum of the rows' hashes. A sum is independent of order, which matters
+/// because a version moves between tables as the revision advances.
 struct HashAccumulator {
     sum: u64,
     revision: Revision,
@@ -32,7 +32,7 @@ struct HashAccumulator {
 }
 
 impl HashAccumulator {
-    /// The hash of the keys up to a revision, as far as they are not compacted.
+    /// Starts a hash of the uncompacted history up to `revision`.
     fn new(revision: Revision, compacted: Revision) -> Self {
         Self {
             sum: 0,
@@ -41,7 +41,7 @@ impl HashAccumulator {
         }
     }
 
-    /// Adds a row of a table, if the same row is on every member.
+    /// Adds a row to the hash, unless it can differ between members.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE
@@ -80,7 +80,7 @@ impl HashAccumulator {
 
     fn finish(&self) -> StoreHash {
         StoreHash {
-            // Both halves count.
+            // Fold the 64-bit sum into 32 bits.
             hash: ((self.sum >> 32) ^ (self.sum & u64::from(u32::MAX))) as u32,
             revision: self.revision,
             compacted: self.compacted,
@@ -89,26 +89,27 @@ impl HashAccumulator {
 }
 
 impl MvccReader<'_> {
-    /// Hashes all versions of all keys up to a revision (0: the current one), and all deletions,
-    /// as far as they are not compacted: so it is the same on every member, whatever of what was
-    /// compacted is still in its tables. It reads all of the store.
+    /// Hashes all uncompacted versions and deletions up to `revision` (0 for the current revision).
+    /// All members get an equal hash, even if some have not deleted their compacted rows yet. Reads
+    /// the whole store.
     ///
     /// # Errors
     /// [`crate::KvError::Compacted`], [`crate::KvError::FutureRevision`], or a storage
     /// failure.
     pub fn hash_kv(&self, revision: Revision) -> KvResult<StoreHash> {
-        let asked = RangeRequest::for_prefix("").at_revision(revision);
-        read::validate_range_request(&asked, self.revisions())?;
-        let at = if revision > 0 {
+        let request = RangeRequest::for_prefix("").at_revision(revision);
+        read::validate_range_request(&request, self.revisions())?;
+
+        let up_to_revision = if revision > 0 {
             revision
         } else {
             self.revision()
         };
-        self.hash_tables(at, &[CURRENT_TABLE, CHANGES_TABLE])
+        self.hash_tables(up_to_revision, &[CURRENT_TABLE, CHANGES_TABLE])
     }
 
-    /// Hashes everything that is the same on every member that has applied the same entries:
-    /// keys, leases, users and roles.
+    /// Hashes the keys, leases, users and roles, which are equal on all members that have applied
+    /// the same entries.
     pub fn hash_replicated_state(&self) -> KvResult<StoreHash> {
         self.hash_tables(
             self.revision(),
@@ -117,15 +118,15 @@ impl MvccReader<'_> {
     }
 
     fn hash_tables(&self, revision: Revision, tables: &[&str]) -> KvResult<StoreHash> {
-        let mut sum = HashAccumulator::new(revision, self.compacted_revision());
+        let mut accumulator = HashAccumulator::new(revision, self.compacted_revision());
         for (name, rows) in TABLE_NAMES.into_iter().zip(self.tables().all_tables()) {
             if tables.contains(&name) {
                 for entry in rows.range(UNBOUNDED_RANGE)? {
                     let (key, row) = entry?;
-                    sum.add_row(name, key.value(), row.value())?;
+                    accumulator.add_row(name, key.value(), row.value())?;
                 }
             }
         }
-        Ok(sum.finish())
+        Ok(accumulator.finish())
     }
 }

@@ -1,4 +1,4 @@
-//! A database made of another store's history.
+//! Builds a database from another store's history.
 
 use redb::{ReadableTable as _, Table, WriteTransaction};
 
@@ -17,7 +17,8 @@ use super::tables::{
 };
 use super::write::{CHANGE_KIND_DELETE, CHANGE_KIND_PUT};
 
-/// An empty database that is being filled with what [`super::MvccReader::for_each_change`] tells.
+/// Fills an empty database with a sequence of changes, such as those from
+/// [`super::MvccReader::for_each_change`].
 pub struct HistoryImporter<'t> {
     current: Table<'t, RedbByteSlice, RedbByteSlice>,
     history: Table<'t, RedbByteSlice, RedbByteSlice>,
@@ -26,14 +27,14 @@ pub struct HistoryImporter<'t> {
     meta: Table<'t, RedbByteSlice, RedbByteSlice>,
     system: Table<'t, RedbByteSlice, RedbByteSlice>,
     compacted: Revision,
-    /// The last change.
+    /// The revision and index of the last change added.
     last: (Revision, u32),
-    /// About how many bytes the rows take.
+    /// The approximate size of all rows in bytes.
     live: i64,
 }
 
 impl<'t> HistoryImporter<'t> {
-    /// Begins with the revision of the last compaction, or 0.
+    /// Starts an import. `compacted` is the revision of the source's last compaction, or 0.
     pub fn begin(txn: &'t WriteTransaction, compacted: Revision) -> KvResult<Self> {
         Ok(Self {
             current: txn.open_table(redb_table_definition(CURRENT_TABLE))?,
@@ -48,7 +49,8 @@ impl<'t> HistoryImporter<'t> {
         })
     }
 
-    /// Adds the next change, with its place among those of its revision.
+    /// Adds the next change; `sub` is its index within its revision. Changes must be added in
+    /// order.
     pub fn add_change(&mut self, sub: u32, event: &KvEvent) -> KvResult<()> {
         let kv = &event.kv;
         let key = kv.key.as_slice();
@@ -57,46 +59,54 @@ impl<'t> HistoryImporter<'t> {
             return Err(damaged_store_error("its revisions are not in order"));
         }
         self.last = (revision, sub);
-        let before = self.current.get(key)?.map(|row| row.value().to_vec());
+
+        let previous_row = self.current.get(key)?.map(|row| row.value().to_vec());
         let (kind, row) = match event.kind {
             KvEventKind::Put => (CHANGE_KIND_PUT, Some(encode_mvcc_version(kv, &kv.value))),
             KvEventKind::Delete => (CHANGE_KIND_DELETE, None),
         };
         self.live += layered_table::put_or_delete_row(&mut self.current, key, row.as_deref())?;
-        let old = match &before {
+
+        let previous = match &previous_row {
             Some(record) => decode_mvcc_version(&[], record, false)?,
             None => KeyValue::default(),
         };
-        for (lease, row) in [(old.lease, None), (kv.lease, Some(&[][..]))] {
+        for (lease, row) in [(previous.lease, None), (kv.lease, Some(&[][..]))] {
             if lease != 0 {
-                let place = encode_lease_index_key(lease, key);
-                self.live += layered_table::put_or_delete_row(&mut self.leases, &place, row)?;
+                let change_key = encode_lease_index_key(lease, key);
+                self.live += layered_table::put_or_delete_row(&mut self.leases, &change_key, row)?;
             }
         }
+
         if revision < self.compacted {
             return Ok(());
         }
-        let place = encode_change_log_key(revision, sub);
-        let record = before.as_deref().unwrap_or_default();
+
+        let change_key = encode_change_log_key(revision, sub);
+        let record = previous_row.as_deref().unwrap_or_default();
         let change = ChangeLogRow { kind, key, record }.encode();
-        self.live += layered_table::put_or_delete_row(&mut self.changes, &place, Some(&change))?;
-        if old.mod_revision > 0 {
-            let version = encode_history_key(key, old.mod_revision);
-            self.live +=
-                layered_table::put_or_delete_row(&mut self.history, &version, Some(&place))?;
+        self.live +=
+            layered_table::put_or_delete_row(&mut self.changes, &change_key, Some(&change))?;
+        if previous.mod_revision > 0 {
+            let history_key = encode_history_key(key, previous.mod_revision);
+            self.live += layered_table::put_or_delete_row(
+                &mut self.history,
+                &history_key,
+                Some(&change_key),
+            )?;
         }
         Ok(())
     }
 
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
-        let place = encode_lease_deadline_key(lease.deadline, id);
+        let deadline_key = encode_lease_deadline_key(lease.deadline, id);
         self.live += layered_table::put_or_delete_row(
             &mut self.leases,
             &encode_lease_key(id),
             Some(&lease.encode()),
         )?;
-        self.live += layered_table::put_or_delete_row(&mut self.leases, &place, Some(&[]))?;
+        self.live += layered_table::put_or_delete_row(&mut self.leases, &deadline_key, Some(&[]))?;
         Ok(())
     }
 
@@ -105,8 +115,8 @@ impl<'t> HistoryImporter<'t> {
         Ok(())
     }
 
-    /// Ends at this revision, or that of the last change if it is later; returns that, and about
-    /// how many bytes the rows take.
+    /// Finishes the import at `revision`, or at the last change's revision if that is later.
+    /// Returns that revision, and the approximate size of the rows in bytes.
     pub fn finish(mut self, revision: Revision) -> KvResult<(Revision, u64)> {
         let meta = StoreRevisions {
             revision: revision.max(self.last.0).max(self.compacted).max(1),
@@ -131,7 +141,7 @@ mod tests {
     use crate::state::{EventHistoryRequest, MvccReader, MvccTables, MvccWriter};
     use crate::{Op, Txn};
 
-    /// A revision may put a key and delete it again, and be the one of the last compaction.
+    /// Covers a revision that puts a key and deletes it again, and is also the compacted revision.
     #[test]
     fn what_the_compacted_revision_ended_can_be_told_after_an_import() {
         let mut tables = MvccTables::new(None);
@@ -139,19 +149,19 @@ mod tests {
         writer
             .txn(&Txn::unconditional([Op::put("k", "old")]))
             .unwrap();
-        let within =
+        let nested =
             [Op::put("k", "new"), Op::delete("k")].map(|op| Op::Txn(Txn::unconditional([op])));
-        let at = writer.txn(&Txn::unconditional(within)).unwrap().revision;
+        let revision = writer.txn(&Txn::unconditional(nested)).unwrap().revision;
         writer
             .txn(&Txn::unconditional([Op::put("other", "")]))
             .unwrap();
-        writer.compact(at).unwrap();
+        writer.compact(revision).unwrap();
         writer.finish();
 
         let builder = Database::builder();
         let db = builder.create_with_backend(InMemoryBackend::new()).unwrap();
         let txn = db.begin_write().unwrap();
-        let mut import = HistoryImporter::begin(&txn, at).unwrap();
+        let mut import = HistoryImporter::begin(&txn, revision).unwrap();
         let reader = MvccReader::begin(&tables, 0).unwrap();
         reader
             .for_each_change(&mut |sub, event| import.add_change(sub, &event))
@@ -163,15 +173,15 @@ mod tests {
         let request = EventHistoryRequest {
             key: b"k".to_vec(),
             range_end: Vec::new(),
-            from: at,
+            from: revision,
             prev_kv: true,
             limit: 64,
         };
-        let told = [&tables, &copy].map(|tables| {
+        let responses = [&tables, &copy].map(|tables| {
             let reader = MvccReader::begin(tables, 0).unwrap();
             reader.read_events(&request).unwrap()
         });
-        assert_eq!(told[0].events.len(), 2);
-        assert_eq!(told[0], told[1]);
+        assert_eq!(responses[0].events.len(), 2);
+        assert_eq!(responses[0], responses[1]);
     }
 }

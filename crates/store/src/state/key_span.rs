@@ -1,22 +1,22 @@
-//! Etcd's rules for the end of a range.
+//! etcd's rules for interpreting `range_end`.
 
 use std::ops::Bound;
 
-/// The ends of a range of rows, as redb takes them.
+/// The bounds of a range of rows, in the form that redb accepts.
 pub(super) type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The keys that a key and a range end stand for.
+/// The set of keys described by etcd's `key` and `range_end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeySpan<'a> {
     Point(&'a [u8]),
-    /// Every key at or after this one.
+    /// Every key from this key on.
     From(&'a [u8]),
-    /// From the first key up to, without, the second.
+    /// The keys from the first (inclusive) to the second (exclusive).
     Between(&'a [u8], &'a [u8]),
 }
 
 impl<'a> KeySpan<'a> {
-    /// Reads etcd's rules for `range_end`.
+    /// Interprets `range_end`: empty means one key, and `\0` means unbounded.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::Point(key),
@@ -33,12 +33,12 @@ impl<'a> KeySpan<'a> {
         }
     }
 
-    /// The bounds in a table sorted by key; `None` if the range is empty.
+    /// Returns the bounds for a table sorted by key, or `None` if the range is empty.
     pub(super) fn bounds(self) -> Option<KeyBounds<'a>> {
         match self {
             Self::Point(key) => Some((Bound::Included(key), Bound::Included(key))),
             Self::From(key) => Some((Bound::Included(key), Bound::Unbounded)),
-            // redb, like `BTreeMap`, takes a start after the end as a mistake of the caller.
+            // redb, like `BTreeMap`, does not accept a start after the end.
             Self::Between(key, end) if key >= end => None,
             Self::Between(key, end) => Some((Bound::Included(key), Bound::Excluded(end))),
         }

@@ -1,5 +1,6 @@
-//! One table: redb's rows, and over them the changes that redb does not have yet, in one layer or,
-//! while another thread is writing some of them into redb, in two.
+//! One table: redb's rows, overlaid with the changes that are not checkpointed yet. During a
+//! checkpoint there are two layers of changes: the frozen layer being written, and a top layer for
+//! new changes.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -20,46 +21,47 @@ use super::key_span::KeyBounds;
 pub(super) type RedbByteSlice = &'static [u8];
 type ReadOnlyBaseTable = ReadOnlyTable<RedbByteSlice, RedbByteSlice>;
 
-/// The new state of a row: its value; `None` if it was removed.
+/// A changed row's new value, or `None` if the row was deleted.
 pub(super) type ValueOrTombstone = Option<Vec<u8>>;
 
-/// The rows that changed since a moment.
+/// A layer of changed rows, by key.
 pub(super) type ChangeLayer = BTreeMap<Vec<u8>, ValueOrTombstone>;
 
-/// About what a row takes in memory beyond its bytes: its place in the map, and the two blocks of
-/// memory that its bytes are in.
+/// The approximate memory of a changed row besides its bytes: its map entry, and the overhead of
+/// two allocations.
 const ROW_OVERHEAD_BYTES: usize = 112;
 
-/// A table. A change can be taken back until it is kept, if the table was made so.
+/// A table with in-memory changes over redb's rows. If it is revertible, changes can be rolled back
+/// until they are committed.
 pub(super) struct LayeredTable {
     name: &'static str,
     image: Option<Arc<ReadTransaction>>,
-    /// Opened when it is first asked: most work asks two or three of the tables.
+    /// redb's table, opened on first use, because most requests touch only two or three tables.
     base: OnceCell<Option<ReadOnlyBaseTable>>,
-    /// Changes that are just being written into redb.
+    /// The changes that a checkpoint is currently writing to redb.
     frozen: Option<Arc<ChangeLayer>>,
     over: ChangeLayer,
-    /// About what `over` takes in memory.
+    /// The approximate memory of `top_layer`, in bytes.
     weight: usize,
-    /// The previous state in `over` of the rows changed since the last [`LayeredTable::commit_in_memory`]; `None` if no
-    /// change is ever undone.
+    /// For each row changed since [`LayeredTable::commit_in_memory`], its previous entry in
+    /// `top_layer`. `None` if the table is not revertible.
     before: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
 }
 
-/// About what a change takes in memory.
-fn estimate_change_memory_bytes(key: usize, change: &ValueOrTombstone) -> usize {
-    ROW_OVERHEAD_BYTES + key + change.as_ref().map_or(0, Vec::len)
+/// Returns the approximate memory of a change, in bytes.
+fn estimate_change_memory_bytes(key_len: usize, change: &ValueOrTombstone) -> usize {
+    ROW_OVERHEAD_BYTES + key_len + change.as_ref().map_or(0, Vec::len)
 }
 
 impl LayeredTable {
     pub(super) fn new(
         name: &'static str,
-        image: Option<Arc<ReadTransaction>>,
+        read_txn: Option<Arc<ReadTransaction>>,
         revertible: bool,
     ) -> Self {
         Self {
             name,
-            image,
+            image: read_txn,
             base: OnceCell::new(),
             frozen: None,
             over: ChangeLayer::new(),
@@ -68,7 +70,7 @@ impl LayeredTable {
         }
     }
 
-    /// The same rows for another thread, whatever is changed here meanwhile.
+    /// Returns a copy of the table for another thread, which later changes do not affect.
     pub(super) fn snapshot(&self) -> Self {
         Self {
             frozen: self.frozen.clone(),
@@ -105,20 +107,21 @@ impl LayeredTable {
         }
     }
 
-    /// The rows between two bounds, sorted by key. The start must not be after the end.
+    /// Iterates over the rows within `bounds`, in key order. The start must not be after the end.
     pub(super) fn range(&self, bounds: KeyBounds<'_>) -> KvResult<MergedRowIter<'_>> {
         let base = match self.base_table()? {
             Some(base) => Some(base.range::<&[u8]>(bounds)?.peekable()),
             None => None,
         };
+
         let frozen = self.frozen.as_ref();
-        let over = MergedLayerIter {
+        let layers = MergedLayerIter {
             frozen: frozen.map(|layer| layer.range::<[u8], _>(bounds).peekable()),
             over: self.over.range::<[u8], _>(bounds).peekable(),
         };
         Ok(MergedRowIter {
             base,
-            over: over.peekable(),
+            over: layers.peekable(),
         })
     }
 
@@ -131,53 +134,53 @@ impl LayeredTable {
     }
 
     fn set_with_undo(&mut self, key: &[u8], change: ValueOrTombstone) {
-        let old = self.set_in_top_layer(key.to_vec(), change);
-        if let Some(before) = &mut self.before
-            && !before.contains_key(key)
+        let previous = self.set_in_top_layer(key.to_vec(), change);
+        if let Some(undo_log) = &mut self.before
+            && !undo_log.contains_key(key)
         {
-            before.insert(key.to_vec(), old);
+            undo_log.insert(key.to_vec(), previous);
         }
     }
 
-    /// Says what became of a row; returns what was said of it before.
+    /// Records a change in the top layer, and returns the entry that it replaces there.
     fn set_in_top_layer(
         &mut self,
         key: Vec<u8>,
         change: ValueOrTombstone,
     ) -> Option<ValueOrTombstone> {
-        let length = key.len();
-        self.weight += estimate_change_memory_bytes(length, &change);
-        let old = self.over.insert(key, change)?;
-        self.weight -= estimate_change_memory_bytes(length, &old);
-        Some(old)
+        let key_len = key.len();
+        self.weight += estimate_change_memory_bytes(key_len, &change);
+        let previous = self.over.insert(key, change)?;
+        self.weight -= estimate_change_memory_bytes(key_len, &previous);
+        Some(previous)
     }
 
-    /// Takes over a change that was kept before.
+    /// Applies an already committed change, such as one from the journal, without an undo entry.
     pub(super) fn replay_change(&mut self, key: &[u8], row: Option<&[u8]>) {
         self.set_in_top_layer(key.to_vec(), row.map(<[u8]>::to_vec));
     }
 
-    /// The changes since the last [`LayeredTable::commit_in_memory`].
+    /// Iterates over the changes since the last [`LayeredTable::commit_in_memory`].
     pub(super) fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.before.iter().flatten().map(|(key, _)| {
-            let now = self.over.get(key).and_then(Option::as_deref);
-            (key.as_slice(), now)
+            let row = self.over.get(key).and_then(Option::as_deref);
+            (key.as_slice(), row)
         })
     }
 
     pub(super) fn commit_in_memory(&mut self) {
-        if let Some(before) = &mut self.before {
-            before.clear();
+        if let Some(undo_log) = &mut self.before {
+            undo_log.clear();
         }
     }
 
-    /// Takes back the changes since the last [`LayeredTable::commit_in_memory`].
+    /// Undoes the changes since the last [`LayeredTable::commit_in_memory`].
     pub(super) fn roll_back(&mut self) {
-        let Some(before) = &mut self.before else {
+        let Some(undo_log) = &mut self.before else {
             return;
         };
-        for (key, old) in std::mem::take(before) {
-            match old {
+        for (key, previous) in std::mem::take(undo_log) {
+            match previous {
                 Some(change) => drop(self.set_in_top_layer(key, change)),
                 None => {
                     if let Some(change) = self.over.remove(&key) {
@@ -188,18 +191,18 @@ impl LayeredTable {
         }
     }
 
-    /// Writes every change into redb.
+    /// Writes the top layer's changes to redb.
     pub(super) fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<()> {
         write_layer_to_redb(self.name, &self.over, txn).map(drop)
     }
 
-    /// About how many bytes of memory the changes take that are not frozen.
+    /// Returns the approximate memory of the changes that are not frozen, in bytes.
     pub(super) fn unfrozen_bytes(&self) -> usize {
         self.weight
     }
 
-    /// Puts what changed so far aside, for another thread to write into redb. There must be no
-    /// frozen layer.
+    /// Freezes the current changes, so that another thread can write them to redb. Panics if a
+    /// frozen layer already exists.
     pub(super) fn freeze_changes(&mut self) -> (&'static str, Arc<ChangeLayer>) {
         assert!(self.frozen.is_none());
         let layer = Arc::new(std::mem::take(&mut self.over));
@@ -208,19 +211,19 @@ impl LayeredTable {
         (self.name, layer)
     }
 
-    /// Goes on upon what redb holds now, which has the frozen layer in it; returns what is to be
-    /// dropped, which takes a while.
+    /// Switches to a redb snapshot that includes the frozen layer. Returns that layer, which is
+    /// slow to drop, so that the caller can drop it elsewhere.
     pub(super) fn rebase_on_checkpoint(
         &mut self,
-        image: &Arc<ReadTransaction>,
+        read_txn: &Arc<ReadTransaction>,
     ) -> Option<Arc<ChangeLayer>> {
-        self.image = Some(image.clone());
+        self.image = Some(read_txn.clone());
         self.base = OnceCell::new();
         self.frozen.take()
     }
 }
 
-/// Writes a layer into redb; returns by how many bytes the rows are more, or less, than before.
+/// Writes a layer to redb. Returns the change in the rows' total size, in bytes.
 pub(super) fn write_layer_to_redb(
     name: &str,
     layer: &ChangeLayer,
@@ -229,29 +232,30 @@ pub(super) fn write_layer_to_redb(
     if layer.is_empty() {
         return Ok(0);
     }
+
     let mut table = txn.open_table(redb_table_definition(name))?;
-    let mut grown = 0;
+    let mut added_bytes = 0;
     for (key, change) in layer {
-        grown += put_or_delete_row(&mut table, key, change.as_deref())?;
+        added_bytes += put_or_delete_row(&mut table, key, change.as_deref())?;
     }
-    Ok(grown)
+    Ok(added_bytes)
 }
 
-/// Writes a row into redb, or removes it; returns by how many bytes the rows are more, or less,
-/// than before.
+/// Writes a row to redb, or deletes it if `row` is `None`. Returns the change in the rows' total
+/// size, in bytes.
 pub(super) fn put_or_delete_row(
     table: &mut Table<'_, RedbByteSlice, RedbByteSlice>,
     key: &[u8],
     row: Option<&[u8]>,
 ) -> KvResult<i64> {
-    let (now, before) = match row {
+    let (new_size, old_row) = match row {
         Some(row) => (stored_row_size(key, row), table.insert(key, row)?),
         None => (0, table.remove(key)?),
     };
-    Ok(now - before.map_or(0, |row| stored_row_size(key, row.value())))
+    Ok(new_size - old_row.map_or(0, |row| stored_row_size(key, row.value())))
 }
 
-/// The size of a row in redb, without its share of pages that are not full.
+/// Returns a row's size in redb in bytes, not counting unused space in pages.
 pub(super) fn stored_row_size(key: &[u8], row: &[u8]) -> i64 {
     const LENGTH_FIELDS_BYTES: usize = 8;
     i64::try_from(key.len() + row.len() + LENGTH_FIELDS_BYTES).unwrap_or(i64::MAX)
@@ -263,7 +267,7 @@ pub(super) fn redb_table_definition(
     TableDefinition::new(name)
 }
 
-/// A row's bytes, wherever they are.
+/// A row's bytes, borrowed from redb or from a layer of changes.
 pub(super) enum RowBytes<'a> {
     Base(AccessGuard<'a, RedbByteSlice>),
     Over(&'a [u8]),
@@ -278,7 +282,7 @@ impl RowBytes<'_> {
     }
 }
 
-/// The changes of both layers, sorted by key; the upper layer counts.
+/// Merges the frozen and the top layer in key order; for equal keys, the top layer wins.
 struct MergedLayerIter<'a> {
     frozen: Option<Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>>,
     over: Peekable<btree_map::Range<'a, Vec<u8>, ValueOrTombstone>>,
@@ -291,8 +295,9 @@ impl<'a> Iterator for MergedLayerIter<'a> {
         let Some(frozen) = &mut self.frozen else {
             return self.over.next();
         };
+
         let order = match (frozen.peek(), self.over.peek()) {
-            (Some((frozen, _)), Some((over, _))) => frozen.cmp(over),
+            (Some((frozen_key, _)), Some((top_key, _))) => frozen_key.cmp(top_key),
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
         };
@@ -306,21 +311,24 @@ impl<'a> Iterator for MergedLayerIter<'a> {
     }
 }
 
-/// The rows of a range: see [`LayeredTable::range`].
+/// Merges redb's rows with the layers of changes: see [`LayeredTable::range`].
 pub(super) struct MergedRowIter<'a> {
     base: Option<Peekable<Range<'a, RedbByteSlice, RedbByteSlice>>>,
     over: Peekable<MergedLayerIter<'a>>,
 }
 
 impl MergedRowIter<'_> {
-    /// Which of the two has the next key; `None` at the end of both.
+    /// Compares the next key in redb with the next key in the layers. Returns `None` when both are
+    /// exhausted.
     fn compare_next_keys(&mut self) -> Option<Ordering> {
         let base = self.base.as_mut().and_then(Peekable::peek);
         Some(match (base, self.over.peek()) {
             (None, None) => return None,
             (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
-            (Some(Ok((base, _))), Some((over, _))) => base.value().cmp(over.as_slice()),
+            (Some(Ok((base_key, _))), Some((layer_key, _))) => {
+                base_key.value().cmp(layer_key.as_slice())
+            }
         })
     }
 }
@@ -345,7 +353,7 @@ impl<'a> Iterator for MergedRowIter<'a> {
     }
 }
 
-/// Everything from a key on.
+/// Returns the bounds of all keys from `key` on.
 pub(super) fn open_ended_bounds_from(key: &[u8]) -> KeyBounds<'_> {
     (Bound::Included(key), Bound::Unbounded)
 }

@@ -1,10 +1,10 @@
 //! The MVCC state machine: etcd's data model without locks, files or a clock.
 //!
-//! [`MvccTables`] are redb's rows with the changes over them that redb does not have yet. [`MvccWriter`]
-//! changes them and takes "now" from its caller, so that an embedded store and a replicated one
-//! give the same answers to the same requests; [`MvccReader`] answers from them. The cost of an
-//! operation depends on the rows that it touches and on the length of its answer, never on the size
-//! of the store; see `tables` for the layout.
+//! [`MvccTables`] are redb's rows, overlaid with the changes that are not checkpointed yet.
+//! [`MvccReader`] reads them, and [`MvccWriter`] changes them. The caller supplies the current
+//! time, so that the embedded and the replicated store respond identically. An operation's cost
+//! depends on the rows that it touches, never on the size of the store; see `tables` for the
+//! layout.
 
 mod checkpoint;
 mod codec;
@@ -43,20 +43,20 @@ pub use tables::MvccTables;
 pub use txn_validation::{check_txn_is_well_formed, check_txn_size_limits};
 pub use write::MvccWriter;
 
-/// The most compares, or operations in one branch, that a transaction may have (etcd's
+/// The maximum number of compares in a transaction, and of operations in each branch (etcd's
 /// `--max-txn-ops`).
 pub const MAX_TXN_OPS: usize = 128;
 
-/// The most bytes a request may have (etcd's `--max-request-bytes`, 1.5 MiB).
+/// The maximum size of a request in bytes (etcd's `--max-request-bytes`, 1.5 MiB).
 pub const MAX_REQUEST_BYTES: usize = 1536 * 1024;
 
-/// The longest TTL of a lease, in seconds (etcd's `MaxLeaseTTL`).
+/// The maximum TTL of a lease, in seconds (etcd's `MaxLeaseTTL`).
 pub const MAX_LEASE_TTL_SECS: i64 = 9_000_000_000;
 
-/// The shortest TTL of a lease, in seconds: shorter ones are raised to it, as etcd does at its
+/// The minimum TTL of a lease, in seconds. Shorter TTLs are raised to it, as in etcd with its
 /// default election timeout.
 pub const MIN_LEASE_TTL_SECS: i64 = 2;
 
-/// Milliseconds since the Unix epoch: leases end by the wall clock, so that a deadline holds over
-/// reboots and between processes.
+/// Milliseconds since the Unix epoch. Leases expire by the wall clock, so that a deadline is valid
+/// across reboots and processes.
 pub type UnixMillis = u64;
