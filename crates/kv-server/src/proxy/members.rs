@@ -134,9 +134,9 @@ impl UpstreamMember {
         let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
         if self.away.swap(is_unreachable, Ordering::Relaxed) != is_unreachable {
             if is_unreachable {
-                tracing::warn!("the store at {} does not answer", self.url)
+                tracing::warn!("the store at {} does not answer", self.url);
             } else {
-                tracing::warn!("the store at {} answers again", self.url)
+                tracing::warn!("the store at {} answers again", self.url);
             }
         }
 
