@@ -63,9 +63,9 @@ impl CacheInner {
         let mut watch = Arc::clone(&store).watch(&covering_range, start_revision, &self.waker)?;
 
         if must_list {
-            self.reload_all_keys(&*store)?
+            self.reload_all_keys(&*store)?;
         } else {
-            self.resume_if_history_matches(&*store)?
+            self.resume_if_history_matches(&*store)?;
         }
         *was_connected = true;
 
