@@ -1,5 +1,5 @@
-//! Starts the DNS server, which is a process of its own so that it outlasts the agent. systemd supervises it if it
-//! also runs the agent. Otherwise the agent does.
+//! Starts the DNS server, which is a separate process so that it outlives the agent. systemd
+//! supervises the server if it also runs the agent; otherwise the agent does.
 
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -22,44 +22,46 @@ use netpipe_sys::mounts::is_same_file;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch, watchdog};
 
-/// The least time between two starts of the server.
+/// The minimum time between two starts of the DNS server.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a DNS server was started with.
+/// The program and settings that a DNS server was started with.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DnsLaunchConfig {
     program: PathBuf,
-    /// The options that say where the records are.
+    /// The global command-line options that locate the records.
     options: Vec<String>,
-    /// Whether systemd runs it. The unit has no such options.
+    /// Whether the server runs as a systemd unit. The unit cannot take `options`.
     is_unit: bool,
-    /// The inode of the program, which an upgrade changes.
+    /// The inode of the program file, used to detect an upgrade.
     inode: u64,
     settings: Vec<u8>,
 }
 
 impl DnsLaunchConfig {
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
-        let word = |(key, value): (_, Option<serde_json::Value>)| {
+        let to_arg = |(key, value): (_, Option<serde_json::Value>)| {
             let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
-            let all = value.as_array().cloned().unwrap_or_else(|| vec![value]);
-            let all = all
+            let values = value.as_array().cloned().unwrap_or_else(|| vec![value]);
+            let values = values
                 .iter()
-                .map(|it| it.as_str().map_or_else(|| it.to_string(), Into::into));
-            Some(format!("--{key}={}", all.collect::<Vec<_>>().join(",")))
+                .map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into));
+            Some(format!("--{key}={}", values.collect::<Vec<_>>().join(",")))
         };
+
         let engine = None;
         let ovs_db = None;
-        let words = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(word));
+        let args = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(to_arg));
         let has_unit = SetupPaths::under_root("/".as_ref())
             .effective_unit_file(units::DNS_UNIT)
             .is_file();
+
         Self {
             program: env::current_exe().unwrap_or_default(),
-            is_unit: env::var_os("NOTIFY_SOCKET").is_some() && has_unit && words.is_empty(),
-            options: words,
-            inode: std::fs::metadata("/proc/self/exe").map_or(0, |it| it.ino()),
+            is_unit: env::var_os("NOTIFY_SOCKET").is_some() && has_unit && args.is_empty(),
+            options: args,
+            inode: std::fs::metadata("/proc/self/exe").map_or(0, |metadata| metadata.ino()),
             settings: SettingsFingerprint::new(
                 options,
                 &ResolvedHostOptions {
@@ -73,17 +75,18 @@ impl DnsLaunchConfig {
     }
 }
 
-/// Writes a line of the log to stdout; none if the log is text, which goes to stderr.
+/// Writes one JSON log line to stdout. `None` if the log format is text, which goes to stderr.
 type JsonLogWriter = Option<fn(&serde_json::Value)>;
 
-/// Whether the host is to have the server.
+/// Whether this host runs the DNS server.
 #[derive(Clone, Copy)]
 pub enum DnsServerMode {
     Off,
     On(JsonLogWriter),
 }
 
-/// Starts or retires the server in the background. The channel ends when that is done.
+/// Starts or stops the DNS server in a background thread. The returned channel disconnects when
+/// that has finished.
 pub(crate) fn start_or_stop_server(
     mode: DnsServerMode,
     options: &HostGlobalOptions,
@@ -92,58 +95,71 @@ pub(crate) fn start_or_stop_server(
 ) -> mpsc::Receiver<()> {
     let options = options.clone();
     let settings = settings.clone();
-    let (done, is_done) = mpsc::channel();
+    let (done_tx, done_rx) = mpsc::channel();
+
     thread::spawn(move || {
-        let _done = done;
+        let _done_tx = done_tx;
         let DnsServerMode::On(json_log) = mode else {
             return stop_dns_and_unblock_fallbacks(&settings.state_dir);
         };
         ensure_server_running(&options, &settings, json_log, interrupt);
         query_running_server_config(&settings.state_dir);
     });
-    is_done
+    done_rx
 }
 
-/// In a container, the server cannot outlast the agent, so the engines' servers must take over.
+/// Stops the DNS server if the agent runs in a container. The server cannot outlive the agent
+/// there, so the engines' own DNS servers must take over.
 pub fn stop_server_if_agent_in_container(state_dir: &Path) {
     if !is_same_file("/".as_ref(), "/proc/1/root".as_ref()) && Path::new("/proc/1/root").exists() {
         stop_dns_and_unblock_fallbacks(state_dir);
     }
 }
 
-/// Has a DNS server run with this agent's program and settings. One that has them already is not disturbed.
+/// Ensures that a DNS server runs with this agent's program and settings. A server that already has
+/// them is left running.
 fn ensure_server_running(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
     json_log: JsonLogWriter,
     interrupt: Interrupt,
 ) {
-    let own = DnsLaunchConfig::new(options, settings);
+    let desired = DnsLaunchConfig::new(options, settings);
     let state_dir = settings.state_dir.clone();
     let running =
         agent::dns_server_pid(&state_dir).and_then(|_| query_running_server_config(&state_dir));
-    if let Some(its) = running.filter(|its| *its != own) {
-        let is_alike =
-            (&its.program, &its.options, its.is_unit) == (&own.program, &own.options, own.is_unit);
-        let order = is_alike.then_some(DnsControlRequest::Restart);
-        agent::call_dns_server(&state_dir, &order.unwrap_or(DnsControlRequest::Stop));
-        let _ = is_alike.then(|| query_running_server_config(&state_dir));
+
+    if let Some(current) = running.filter(|current| *current != desired) {
+        let can_restart_in_place = (&current.program, &current.options, current.is_unit)
+            == (&desired.program, &desired.options, desired.is_unit);
+        let request = if can_restart_in_place {
+            DnsControlRequest::Restart
+        } else {
+            DnsControlRequest::Stop
+        };
+        agent::call_dns_server(&state_dir, &request);
+        if can_restart_in_place {
+            query_running_server_config(&state_dir);
+        }
     }
-    // A unit that has just been told to stop may still count as active.
+
+    // Use `restart` instead of `start`: a unit that was just asked to stop may still count as
+    // active.
     let start_unit =
         || systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok();
-    if own.is_unit && (agent::dns_server_pid(&state_dir).is_some() || start_unit()) {
+    if desired.is_unit && (agent::dns_server_pid(&state_dir).is_some() || start_unit()) {
         return;
     }
+
     let user = options.remote.kv_user.clone();
     let spawn = move || {
         let mut command =
             process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)?;
         command
             .arg("dns-server")
-            .args(&own.options)
+            .args(&desired.options)
             .current_dir(".");
-        command.envs(user.iter().map(|it| ("NETPIPE_KV_USER", it)));
+        command.envs(user.iter().map(|user| ("NETPIPE_KV_USER", user)));
         command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
         command
             .stdout(forward_server_output(1, move |line| {
@@ -154,36 +170,40 @@ fn ensure_server_running(
             .stderr(forward_server_output(2, |line| {
                 drop(writeln!(io::stderr(), "{line}"));
             })?);
-        command.spawn().map(|it| it.id())
+        command.spawn().map(|child| child.id())
     };
+
     thread::spawn(move || {
         while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
             let pid = agent::dns_server_pid(&state_dir).map_or_else(&spawn, Ok);
-            let began = std::time::Instant::now();
+            let started = std::time::Instant::now();
             match pid.and_then(wait_for_exit_or_kill_if_hung) {
                 Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
                 Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
             }
-            thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(began.elapsed()));
+            thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(started.elapsed()));
         }
     });
 }
 
-/// One of the agent's outputs, for the server. A pipe must end with the agent, because its reader may wait for that.
-fn forward_server_output(number: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
-    if !std::fs::metadata(format!("/proc/self/fd/{number}"))?
+/// Returns the server's handle for the agent's output `fd`. A pipe is forwarded through a thread
+/// instead of inherited, because its reader may wait for it to close when the agent exits.
+fn forward_server_output(fd: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
+    if !std::fs::metadata(format!("/proc/self/fd/{fd}"))?
         .file_type()
         .is_fifo()
     {
         return Ok(Stdio::inherit());
     }
+
     let (reader, writer) = io::pipe()?;
     let lines = io::BufReader::new(reader).lines();
     thread::spawn(move || lines.map_while(Result::ok).for_each(write));
     Ok(writer.into())
 }
 
-/// Waits for a server that is starting.
+/// Queries the running DNS server's launch configuration, waiting for a server that is still
+/// starting.
 fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }

@@ -1,4 +1,4 @@
-//! Claims the DNS names of Compose's containers that do not run.
+//! Reserves the DNS names of Compose containers that are not running.
 
 use std::path::Path;
 
@@ -8,8 +8,9 @@ use netpipe_context::agent::{self, DnsControlRequest};
 use netpipe_spec::labels::{COMPOSE_SERVICE_LABEL, compose_dns_alias, compose_project_and_service};
 use netpipe_sys::signal::Interrupt;
 
-/// Tells the DNS server the names of Compose's containers before they start. Compose creates all containers of a project
-/// first, so an application that starts before its database does not find another project's.
+/// Tells the DNS server the names of Compose containers before they start. Compose creates all of a
+/// project's containers first, so an application that starts before its database does not resolve
+/// another project's database instead.
 pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent) {
     match event {
         EngineEvent::Created {
@@ -26,19 +27,21 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
     }
 }
 
-/// Does the same for the stopped containers, whose names the server keeps only while they are claimed again.
+/// Claims the DNS names of stopped Compose containers. The DNS server keeps such names only while
+/// the claims are renewed.
 pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
     let state_dir = state_dir.to_owned();
     let engine = socket.display().to_string();
     std::thread::spawn(move || {
-        let only = [("label", &[COMPOSE_SERVICE_LABEL][..])];
-        let all = EngineClient::from_url(Some(&engine))
-            .and_then(|mut it| it.list_containers(&only, &Interrupt::default()));
-        let stopped = all
-            .iter()
-            .flatten()
-            .filter(|it| it.state != "running" && compose_dns_alias(&it.labels).is_some());
-        for (project, service) in stopped.filter_map(|it| compose_project_and_service(&it.labels)) {
+        let filters = [("label", &[COMPOSE_SERVICE_LABEL][..])];
+        let containers = EngineClient::from_url(Some(&engine))
+            .and_then(|mut client| client.list_containers(&filters, &Interrupt::default()));
+        let stopped = containers.iter().flatten().filter(|container| {
+            container.state != "running" && compose_dns_alias(&container.labels).is_some()
+        });
+        for (project, service) in
+            stopped.filter_map(|container| compose_project_and_service(&container.labels))
+        {
             agent::call_dns_server_with_retries::<()>(
                 &state_dir,
                 &DnsControlRequest::Claim(project, service),

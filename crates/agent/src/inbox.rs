@@ -1,4 +1,5 @@
-//! The keys of the agent's queue, and the way into it: by name, or by a topic that they subscribe to.
+//! The keys of the agent's work queue, and the inbox that enqueues them: directly, or through the
+//! topics that a key subscribes to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -20,73 +21,78 @@ use netpipe_spec::{ComposeName, NetworkName, TenantName};
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const REMOVED_CONTAINER_GRACE: Duration = Duration::from_secs(10);
 
-/// How long a router stays after its last container, which may be restarting.
+/// How long a router is kept after its last container leaves, in case that container is restarting.
 pub const IDLE_ROUTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Something to look at. A key never says what has happened.
+/// Identifies something for the agent to check. A key never says what changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WorkKey {
-    /// The full pass: it adds the keys of everything.
+    /// The full pass, which enqueues the keys of everything.
     All,
-    /// Adds the keys of the objects of one kind.
+    /// Enqueues the keys of all objects of one kind.
     Kind(ObjectKind),
     Object(ObjectId),
-    /// Whether the settings are still those that the agent started with.
+    /// Checks whether the settings have changed since the agent started.
     Settings,
-    /// The thread that renews the DHCP leases of an attachment.
+    /// Ensures that a thread renews the DHCP leases of an attachment.
     Leases(ObjectId),
-    /// Whether the router has the access lists and names of an attachment whose record has changed.
+    /// Updates a router's access lists and DNS names for an attachment whose record has changed.
     Lists(AttachmentId),
-    /// One link of a router: the tenant, the cookie of the namespace, and the link's index.
+    /// Checks one link of a router, given as the tenant, the namespace cookie and the link's index.
     RouterPort(TenantName, u64, u32),
-    /// Whether the store answers, and has what was changed while it did not; then the copy and
-    /// the devices follow it.
+    /// Checks whether the store responds, and has the changes made during an outage. Then syncs the
+    /// local copy and the container devices with it.
     Store,
-    /// Whether the engine at this socket answers, and what its networks hold of netpipe's.
+    /// Checks whether the engine at this socket responds, and which netpipe links and addresses its
+    /// networks use.
     Engine(PathBuf),
-    /// The same for an engine that was just connected: what it removed meanwhile gets no grace.
+    /// Like `Engine`, right after connecting to the engine: containers that it removed meanwhile
+    /// get no grace period.
     Connected(PathBuf),
-    /// The links and addresses that a container has in Docker's networks.
+    /// Syncs the links and addresses that a container has in Docker networks.
     Endpoints(PathBuf, String),
-    /// Whether the labels of a container, or of all containers, have an effect.
+    /// Checks whether the labels of one container, or of all containers (`None`), have an effect.
     Labels(PathBuf, Option<String>),
-    /// The addresses in Docker's networks of a container that was removed.
+    /// Frees the Docker network addresses of a removed container.
     Removed(PathBuf, String),
-    /// Adds the keys of the Compose projects that have hooks.
+    /// Enqueues the keys of the Compose projects that have hooks.
     HookedProjects,
-    /// Whether the containers of a Compose project have the links that its hooks request.
+    /// Checks whether the containers of a Compose project have the links that its hooks request.
     Hooks(ComposeName),
-    /// A removal that failed when Docker asked for it.
+    /// Retries a cleanup that failed when Docker requested it.
     Cleanup(DockerCleanupTask),
-    /// Adds the keys of the kept networks that differ.
+    /// Enqueues the keys of the networks whose Docker mirror is out of sync.
     KeptNetworks,
-    /// Docker's network of the same name as a served one.
+    /// Syncs the Docker network that mirrors the managed network of this name.
     KeptNetwork(NetworkName),
-    /// Whether each Docker network with the option `tenant` has joined its tenant, and still exists.
+    /// Checks whether each Docker network with the `tenant` option has joined its tenant, and still
+    /// exists.
     DeclaredNetworks,
-    /// Whether a tenant's network has lost the last of the Docker networks that asked for it, on any host.
+    /// Removes tenant networks that no Docker network on any host declares any more.
     UnusedNetworks,
-    /// Whether a tenant's router has nothing left to do on this host of a fabric.
+    /// Checks whether a tenant's router is no longer needed on this fabric host.
     Idle(TenantName),
-    /// Whether the published ports are bound, and those on every host are saved or have lost their local holder.
+    /// Checks that published ports are bound, and that fabric-wide ports are saved or have lost
+    /// their local owner.
     Ports,
-    /// Whether such a port has lost its last backend, on any host.
+    /// Checks whether a fabric-wide port has lost its last backend on any host.
     UnusedPorts,
-    /// The addresses that an engine's containers announce with `netpipe.service=NAME:PORT`.
+    /// Syncs the addresses that an engine's containers announce with `netpipe.service=NAME:PORT`.
     Services(PathBuf),
-    /// The containers of an engine that ask for discovery.
+    /// Syncs the containers of an engine that request the discovery API.
     Askers(PathBuf),
-    /// What discovery knows during an outage, and of hosts without an agent.
+    /// Refreshes the discovery data for store outages and for hosts without an agent.
     Discovery,
-    /// Whether the records still have backends or a drain of the host's last boot.
+    /// Checks whether the records still have backends or a drain from the host's previous boot.
     Reboot,
-    /// The connections that access lists have allowed before the agent's start.
+    /// Rechecks the connections that access lists allowed before the agent started.
     Connections,
-    /// The connections that a killed command has left with their old translation.
+    /// Clears connections that a killed command left with an outdated NAT translation.
     StaleFlows,
-    /// The lease under which other hosts see this one and its announced addresses.
+    /// Maintains the store lease through which other hosts see this host and its announced
+    /// addresses.
     Presence,
-    /// The answer to another host that asks about this one.
+    /// Responds to another host's query about this host.
     Answer(HostQueryKind),
 }
 
@@ -99,12 +105,12 @@ impl RankedWorkKey for WorkKey {
     }
 }
 
-/// What [`WorkKey::Endpoints`] may assume of its container, to save questions to the engine.
+/// What [`WorkKey::Endpoints`] may assume about its container, to avoid queries to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerStateHint {
-    /// It runs, and has left no network.
+    /// The container is running, and has not left any network.
     Started,
-    /// It has no new link unless the records say so, and may not run yet.
+    /// The container has no new link unless the records show one, and may not be running yet.
     Changed,
     Nothing,
 }
@@ -113,10 +119,10 @@ pub struct WorkInbox {
     queue: UnboundedSender<WorkQueueMessage<WorkKey>>,
     subscriptions: Mutex<BTreeMap<WorkKey, Vec<WatchKey>>>,
     hints: Mutex<BTreeMap<String, ContainerStateHint>>,
-    /// The routers whose next look compares all access lists. The events of links and routes, which every start
-    /// causes, do not ask for that.
+    /// The routers whose next check compares all access lists. Link and route events, which every
+    /// container start causes, do not request that.
     thorough: Mutex<BTreeSet<ObjectId>>,
-    /// Notified when the agent is to end without a failure.
+    /// Notified when the agent is asked to stop without an error.
     pub stopped: Notify,
 }
 
@@ -131,7 +137,7 @@ impl WorkInbox {
         }
     }
 
-    // A send fails only when the loop has ended.
+    // Send errors are ignored throughout: a send fails only after the event loop has ended.
     pub fn add(&self, key: WorkKey, delay: Duration) {
         self.request_full_router_check(&key);
         let _ = self
@@ -144,13 +150,13 @@ impl WorkInbox {
         let _ = self.queue.send(message);
     }
 
-    /// Runs a key at once, however often it has run lately.
+    /// Enqueues a key to run immediately, however often it has run recently.
     pub fn add_urgent(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);
     }
 
-    /// If the key is a router's, has its next look compare all access lists.
+    /// If `key` is a router, makes its next check compare all access lists.
     pub fn request_full_router_check(&self, key: &WorkKey) {
         if let WorkKey::Object(id) = key
             && id.kind == ObjectKind::Router
@@ -163,11 +169,11 @@ impl WorkInbox {
         lock_ignoring_poison(&self.thorough).remove(id)
     }
 
-    /// Notes a hint for a container; of two, the one that assumes less counts.
+    /// Stores a hint for a container. If it already has a hint, the one that assumes less wins.
     pub fn set_container_hint(&self, container: &str, hint: ContainerStateHint) {
         let mut hints = lock_ignoring_poison(&self.hints);
-        let known = hints.entry(container.to_owned()).or_insert(hint);
-        *known = hint.max(*known);
+        let stored = hints.entry(container.to_owned()).or_insert(hint);
+        *stored = hint.max(*stored);
     }
 
     pub fn take_container_hint(&self, container: &str) -> ContainerStateHint {
@@ -175,14 +181,15 @@ impl WorkInbox {
         hint.unwrap_or(ContainerStateHint::Nothing)
     }
 
-    pub fn request_shutdown(&self, end: Result<()>) {
-        if end.is_ok() {
+    pub fn request_shutdown(&self, result: Result<()>) {
+        if result.is_ok() {
             self.stopped.notify_one();
         }
-        let _ = self.queue.send(WorkQueueMessage::Stop(end));
+        let _ = self.queue.send(WorkQueueMessage::Stop(result));
     }
 
-    /// Replaces the topics of a key, and tells whether they differ. It subscribes before it looks, to miss no event.
+    /// Replaces the topics that `key` subscribes to, and returns whether they changed. Callers
+    /// subscribe before they read the state, so that they miss no event.
     pub fn subscribe(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
         lock_ignoring_poison(&self.subscriptions).insert(key, topics.clone()) != Some(topics)
     }
@@ -191,14 +198,14 @@ impl WorkInbox {
         lock_ignoring_poison(&self.subscriptions).remove(key);
     }
 
-    /// The objects of a kind that were there when they were last looked at.
+    /// Returns the keys of the objects of `kind` that existed at their last check.
     pub fn subscribed_keys_of_kind(&self, kind: ObjectKind) -> Vec<WorkKey> {
-        let all = lock_ignoring_poison(&self.subscriptions);
+        let subscriptions = lock_ignoring_poison(&self.subscriptions);
         let is_of_kind = |key: &&WorkKey| matches!(key, WorkKey::Object(id) if id.kind == kind);
-        all.keys().filter(is_of_kind).cloned().collect()
+        subscriptions.keys().filter(is_of_kind).cloned().collect()
     }
 
-    /// Adds the keys that subscribe to one of these topics.
+    /// Enqueues the keys that subscribe to any of the `changed` topics.
     pub fn enqueue_subscribers(&self, changed: &BTreeSet<WatchKey>) {
         for (key, topics) in lock_ignoring_poison(&self.subscriptions).iter() {
             let (delay, priority) = match topics.iter().find(|topic| changed.contains(topic)) {
@@ -208,12 +215,14 @@ impl WorkInbox {
                 }
                 Some(_) => (EVENT_COALESCE_DELAY, WorkPriority::Event),
             };
+
             let may_change_lists =
                 |topic: &&WatchKey| matches!(topic, WatchKey::FirewallOf(_) | WatchKey::File(_));
-            let mut of_lists = topics.iter().filter(may_change_lists);
-            if of_lists.any(|it| changed.contains(it)) {
+            let mut list_topics = topics.iter().filter(may_change_lists);
+            if list_topics.any(|topic| changed.contains(topic)) {
                 self.request_full_router_check(key);
             }
+
             let _ = self
                 .queue
                 .send(WorkQueueMessage::Add(key.clone(), delay, priority));

@@ -1,8 +1,10 @@
-//! The agent keeps the host as its records say, and serves metrics, discovery and Docker's calls. It must not know
-//! how a thing is compared or repaired: `netpipe_reconcile` does that.
+//! The agent reconciles the host with its records, and serves metrics, discovery and Docker's
+//! plugin calls. It must not know how an object is compared or repaired: `netpipe_reconcile` does
+//! that. Start reading at `run_agent`.
 //!
-//! It is level-triggered: `event_sources` only put keys into one `queue`, and the `work` behind a key
-//! compares the current record with the current host. Everything else works without the agent.
+//! The agent is level-triggered: `event_sources` only add keys to a single `queue`, and the `work`
+//! for a key compares the current record with the current host. The rest of netpipe works without
+//! the agent.
 
 mod container_health;
 mod discovery;
@@ -40,8 +42,8 @@ use netpipe_sys::{process, watchdog};
 use status::AgentReporter;
 use work::AgentSharedResources;
 
-/// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
-/// `log` gets each event.
+/// Runs the agent until a signal arrives, or until `options` and the host's settings file no longer
+/// resolve to `settings`. `log` receives each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
@@ -50,38 +52,43 @@ pub fn run_agent(
     log: impl Fn(&AgentEvent) + Send + Sync + 'static,
     dns: dns::DnsServerMode,
 ) -> Result<()> {
-    let pulse = watchdog::start_systemd_pings_and_hang_killer();
+    let watchdog_pings = watchdog::start_systemd_pings_and_hang_killer();
     settings
         .build_context(StoreAccessMode::Read, Interrupt::default())?
         .require_supported_kernel()?;
+
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let inbox = Arc::new(WorkInbox::new(queue));
     let reporter = Arc::new(AgentReporter::new(log));
-    let retries = inbox.clone();
-    let warnings = reporter.clone();
-    let _ports =
+    let retry_inbox = inbox.clone();
+    let warning_reporter = reporter.clone();
+
+    let _port_guard =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = server::start_plugin_server_thread(
         options,
         &settings,
         docker_plugin,
         move |cleanup| match cleanup {
-            // Docker's list still shows the address while Docker releases it.
+            // Delay the cleanup: Docker's container list still shows the address while Docker
+            // releases it.
             DockerCleanupTask::Addresses => {
-                retries.add(WorkKey::Cleanup(cleanup), REMOVED_CONTAINER_GRACE);
+                retry_inbox.add(WorkKey::Cleanup(cleanup), REMOVED_CONTAINER_GRACE);
             }
-            _ => retries.add(WorkKey::Cleanup(cleanup), Duration::ZERO),
+            _ => retry_inbox.add(WorkKey::Cleanup(cleanup), Duration::ZERO),
         },
-        move |text| warnings.warn(text),
+        move |text| warning_reporter.warn(text),
     )?;
     let docker = &plugin.driver;
-    let _only = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
+
+    let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent runs on this host").with_hint("netpipe agent status")
     })?;
     process::mark_process_long_running();
-    let has_dns = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
+    let dns_ready = dns::start_or_stop_server(dns, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
+
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let (routers, saver) =
@@ -91,24 +98,28 @@ pub fn run_agent(
     if let Some(routers) = routers {
         host_probes::spawn_prober_thread(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
-    // A usual socket in the settings is the commands' choice: the other engine's containers count too.
+
+    // Ignore a default socket that comes from the settings file: it only selects the engine for
+    // commands, and the agent should watch both Docker and Podman.
     let engine = settings.engine.as_deref();
     let engine =
         engine.filter(|url| options.engine.is_some() || !engine_socket::is_default_socket_url(url));
     let engines = engine_socket::sockets_to_watch(engine)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
-    let to_inbox = inbox.clone();
-    let to_reporter = reporter.clone();
+
+    let store_inbox = inbox.clone();
+    let store_reporter = reporter.clone();
     event_sources::store::start_queueing_work_on_changes(
         &cache,
         ctx.host,
         engines.clone(),
-        to_inbox,
-        to_reporter,
+        store_inbox,
+        store_reporter,
     );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
-    let work = Arc::new(AgentSharedResources {
+
+    let shared = Arc::new(AgentSharedResources {
         started: Instant::now(),
         origin: work::SettingsFingerprint::new(options, &settings),
         settings,
@@ -123,42 +134,47 @@ pub fn run_agent(
         switches: Default::default(),
         memory: work::CrossRunWorkMemory::default(),
     });
-    // A failure is reported by the full pass, which tries again.
-    let _ = work.resync_with_store(STORE_TIMEOUT_AT_BOOT);
-    let _ = has_dns.recv_timeout(Duration::from_secs(3));
-    start_engine_watchers(&work)?;
+
+    // Ignore a failure: the full pass retries, and reports it.
+    let _ = shared.resync_with_store(STORE_TIMEOUT_AT_BOOT);
+    let _ = dns_ready.recv_timeout(Duration::from_secs(3));
+    start_engine_watchers(&shared)?;
     inbox.add(WorkKey::All, Duration::ZERO);
     inbox.add(WorkKey::Connections, Duration::ZERO);
+
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
-    runtime.spawn(pulse);
+    runtime.spawn(watchdog_pings);
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
-    let end = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
-            end = event_loop::run_work_queue_until_stopped(messages, &work) => end,
-            () = wait_until_stop_blocks_on_store(&work) => Ok(()),
+            end = event_loop::run_work_queue_until_stopped(messages, &shared) => end,
+            () = wait_until_stop_blocks_on_store(&shared) => Ok(()),
         }
     });
-    // The latest changes may be unsaved, and the next start may have no store to tell them.
-    let _ = saver.map(|it| it.save_if_changed());
-    work.revoke_heartbeat();
-    end
+
+    // Save the latest changes now, because the store may be unreachable at the next start.
+    if let Some(saver) = saver {
+        let _ = saver.save_if_changed();
+    }
+    shared.revoke_heartbeat();
+    result
 }
 
-fn start_engine_watchers(work: &Arc<AgentSharedResources>) -> Result<()> {
-    let follower = container_health::start_tracker(work.clone())?;
-    for socket in &work.engines {
-        let docker = work.docker.clone();
-        let follower = follower.clone();
-        let inbox = work.inbox.clone();
-        let reporter = work.reporter.clone();
-        let state_dir = work.settings.state_dir.clone();
+fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
+    let tracker = container_health::start_tracker(shared.clone())?;
+    for socket in &shared.engines {
+        let docker = shared.docker.clone();
+        let tracker = tracker.clone();
+        let inbox = shared.inbox.clone();
+        let reporter = shared.reporter.clone();
+        let state_dir = shared.settings.state_dir.clone();
         event_sources::engine::spawn_watcher(
             socket.clone(),
             docker,
             inbox,
             reporter,
             move |socket, event| {
-                follower.handle_engine_event(socket, event);
+                tracker.handle_engine_event(socket, event);
                 dns_name_claims::claim_compose_names(&state_dir, socket, event);
             },
         );
@@ -175,11 +191,12 @@ fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
     });
 }
 
-/// How long work may go on after the agent was told to stop, while the store is unreachable.
+/// How long work may continue after a stop request while the store is unreachable.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
-/// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
-/// shutdown or the change to another store, and the next start settles what is cut off.
+/// Returns once the agent was asked to stop and its work is blocked on an unreachable store.
+/// Waiting longer would delay a shutdown or a switch to another store, and the next start completes
+/// any interrupted work.
 async fn wait_until_stop_blocks_on_store(shared: &AgentSharedResources) {
     shared.inbox.stopped.notified().await;
     loop {

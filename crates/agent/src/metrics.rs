@@ -21,43 +21,51 @@ use netpipe_observe::metrics;
 use netpipe_sys::procfile::OpenFileCache;
 use netpipe_sys::signal::Interrupt;
 
-/// The scrapes at once; others wait.
+/// The maximum number of concurrent scrapes. Further scrapes wait.
 const MAX_CONCURRENT_SCRAPES: usize = 2;
 
-/// The time in which a request must have come.
+/// How long a client may take to send a request's headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The metrics of the latest judgement of health. A judgement can take longer than a scrape may, so it has its own thread.
+/// The time and the rendered metrics of the latest health check. The check runs on its own thread,
+/// because it can take longer than a scrape's timeout.
 static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Begins to serve beside the agent's other work; with `cadvisor`, also cAdvisor's metrics.
+/// Starts the metrics server on background threads. With `cadvisor`, it also serves
+/// cAdvisor-compatible metrics.
 pub fn start_server(
     settings: &ResolvedHostOptions,
     address: SocketAddr,
     cadvisor: bool,
 ) -> Result<()> {
-    let cannot = || format!("cannot serve metrics at {address}");
-    let listener = TcpListener::bind(address).or_fail_with(cannot)?;
-    listener.set_nonblocking(true).or_fail_with(cannot)?;
+    let context = || format!("cannot serve metrics at {address}");
+    let listener = TcpListener::bind(address).or_fail_with(context)?;
+    listener.set_nonblocking(true).or_fail_with(context)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(MAX_CONCURRENT_SCRAPES)
         .build()
-        .or_fail_with(cannot)?;
-    let (settings, own) = (settings.clone(), settings.clone());
+        .or_fail_with(context)?;
+
+    let (settings, check_settings) = (settings.clone(), settings.clone());
     std::thread::spawn(move || {
-        // The agent does not answer yet.
+        // Delay the first health check, because the agent's status socket is not up yet.
         std::thread::sleep(RETRY_DELAY);
         loop {
-            let all = HealthReport::collect_confirmed_findings(&own, HealthCheckScope::OwnView);
+            let findings = HealthReport::collect_confirmed_findings(
+                &check_settings,
+                HealthCheckScope::OwnView,
+            );
             *lock_ignoring_poison(&CACHED_FINDING_METRICS) =
-                Some((Instant::now(), metrics::render_finding_metrics(&all)));
+                Some((Instant::now(), metrics::render_finding_metrics(&findings)));
             std::thread::sleep(HEALTH_CHECK_INTERVAL);
         }
     });
+
     std::thread::spawn(move || {
         if let Err(error) = runtime.block_on(serve_http_connections(listener, settings, cadvisor)) {
             tracing::error!(%error, "cannot serve metrics any more");
@@ -66,7 +74,7 @@ pub fn start_server(
     Ok(())
 }
 
-/// The most connections of one address, and of all.
+/// The maximum number of connections per client address, and in total.
 const CONNECTION_LIMITS: (usize, usize) = (16, 64);
 
 async fn serve_http_connections(
@@ -76,29 +84,32 @@ async fn serve_http_connections(
 ) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let connections = PerClientQuota::new(CONNECTION_LIMITS.0, CONNECTION_LIMITS.1);
-    let turns = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
+    let scrape_slots = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     let files = Arc::new(OpenFileCache::new_with_raised_fd_limit());
+
     loop {
-        let Ok((stream, from)) = listener.accept().await else {
-            // There are too many descriptors, which takes a while to change.
+        let Ok((stream, peer)) = listener.accept().await else {
+            // Probably out of file descriptors, so pause instead of spinning.
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
-        let place = connections.acquire(from.ip()).await;
+
+        let quota_slot = connections.acquire(peer.ip()).await;
         let settings = settings.clone();
         let files = Arc::clone(&files);
-        let turns = Arc::clone(&turns);
+        let scrape_slots = Arc::clone(&scrape_slots);
         let service = service_fn(move |request| {
             let files = Arc::clone(&files);
-            let turns = Arc::clone(&turns);
-            handle_http_request(request, settings.clone(), files, turns, cadvisor)
+            let scrape_slots = Arc::clone(&scrape_slots);
+            handle_http_request(request, settings.clone(), files, scrape_slots, cadvisor)
         });
+
         tokio::spawn(async move {
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_READ_TIMEOUT)
                 .serve_connection(TokioIo::new(stream), service);
-            if let Some(Err(error)) = place.run_until_evicted(connection).await {
+            if let Some(Err(error)) = quota_slot.run_until_evicted(connection).await {
                 tracing::debug!(%error, "a connection of Prometheus");
             }
         });
@@ -109,15 +120,16 @@ async fn handle_http_request(
     request: Request<Incoming>,
     settings: ResolvedHostOptions,
     files: Arc<OpenFileCache>,
-    turns: Arc<Semaphore>,
+    scrape_slots: Arc<Semaphore>,
     cadvisor: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let (status, text) = match (request.method(), request.uri().path()) {
         (&Method::GET, "/metrics") => {
-            // Work that is spawned outlives its connection; a request that waits here does not.
-            let turn = turns.acquire_owned().await;
-            let work = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+            // Wait for a slot before spawning: a waiting request is cancelled with its connection,
+            // but a spawned task is not.
+            let permit = scrape_slots.acquire_owned().await;
+            let task = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
                 let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
                 ctx.records.wait_for_cache_sync();
                 let text = metrics::collect_as_prometheus_text(&ctx, &files, cadvisor);
@@ -126,11 +138,15 @@ async fn handle_http_request(
                 }
                 text
             });
-            // A judgement that hangs must not leave an old verdict.
+
+            // Drop stale findings, so that a hung health check does not keep reporting an old
+            // result.
             let latest = lock_ignoring_poison(&CACHED_FINDING_METRICS).clone();
-            let latest = latest.filter(|it| it.0.elapsed() < 6 * HEALTH_CHECK_INTERVAL);
-            let findings = latest.map(|it| it.1).unwrap_or_default();
-            match work.await {
+            let findings = latest
+                .filter(|(checked_at, _)| checked_at.elapsed() < 6 * HEALTH_CHECK_INTERVAL)
+                .map(|(_, text)| text)
+                .unwrap_or_default();
+            match task.await {
                 Ok(Ok(text)) => (StatusCode::OK, text + &findings),
                 Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
                 Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "netpipe failed\n".into()),
@@ -139,9 +155,11 @@ async fn handle_http_request(
         (&Method::GET, _) => (StatusCode::NOT_FOUND, "metrics are at /metrics\n".into()),
         _ => (StatusCode::METHOD_NOT_ALLOWED, "only GET is known\n".into()),
     };
+
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
-    let kind = hyper::header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type =
+        hyper::header::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     Ok(response)
 }

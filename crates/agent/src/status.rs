@@ -20,14 +20,14 @@ use netpipe_context::{ResolvedHostOptions, pause};
 use netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir;
 use netpipe_registry::record::AttachmentId;
 
-/// The pause after a connection could not be accepted, which is for lack of descriptors.
+/// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The remedies for a failure to change the records, and to write a file.
+/// The hints for a failure to update the records, and for a failure to write a file.
 pub const REPAIR_HINT: &str = "netpipe check --repair";
 pub const DISK_WRITE_HINT: &str = "make sure that the file system is writable and not full";
 
-/// The thing that a piece of work was about.
+/// The object that a piece of work concerns, as shown in events and problem reports.
 #[derive(Debug, Clone)]
 pub struct WorkSubject {
     pub kind: &'static str,
@@ -46,10 +46,10 @@ impl WorkSubject {
         }
     }
 
-    pub fn build_event(&self, what: AgentEventKind, detail: &str) -> AgentEvent {
+    pub fn build_event(&self, kind: AgentEventKind, detail: &str) -> AgentEvent {
         match &self.owner {
-            Some(owner) => AgentEvent::for_attachment(what, owner, detail),
-            None => AgentEvent::new(what, &format!("{}: {detail}", self.label)),
+            Some(owner) => AgentEvent::for_attachment(kind, owner, detail),
+            None => AgentEvent::new(kind, &format!("{}: {detail}", self.label)),
         }
     }
 }
@@ -57,7 +57,7 @@ impl WorkSubject {
 #[derive(Default)]
 struct ReporterState {
     followers: Vec<UnixStream>,
-    /// The engines that have been connected.
+    /// The sockets of the engines that the agent has connected to.
     connected: BTreeSet<PathBuf>,
     counts: BTreeMap<String, u64>,
     problems: BTreeMap<WorkKey, UnrepairedProblemReport>,
@@ -75,15 +75,18 @@ impl AgentReporter {
         Self { log, state }
     }
 
-    /// Logs an event, and sends it to each follower that keeps up; the others are dropped.
+    /// Logs an event, and sends it to all subscribed clients. Clients that do not keep up are
+    /// dropped.
     pub fn emit_event(&self, event: &AgentEvent) {
         let line = serde_json::to_string(event).unwrap_or_default() + "\n";
+
         let mut state = lock_ignoring_poison(&self.state);
         state.connected.extend(event.engine.iter().map(Into::into));
         *state.counts.entry(event.event.clone()).or_default() += 1;
         let followers = &mut state.followers;
         followers.retain_mut(|stream| stream.write_all(line.as_bytes()).is_ok());
         drop(state);
+
         (self.log)(event);
     }
 
@@ -91,24 +94,25 @@ impl AgentReporter {
         self.emit_event(&AgentEvent::new(AgentEventKind::Warning, text));
     }
 
-    /// Records a change of a key's health; a new problem is an event too.
+    /// Records a change in a key's health. A new problem is also emitted as an event.
     pub fn record_health_change(
         &self,
         key: WorkKey,
         subject: &WorkSubject,
-        notice: WorkHealthChange,
+        change: WorkHealthChange,
     ) {
         let problem = |detail| {
             UnrepairedProblemReport::new(subject.kind, &subject.label, detail, &subject.hint)
         };
-        let (what, detail) = match notice {
+
+        let (kind, detail) = match change {
             WorkHealthChange::Healthy => {
                 return drop(lock_ignoring_poison(&self.state).problems.remove(&key));
             }
-            WorkHealthChange::Still(why) => {
-                let new = problem(why);
-                let update = |one: &mut UnrepairedProblemReport| {
-                    (one.detail, one.hint) = (new.detail, new.hint);
+            WorkHealthChange::Still(reason) => {
+                let updated = problem(reason);
+                let update = |existing: &mut UnrepairedProblemReport| {
+                    (existing.detail, existing.hint) = (updated.detail, updated.hint);
                 };
                 lock_ignoring_poison(&self.state)
                     .problems
@@ -116,20 +120,22 @@ impl AgentReporter {
                     .and_modify(update);
                 return;
             }
-            WorkHealthChange::Failed(why) => (AgentEventKind::Failed, why),
+            WorkHealthChange::Failed(reason) => (AgentEventKind::Failed, reason),
             WorkHealthChange::Contested(differences) => (
                 AgentEventKind::Contested,
                 format!("another program undoes each repair, so they slow down: {differences}"),
             ),
         };
-        let event = subject.build_event(what, &detail);
+
+        let event = subject.build_event(kind, &detail);
         lock_ignoring_poison(&self.state)
             .problems
             .insert(key, problem(detail));
         self.emit_event(&event);
     }
 
-    /// Serves status and events until the value is dropped. The caller holds the agent's lock.
+    /// Serves the status and events until the returned guard is dropped. The caller must hold the
+    /// agent's lock.
     pub fn serve_status_socket(
         self: &Arc<Self>,
         settings: &ResolvedHostOptions,
@@ -143,7 +149,8 @@ impl AgentReporter {
         let listener = UnixListener::bind(&path).or_file_error("listen at", &path)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
             .or_file_error("listen at", &path)?;
-        let this = Arc::clone(self);
+
+        let reporter = Arc::clone(self);
         let state_dir = state_dir.to_owned();
         let mut status = AgentStatus {
             pid: std::process::id(),
@@ -154,22 +161,30 @@ impl AgentReporter {
             docker_plugin,
             ..AgentStatus::default()
         };
+
         thread::spawn(move || {
             for stream in listener.incoming() {
                 status.paused = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
                 status.dns = FallbackDnsBlockSymlinkDir::new(&state_dir).is_active();
                 status.dns_pid = agent::dns_server_pid(&state_dir);
-                let of_dns =
+                let dns_warnings =
                     agent::connect_and_write_dns_request(&state_dir, &DnsControlRequest::Warnings)
-                        .and_then(|it| {
-                            // A DNS server that hangs must not make the agent seem to.
-                            it.set_read_timeout(Some(ACCEPT_RETRY_DELAY / 4)).ok()?;
-                            serde_json::from_reader(BufReader::new(it)).ok()
+                        .and_then(|dns_stream| {
+                            // Use a short timeout, so that a hung DNS server does not make the
+                            // agent look hung.
+                            dns_stream
+                                .set_read_timeout(Some(ACCEPT_RETRY_DELAY / 4))
+                                .ok()?;
+                            serde_json::from_reader(BufReader::new(dns_stream)).ok()
                         });
-                status.warnings =
-                    [agent::list_active_warnings(), of_dns.unwrap_or_default()].concat();
+                status.warnings = [
+                    agent::list_active_warnings(),
+                    dns_warnings.unwrap_or_default(),
+                ]
+                .concat();
+
                 match stream {
-                    Ok(stream) => this.send_status_and_subscribe(stream, &mut status),
+                    Ok(stream) => reporter.send_status_and_subscribe(stream, &mut status),
                     Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
                 }
             }
@@ -177,30 +192,34 @@ impl AgentReporter {
         Ok(StatusSocketGuard(path))
     }
 
-    /// Sends the status as the first line; a client that stays gets the events after it.
+    /// Sends the status as the first line, and subscribes the client to the events that follow.
     fn send_status_and_subscribe(&self, mut stream: UnixStream, status: &mut AgentStatus) {
         let state = lock_ignoring_poison(&self.state);
         status.connected = status.engines.clone();
-        status.connected.retain(|one| state.connected.contains(one));
+        status
+            .connected
+            .retain(|socket| state.connected.contains(socket));
         status.events.clone_from(&state.counts);
         status.problems = state.problems.values().cloned().collect();
         drop(state);
         status
             .connected
             .retain(|socket| engine_status::is_engine_running(socket));
+
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
         let sent = stream.set_write_timeout(Some(ACCEPT_RETRY_DELAY));
         let sent = sent.and_then(|()| stream.write_all(line.as_bytes()));
         if sent.and_then(|()| stream.set_nonblocking(true)).is_ok() {
             let followers = &mut lock_ignoring_poison(&self.state).followers;
-            // Clients that wanted only the status have gone by now.
+            // Prune the clients that only wanted the status, and have disconnected.
             followers.retain(|follower| !is_peer_closed(follower));
             followers.push(stream);
         }
     }
 }
 
-/// Whether the other end is gone; a client never sends anything.
+/// Returns whether the client has disconnected. Clients never send data, so any readable state
+/// means a closed connection.
 fn is_peer_closed(mut stream: &UnixStream) -> bool {
     !matches!(stream.read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
 }

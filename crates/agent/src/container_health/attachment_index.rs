@@ -1,4 +1,5 @@
-//! Finds a container's attachments without a search of all records, which a review would do for each container.
+//! An index from container IDs to attachments, so that a review need not search all records for
+//! each container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -11,7 +12,7 @@ use netpipe_registry::record_change::{RecordCacheEvent, RecordChange};
 use netpipe_registry::{attachment_list, keys};
 use netpipe_store::CacheContents;
 
-/// The attachments in the cache, by the short ids of their containers.
+/// The IDs of the cached attachments, keyed by the short ID of their container.
 #[derive(Default)]
 pub(super) struct AttachmentsByContainerId(Mutex<BTreeMap<String, BTreeSet<AttachmentId>>>);
 
@@ -28,16 +29,16 @@ impl AttachmentsByContainerId {
         contents: &CacheContents,
         host: &str,
     ) {
-        let mut all = lock_ignoring_poison(&self.0);
-        let new: Vec<_> = match event {
+        let mut index = lock_ignoring_poison(&self.0);
+        let added: Vec<_> = match event {
             RecordCacheEvent::Listed => {
-                all.clear();
-                let own = keys::one_host_attachments_prefix(host);
+                index.clear();
+                let prefix = keys::one_host_attachments_prefix(host);
                 let records = contents
-                    .iter_prefix(&own)
-                    .flat_map(|it| attachment_list::decode_attachment(it.0, &it.1));
+                    .iter_prefix(&prefix)
+                    .flat_map(|entry| attachment_list::decode_attachment(entry.0, &entry.1));
                 records
-                    .filter_map(|it| record_to_container_and_attachment_id(&it))
+                    .filter_map(|record| record_to_container_and_attachment_id(&record))
                     .collect()
             }
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
@@ -45,11 +46,11 @@ impl AttachmentsByContainerId {
                     .before
                     .get()
                     .and_then(record_to_container_and_attachment_id)
-                    && all
+                    && index
                         .get_mut(&id)
-                        .is_some_and(|it| it.remove(&owner) && it.is_empty())
+                        .is_some_and(|owners| owners.remove(&owner) && owners.is_empty())
                 {
-                    all.remove(&id);
+                    index.remove(&id);
                 }
                 Vec::from_iter(
                     record
@@ -60,8 +61,9 @@ impl AttachmentsByContainerId {
             }
             _ => return,
         };
-        for (id, owner) in new {
-            all.entry(id).or_default().insert(owner);
+
+        for (id, owner) in added {
+            index.entry(id).or_default().insert(owner);
         }
     }
 
@@ -85,16 +87,17 @@ impl AttachmentsByContainerId {
             registry
                 .attachment(owner)
                 .ok()?
-                .filter(|it| it.short_container_id() == Some(id))
+                .filter(|record| record.short_container_id() == Some(id))
         };
+
         let is_cached =
             ctx.records.purpose() == StoreAccessMode::Report && !ctx.records.is_offline();
         match is_cached
             .then(|| owners.iter().map(read).collect())
             .flatten()
         {
-            Some(all) => Ok(all),
-            // The store is unreachable, or a record has just been renamed.
+            Some(records) => Ok(records),
+            // Fall back to a search: the store is unreachable, or a record was just renamed.
             None => registry.find_attachments(&[AttachmentFilter::ShortId(id)]),
         }
     }

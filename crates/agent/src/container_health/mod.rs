@@ -1,7 +1,9 @@
-//! Keeps the health of this host's backends, and the listings for discovery, as the engines report them.
+//! Keeps the health of this host's backends, and their discovery listings, in sync with what the
+//! container engines report.
 //!
-//! A stopping container still gets new connections until its record changes. So the writes have a queue of their own,
-//! and never wait for an engine, which may have locked the container. Questions to engines have a second queue.
+//! A stopping container gets new connections until its record changes. So record writes have their
+//! own queue, and never wait for an engine, which may have the container locked. Engine queries use
+//! a second queue.
 
 mod attachment_index;
 mod sidecars;
@@ -37,32 +39,37 @@ use netpipe_spec::{BackendHealth, escape_and_truncate};
 use netpipe_tenants::{ConvergeScope, converge};
 use state::ContainerHealthState;
 
-/// The interval at which all followed containers are compared, because Docker drops the events of a slow reader.
+/// The interval for rechecking all tracked containers, needed because Docker drops events for a
+/// slow reader.
 const RESYNC_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The pause before an engine that has not answered is asked again.
+/// The delay before retrying an engine that did not respond.
 const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval at which Podman is asked which containers it stops.
+/// The interval for polling Podman for containers that are stopping.
 const PODMAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A container is named by its short id.
+/// A job in one of the health tracker's queues. Containers are identified by their short IDs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum HealthJob {
+    /// Writes a container's health to its attachment records.
     Write(String),
-    /// Has the routers follow all records that have been written.
+    /// Applies all written records to the routers.
     Route,
+    /// Queries the engine for a container's health.
     Ask(String),
-    /// Has all followed containers asked about.
+    /// Queues an engine query for all tracked containers.
     Review,
-    /// Finds the containers that the Podman at this socket stops.
+    /// Polls the Podman at this socket for containers that are stopping.
     Poll(PathBuf),
-    /// Finds the sidecars among an engine's containers whose ids begin with this.
+    /// Finds sidecars among the containers of the engine at this socket whose IDs start with this
+    /// prefix.
     Sidecars(PathBuf, String),
 }
 
 impl RankedWorkKey for HealthJob {
-    /// When hundreds of containers stop, these all wait for the same store or engine.
+    /// A lower limit, because when hundreds of containers stop, all runs wait for the same store or
+    /// engine.
     const MAX_CONCURRENT_RUNS: usize = 16;
 
     fn rank(&self) -> Option<u8> {
@@ -74,24 +81,24 @@ pub struct HealthTracker {
     work: Arc<AgentSharedResources>,
     containers: Mutex<BTreeMap<String, ContainerHealthState>>,
     links: attachment_index::AttachmentsByContainerId,
-    /// The main container of each sidecar.
+    /// Maps each sidecar's short ID to that of its main container.
     mains: Mutex<BTreeMap<String, String>>,
-    /// The engines whose events arrive.
+    /// The sockets of the engines whose event streams are connected.
     connected: Mutex<BTreeSet<PathBuf>>,
-    /// The followed containers that each Podman has.
+    /// The tracked containers of each Podman socket, which are polled.
     polled: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
-    /// The written records that the routers have yet to follow. One batch for each would make the last of many
-    /// stopping replicas wait for all others.
+    /// Written records that are not yet applied to the routers. They are applied together, because
+    /// one update per record would make the last of many stopping replicas wait for all others.
     unrouted: Mutex<Vec<AttachmentRecord>>,
     writes: UnboundedSender<WorkQueueMessage<HealthJob>>,
     questions: UnboundedSender<WorkQueueMessage<HealthJob>>,
 }
 
-pub fn start_tracker(work: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
-    let (writes, to_write) = unbounded_channel();
-    let (questions, to_ask) = unbounded_channel();
-    let follower = Arc::new(HealthTracker {
-        work,
+pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
+    let (writes, write_rx) = unbounded_channel();
+    let (queries, query_rx) = unbounded_channel();
+    let tracker = Arc::new(HealthTracker {
+        work: shared,
         containers: Mutex::default(),
         links: Default::default(),
         mains: Mutex::default(),
@@ -99,72 +106,80 @@ pub fn start_tracker(work: Arc<AgentSharedResources>) -> Result<Arc<HealthTracke
         polled: Mutex::default(),
         unrouted: Mutex::default(),
         writes,
-        questions,
+        questions: queries,
     });
+
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
-    let runner = Arc::clone(&follower);
+    let runner = Arc::clone(&tracker);
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = event_loop::run_work_queue_until_stopped(to_write, &runner) => {}
-                _ = event_loop::run_work_queue_until_stopped(to_ask, &runner) => {}
+                _ = event_loop::run_work_queue_until_stopped(write_rx, &runner) => {}
+                _ = event_loop::run_work_queue_until_stopped(query_rx, &runner) => {}
             }
         });
     });
-    let questions = follower.questions.clone();
+
+    let queries = tracker.questions.clone();
     let review = move || {
-        drop(questions.send(WorkQueueMessage::Add(
+        drop(queries.send(WorkQueueMessage::Add(
             HealthJob::Review,
             Duration::ZERO,
             WorkPriority::Engine,
         )));
     };
-    let _ = follower.work.discovery.review.set(Box::new(review));
-    let host = follower.work.open_read_context(None)?.host;
-    let weak = Arc::downgrade(&follower);
-    follower.work.cache.subscribe(move |event, contents| {
-        let Some(follower) = weak.upgrade() else {
+    let _ = tracker.work.discovery.review.set(Box::new(review));
+
+    let host = tracker.work.open_read_context(None)?.host;
+    let weak = Arc::downgrade(&tracker);
+    tracker.work.cache.subscribe(move |event, contents| {
+        let Some(tracker) = weak.upgrade() else {
             return;
         };
-        follower.links.apply_cache_event(event, contents, &host);
+        tracker.links.apply_cache_event(event, contents, &host);
         match event {
             RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                let discovery = &follower.work.discovery;
-                let may_be_listed = || record.now.get().filter(|it| discovery.needs_listing(it));
-                let other = || discovery.is_used().then(may_be_listed).flatten();
-                if let Some(followed) = record.now.get_if_backend().or_else(other) {
-                    follower.queue_query_if_record_differs(followed);
+                let discovery = &tracker.work.discovery;
+                let may_be_listed = || {
+                    record
+                        .now
+                        .get()
+                        .filter(|attachment| discovery.needs_listing(attachment))
+                };
+                let listed_record = || discovery.is_used().then(may_be_listed).flatten();
+                if let Some(tracked) = record.now.get_if_backend().or_else(listed_record) {
+                    tracker.queue_query_if_record_differs(tracked);
                 }
             }
             RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
-                follower.enqueue(HealthJob::Review, Duration::ZERO);
+                tracker.enqueue(HealthJob::Review, Duration::ZERO);
             }
             _ => {}
         }
     });
-    Ok(follower)
+    Ok(tracker)
 }
 
 impl WorkRunner<HealthJob> for Arc<HealthTracker> {
     type Subject = ();
 
     async fn run(&self, job: HealthJob) -> ((), WorkOutcome) {
-        let (done, result) = oneshot::channel();
-        let follower = Self::clone(self);
-        let thread =
-            std::thread::Builder::new().spawn(move || drop(done.send(follower.dispatch(&job))));
-        let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
-        ((), result.await.unwrap_or(WorkOutcome::Failed(why)))
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        let tracker = Self::clone(self);
+        let thread = std::thread::Builder::new()
+            .spawn(move || drop(outcome_tx.send(tracker.dispatch(&job))));
+        let reason = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        ((), outcome_rx.await.unwrap_or(WorkOutcome::Failed(reason)))
     }
 
-    fn report_health_change(&self, job: HealthJob, (): (), notice: WorkHealthChange) {
-        let found = match (&job, notice) {
+    fn report_health_change(&self, job: HealthJob, (): (), change: WorkHealthChange) {
+        let problem = match (&job, change) {
             (
                 HealthJob::Write(id) | HealthJob::Ask(id),
-                WorkHealthChange::Failed(why) | WorkHealthChange::Still(why),
+                WorkHealthChange::Failed(reason) | WorkHealthChange::Still(reason),
             ) => {
                 let name = self.links.container_name(id).unwrap_or_else(|| id.clone());
-                let detail = format!("cannot update the health of container `{name}`: {why}");
+                let detail = format!("cannot update the health of container `{name}`: {reason}");
                 Some(UnrepairedProblemReport::new(
                     "agent",
                     name,
@@ -172,8 +187,11 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
                     REPAIR_HINT,
                 ))
             }
-            (HealthJob::Route, WorkHealthChange::Failed(why) | WorkHealthChange::Still(why)) => {
-                let detail = format!("cannot change the backends of a service: {why}");
+            (
+                HealthJob::Route,
+                WorkHealthChange::Failed(reason) | WorkHealthChange::Still(reason),
+            ) => {
+                let detail = format!("cannot change the backends of a service: {reason}");
                 Some(UnrepairedProblemReport::new(
                     "agent",
                     "services",
@@ -183,13 +201,14 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
             }
             _ => None,
         };
-        agent::replace_active_warnings(&format!("{job:?}"), found)
-            .inspect(|it| self.work.reporter.warn(it));
+
+        agent::replace_active_warnings(&format!("{job:?}"), problem)
+            .inspect(|warning| self.work.reporter.warn(warning));
     }
 }
 
 impl HealthTracker {
-    /// Takes in an event of the engine at a socket. It does not wait.
+    /// Handles an event from the engine at `socket`, without blocking.
     pub fn handle_engine_event(&self, socket: &Path, event: &EngineEvent) {
         match event {
             EngineEvent::Removed { id, .. } => {
@@ -205,15 +224,16 @@ impl HealthTracker {
             }
             _ => {}
         }
+
         match event {
             EngineEvent::Connected => {
-                lock_ignoring_poison(&self.containers)
-                    .values_mut()
-                    .for_each(ContainerHealthState::reset);
+                for state in lock_ignoring_poison(&self.containers).values_mut() {
+                    state.reset();
+                }
                 lock_ignoring_poison(&self.connected).insert(socket.into());
                 self.enqueue(HealthJob::Review, Duration::ZERO);
             }
-            // Its containers may run on, so their health stays.
+            // Keep the recorded health: the engine's containers may still be running.
             EngineEvent::Gone => _ = lock_ignoring_poison(&self.connected).remove(socket),
             EngineEvent::Started { id, was_paused, .. } => {
                 self.update_container_state(id, |state| {
@@ -226,11 +246,15 @@ impl HealthTracker {
             EngineEvent::Stopped { id, .. } | EngineEvent::Removed { id, .. } => self
                 .update_container_state(id, |state| {
                     state.mark_stopped();
-                    // Podman may log the end of a run after the next start.
+                    // Query Podman to confirm, because it may log the end of one run after the next
+                    // start.
                     lock_ignoring_poison(&self.polled).contains_key(socket)
                 }),
-            EngineEvent::Health { id, sign } => {
-                self.update_container_state(id, |state| state.apply_event(*sign));
+            EngineEvent::Health {
+                id,
+                sign: health_event,
+            } => {
+                self.update_container_state(id, |state| state.apply_event(*health_event));
             }
             EngineEvent::Changed { id } => {
                 self.update_container_state(id, |state| {
@@ -241,7 +265,8 @@ impl HealthTracker {
         }
     }
 
-    /// `change` returns whether the engine has to be asked.
+    /// Applies `change` to a container's state, and queues a record write. `change` returns whether
+    /// to query the engine too.
     fn update_container_state(
         &self,
         id: &str,
@@ -250,19 +275,20 @@ impl HealthTracker {
         let Some(id) = id.get(..SHORT_ID_LEN) else {
             return;
         };
-        let asks = change(
+
+        let needs_query = change(
             lock_ignoring_poison(&self.containers)
                 .entry(id.into())
                 .or_default(),
         );
         self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-        if asks {
+        if needs_query {
             self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
         }
     }
 
-    /// Has the engine asked if another process has written a health that differs from the known one. That process may
-    /// know of a start whose event is yet to come.
+    /// Queues an engine query if another process has written a health that differs from the tracked
+    /// one. That process may know of a start whose event has not arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self
@@ -274,22 +300,25 @@ impl HealthTracker {
         }
     }
 
-    /// The record with its container's health, and with the listing that it should have; none if too little is known.
+    /// Returns `record` updated with its container's current health and discovery listing, or
+    /// `None` if too little is known.
     fn record_with_current_health(
         &self,
         record: &AttachmentRecord,
         boot_id: &str,
     ) -> Option<AttachmentRecord> {
         let discovery = &self.work.discovery;
-        let mut after = record.clone();
+        let mut updated = record.clone();
         let is_listed = discovery.needs_listing(record);
-        let asks = discovery.is_client_attachment(record);
+        let is_client = discovery.is_client_attachment(record);
         if !is_listed && record.backend.is_none() {
-            after.listing = None;
-            return Some(after);
+            updated.listing = None;
+            return Some(updated);
         }
-        // Docker has put its link into the container by the time that it answers.
-        let is_in = |cookie| {
+
+        // A link that awaits Docker's move counts as moved: Docker has moved it by the time it
+        // answers a query.
+        let is_in_netns = |cookie| {
             record.boot_id == boot_id
                 && (record.awaits_engine_move() || record.netns_cookie == cookie)
         };
@@ -297,27 +326,29 @@ impl HealthTracker {
         let state = containers.get(record.short_container_id()?)?;
         let health = state.effective_health(
             record.tracked_health().unwrap_or(BackendHealth::Starting),
-            is_in,
+            is_in_netns,
         )?;
-        let recorded = record.listing.as_ref().map(|it| &it.container);
-        let described = state.description.as_ref().or(recorded);
-        let described = described.filter(|_| is_listed);
-        let ids = self.sidecars_of(record.short_container_id()?);
-        after.listing = described
+
+        let recorded = record.listing.as_ref().map(|listing| &listing.container);
+        let description = state.description.as_ref().or(recorded);
+        let description = description.filter(|_| is_listed);
+        let sidecar_ids = self.sidecars_of(record.short_container_id()?);
+        updated.listing = description
             .cloned()
             .map(|container| ContainerDiscoveryRecord {
                 container,
                 health,
-                asks,
+                asks: is_client,
                 sidecars: sidecars::current_descriptions_and_health(
-                    &ids,
+                    &sidecar_ids,
                     &containers,
                     record.listing.as_ref(),
-                    is_in,
+                    is_in_netns,
                 ),
             });
-        after.set_health(health);
-        Some(after)
+
+        updated.set_health(health);
+        Some(updated)
     }
 
     fn enqueue(&self, job: HealthJob, delay: Duration) {
@@ -325,7 +356,7 @@ impl HealthTracker {
             HealthJob::Write(_) | HealthJob::Route => &self.writes,
             _ => &self.questions,
         };
-        // A send fails only when the loop has ended.
+        // A send fails only after the event loop has ended.
         let _ = queue.send(WorkQueueMessage::Add(job, delay, WorkPriority::Engine));
     }
 
@@ -338,9 +369,10 @@ impl HealthTracker {
             HealthJob::Sidecars(socket, id) => self.discover_and_add_sidecars(socket, id),
             HealthJob::Poll(socket) => Ok(self.poll_podman_for_stopping(socket)),
         };
+
         outcome.unwrap_or_else(|error| match error.kind() {
             ErrorKind::Interrupted(_) => WorkOutcome::Done,
-            // The agent reports an unreachable engine or store as a problem of its own.
+            // Just retry: the agent reports an unreachable engine or store as a separate problem.
             ErrorKind::Unreachable => WorkOutcome::Again(ENGINE_RETRY_DELAY),
             _ => WorkOutcome::Failed(error.to_string()),
         })
@@ -365,6 +397,7 @@ impl HealthTracker {
         if has_links || !engine_status::is_engine_running(socket) {
             return Ok(WorkOutcome::Done);
         }
+
         for (id, main) in ctx
             .connect_engine()?
             .list_netns_sharing_containers(id, &ctx.interrupt)?
@@ -386,56 +419,65 @@ impl HealthTracker {
     }
 
     fn sidecars_of(&self, main: &str) -> BTreeSet<String> {
-        let all = lock_ignoring_poison(&self.mains);
-        BTreeSet::from_iter(all.iter().filter(|it| it.1 == main).map(|it| it.0.clone()))
+        let main_by_sidecar = lock_ignoring_poison(&self.mains);
+        main_by_sidecar
+            .iter()
+            .filter(|(_, main_id)| *main_id == main)
+            .map(|(sidecar, _)| sidecar.clone())
+            .collect()
     }
 
     fn is_tracked(&self, record: &AttachmentRecord) -> bool {
         record.tracked_health().is_some() || self.work.discovery.needs_listing(record)
     }
 
-    /// The followed attachments of a container, or of a sidecar's main one. One that has none is forgotten.
+    /// Returns the tracked attachments of a container, or of its main container if it is a sidecar.
+    /// Stops tracking a container that has none.
     fn find_attachments_or_untrack(
         &self,
         ctx: &Context,
         id: &str,
     ) -> Result<Vec<AttachmentRecord>> {
         let main = lock_ignoring_poison(&self.mains).get(id).cloned();
-        let mut all = self
+        let mut attachments = self
             .links
             .find_records(ctx, main.as_deref().unwrap_or(id))?;
-        all.retain(|record| self.is_tracked(record));
-        if all.is_empty() {
+        attachments.retain(|record| self.is_tracked(record));
+
+        if attachments.is_empty() {
             lock_ignoring_poison(&self.containers).remove(id);
             for ids in lock_ignoring_poison(&self.polled).values_mut() {
                 ids.remove(id);
             }
         }
-        Ok(all)
+        Ok(attachments)
     }
 
     fn write_health_to_records(&self, id: &str) -> Result<WorkOutcome> {
         let reader = self.work.open_read_context(None)?;
         let mut outcome = WorkOutcome::Done;
         for record in self.find_attachments_or_untrack(&reader, id)? {
-            let after = self.record_with_current_health(&record, reader.boot_id()?);
-            // The cache may still lack an earlier write. It then shows that write later, which causes a question.
-            if after.is_none_or(|it| it == record) {
+            let updated = self.record_with_current_health(&record, reader.boot_id()?);
+            // Skip an unchanged record. If the cache only lacks an earlier write, that write's
+            // later arrival triggers an engine query.
+            if updated.is_none_or(|updated| updated == record) {
                 continue;
             }
+
             let ctx = self.work.open_write_context(None)?;
             let boot_id = reader.boot_id()?;
             let written =
-                record_update::update_attachment_record_only(&ctx, &record.owner, |now| {
-                    if let Some(after) = self.record_with_current_health(now, boot_id) {
-                        warn_if_too_large_for_discovery(&ctx, now, &after);
-                        *now = after;
+                record_update::update_attachment_record_only(&ctx, &record.owner, |stored| {
+                    if let Some(updated) = self.record_with_current_health(stored, boot_id) {
+                        warn_if_too_large_for_discovery(&ctx, stored, &updated);
+                        *stored = updated;
                     }
                 });
-            if let Ok(Some(now)) = &written
-                && now.backend.is_some()
+
+            if let Ok(Some(stored)) = &written
+                && stored.backend.is_some()
             {
-                lock_ignoring_poison(&self.unrouted).push(now.clone());
+                lock_ignoring_poison(&self.unrouted).push(stored.clone());
                 self.enqueue(HealthJob::Route, Duration::ZERO);
             }
             if self.work.flush_context(&ctx, written)?.is_none() {
@@ -443,83 +485,102 @@ impl HealthTracker {
                 outcome = WorkOutcome::Again(EVENT_COALESCE_DELAY);
             }
         }
-        // The cache has no change during an outage.
+
+        // Notify discovery directly, because the cache reports no changes during a store outage.
         if reader.records.is_offline() && self.work.discovery.is_used() {
             self.work.inbox.add(WorkKey::Discovery, Duration::ZERO);
         }
         Ok(outcome)
     }
 
-    /// A failure is not repeated here, because the agent compares each changed backend a second later.
+    /// Applies the written backend records to the routers. A failure is not retried here, because
+    /// the agent rechecks each changed backend a second later.
     fn apply_backends_to_routers(&self) -> Result<WorkOutcome> {
         let ctx = self.work.open_write_context(None)?;
         let records = std::mem::take(&mut *lock_ignoring_poison(&self.unrouted));
-        let followed = converge(&ctx, ConvergeScope::Backends(&Vec::from_iter(&records)));
+        let result = converge(&ctx, ConvergeScope::Backends(&Vec::from_iter(&records)));
         self.work
-            .flush_context(&ctx, followed)
+            .flush_context(&ctx, result)
             .map(|_| WorkOutcome::Done)
     }
 
     fn refresh_from_engine(&self, id: &str) -> Result<WorkOutcome> {
-        let followed = self.find_attachments_or_untrack(&self.work.open_read_context(None)?, id)?;
-        let Some(record) = followed.first() else {
+        let attachments =
+            self.find_attachments_or_untrack(&self.work.open_read_context(None)?, id)?;
+        let Some(record) = attachments.first() else {
             return Ok(WorkOutcome::Done);
         };
+
         let is_main = record.short_container_id() == Some(id);
-        let mut is_gone = false;
-        // A restarted agent keeps the recorded sidecars until their engine has answered.
-        let listings = followed.iter().flat_map(|it| &it.listing);
-        let recorded = listings.flat_map(|it| &it.sidecars).filter(|_| is_main);
-        recorded.for_each(|(about, _)| self.add_sidecar(short_container_id(&about.id), id));
+        let mut is_unknown_to_engine = false;
+        // Re-add the recorded sidecars, so that a restarted agent keeps them until their engine has
+        // responded.
+        if is_main {
+            let recorded = attachments
+                .iter()
+                .flat_map(|attachment| &attachment.listing)
+                .flat_map(|listing| &listing.sidecars);
+            for (description, _) in recorded {
+                self.add_sidecar(short_container_id(&description.id), id);
+            }
+        }
         for sidecar in self.sidecars_of(id) {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
+
         let mut engines = lock_ignoring_poison(&self.connected).clone();
-        if let Some(own) = &record.engine {
-            engines.retain(|socket| engine_socket::is_same_socket(socket, own));
+        if let Some(record_engine) = &record.engine {
+            engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
         }
         for socket in engines
             .into_iter()
-            .filter(|it| engine_status::is_engine_running(it))
+            .filter(|socket| engine_status::is_engine_running(socket))
         {
             let ctx = self.work.open_read_context(Some(&socket))?;
-            let events = lock_ignoring_poison(&self.containers)
+            let event_count = lock_ignoring_poison(&self.containers)
                 .entry(id.into())
                 .or_default()
                 .events;
-            let vitals = match ctx
+            let status = match ctx
                 .connect_engine()?
                 .query_health_and_signals(id, &ctx.interrupt)
             {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    is_gone = true;
+                    is_unknown_to_engine = true;
                     continue;
                 }
-                vitals => vitals?,
+                status => status?,
             };
-            if vitals.is_podmans {
-                self.set_podman_polling(socket, id, vitals.health != BackendHealth::Stopped);
+
+            if status.is_podmans {
+                self.set_podman_polling(socket, id, status.health != BackendHealth::Stopped);
             }
-            let asker = vitals
+            let client_pid = status
                 .process
                 .filter(|_| is_main && self.work.discovery.is_client_attachment(record));
-            let cookie = vitals.cookie;
+            let cookie = status.cookie;
+
             let mut containers = lock_ignoring_poison(&self.containers);
             let state = containers.get_mut(id);
-            if !state.is_some_and(|state| state.apply_engine_status(vitals, events)) {
+            if !state.is_some_and(|state| state.apply_engine_status(status, event_count)) {
                 self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
             }
             drop(containers);
+
             self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-            if let Some(pid) = asker {
+            if let Some(pid) = client_pid {
                 let path = format!("/proc/{pid}/ns/net");
-                self.work
-                    .discovery
-                    .listen_in_client_netns(id, path.as_ref(), asker, cookie)?;
+                self.work.discovery.listen_in_client_netns(
+                    id,
+                    path.as_ref(),
+                    client_pid,
+                    cookie,
+                )?;
             }
             return Ok(WorkOutcome::Done);
         }
-        if is_gone {
+
+        if is_unknown_to_engine {
             self.remove_sidecar(id);
         }
         Ok(WorkOutcome::Done)
@@ -527,60 +588,67 @@ impl HealthTracker {
 
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.work.open_read_context(None)?;
-        let again = self
+        let next_resync = self
             .work
             .discovery
             .time_until_listing_expiry()
             .unwrap_or(RESYNC_INTERVAL);
-        let all = if self.work.discovery.is_used() {
+        let records = if self.work.discovery.is_used() {
             reader.registry()?.attachments()?.records
         } else {
             reader.registry()?.health_tracked_attachments()?
         };
+
         let engines = lock_ignoring_poison(&self.connected).clone();
         for socket in &engines {
             self.queue_sidecar_search(socket, "");
         }
-        let followed = all.iter().filter(|it| self.is_tracked(it));
-        for (id, record) in followed.filter_map(|it| it.short_container_id().zip(Some(it))) {
-            let ask = HealthJob::Ask(id.into());
+
+        let tracked = records.iter().filter(|record| self.is_tracked(record));
+        for (id, record) in
+            tracked.filter_map(|record| record.short_container_id().zip(Some(record)))
+        {
+            let query = HealthJob::Ask(id.into());
             let discovery = &self.work.discovery;
             let priority = match (discovery.needs_listing(record), record.listing.is_some()) {
-                // An asker waits for the missing listings, and for its port.
-                (true, has_one) if !has_one || discovery.is_client_attachment(record) => {
+                // Prioritize these: a discovery client waits for missing listings, and for its
+                // port.
+                (true, has_listing) if !has_listing || discovery.is_client_attachment(record) => {
                     WorkPriority::Event
                 }
                 (true, _) if record.backend.is_none() && !self.is_resync_due(id, record) => {
                     continue;
                 }
-                // A listing is removed also while its engine is away.
+                // Remove an unneeded listing right away, even while its engine is unreachable.
                 (false, true) => {
                     self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
                     WorkPriority::Background
                 }
                 _ => WorkPriority::Background,
             };
-            let _ = (self.questions).send(WorkQueueMessage::Add(ask, Duration::ZERO, priority));
+            let _ = (self.questions).send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
         }
-        Ok(WorkOutcome::Again(again))
+        Ok(WorkOutcome::Again(next_resync))
     }
 
-    /// A host may have a thousand listed containers. So each review takes a sixteenth of those whose record is as the
-    /// events have told, by the first digit of their ids.
+    /// Returns whether this review should query a container. A host may have a thousand listed
+    /// containers, so each review takes a sixteenth of them, by the first digit of the ID, plus any
+    /// whose record differs from the tracked state.
     fn is_resync_due(&self, id: &str, record: &AttachmentRecord) -> bool {
-        let turn = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
-        id.starts_with(&turn)
+        let id_prefix = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
+        id.starts_with(&id_prefix)
             || self
                 .record_with_current_health(record, &record.boot_id)
                 .as_ref()
                 != Some(record)
     }
 
-    /// Podman is polled only while it runs a followed container.
-    fn set_podman_polling(&self, socket: PathBuf, id: &str, runs: bool) {
+    /// Adds a container to, or removes it from, the set polled at a Podman socket. Podman is polled
+    /// only while it runs a tracked container.
+    fn set_podman_polling(&self, socket: PathBuf, id: &str, is_running: bool) {
         let mut polled = lock_ignoring_poison(&self.polled);
         let ids = polled.entry(socket.clone()).or_default();
-        if runs {
+        if is_running {
             ids.insert(id.into());
             self.enqueue(HealthJob::Poll(socket), PODMAN_POLL_INTERVAL);
         } else {
@@ -594,12 +662,14 @@ impl HealthTracker {
         if ids.is_empty() || !lock_ignoring_poison(&self.connected).contains(socket) {
             return WorkOutcome::Done;
         }
+
         let ctx = self.work.open_read_context(Some(socket));
         let ids = Vec::from_iter(ids.iter().map(String::as_str));
         let stopping = ctx.and_then(|ctx| {
             ctx.connect_engine()?
                 .find_stopping_containers(&ids, &ctx.interrupt)
         });
+
         for id in stopping.unwrap_or_default() {
             self.update_container_state(&id, |state| {
                 state.apply_event(ContainerHealthEvent::Unclear)
@@ -615,18 +685,18 @@ fn warn_if_too_large_for_discovery(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) {
-    let new = after
+    let changed_listing = after
         .listing
         .as_ref()
         .filter(|_| before.listing != after.listing);
-    for (large, _) in new
+    for (description, _) in changed_listing
         .into_iter()
         .flat_map(ContainerDiscoveryRecord::container_and_sidecars)
-        .filter(|it| it.0.is_too_large)
+        .filter(|(description, _)| description.is_too_large)
     {
         ctx.warn(format!(
             "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",
-            escape_and_truncate(&large.name),
+            escape_and_truncate(&description.name),
             ContainerDescription::MAX_JSON_BYTES >> 10
         ));
     }

@@ -1,4 +1,4 @@
-//! Decides a container's health from its engine's events and answers.
+//! Derives a container's health from its engine's events and query responses.
 
 use std::sync::Arc;
 
@@ -7,16 +7,18 @@ use netpipe_containers::health::{ContainerHealthAndSignals, SentSignals};
 use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::BackendHealth;
 
-/// The agent's knowledge of one container.
+/// What the agent knows about one container's health.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ContainerHealthState {
-    /// None until the engine has been asked about the current run.
+    /// The health that the engine reported, or `None` until it has been queried about the
+    /// container's current run.
     reported: Option<BackendHealth>,
     stop_signals: Option<Vec<i32>>,
     signals: SentSignals,
     cookie: Option<u64>,
     pub description: Option<Arc<ContainerDescription>>,
-    /// Counts the events, because an answer may be older than an event that came while it was awaited.
+    /// The number of events seen, used to detect a query response that is older than the latest
+    /// event.
     pub events: u64,
 }
 
@@ -31,7 +33,7 @@ impl ContainerHealthState {
         self.reported = Some(BackendHealth::Stopped);
     }
 
-    /// Drops all that may have changed while the engine's events were lost.
+    /// Forgets everything that may have changed while the engine's events were missed.
     pub fn reset(&mut self) {
         *self = Self {
             stop_signals: self.stop_signals.take(),
@@ -40,69 +42,82 @@ impl ContainerHealthState {
         };
     }
 
-    /// Takes in an event. Returns whether the engine has to be asked.
-    pub fn apply_event(&mut self, sign: ContainerHealthEvent) -> bool {
+    /// Applies a health event. Returns whether the engine must be queried.
+    pub fn apply_event(&mut self, event: ContainerHealthEvent) -> bool {
         use BackendHealth::{Healthy, Starting, Unhealthy};
-        match (sign, self.reported) {
+        match (event, self.reported) {
             (ContainerHealthEvent::Unclear, _) => return true,
             (ContainerHealthEvent::Signal(number), _) => self.signals.add(number),
             (ContainerHealthEvent::Paused, _) => self.reported = Some(BackendHealth::Paused),
-            // A container that fails its check is out at once, even before the engine's first answer.
+            // A failed health check takes effect at once, even before the engine's first response.
             (ContainerHealthEvent::Checked(result), Some(Starting | Healthy | Unhealthy))
             | (ContainerHealthEvent::Checked(result @ Unhealthy), None) => {
                 self.reported = Some(result);
             }
             (ContainerHealthEvent::Checked(_), _) => {}
         }
+
         self.events += 1;
         self.reported.is_none() || self.stop_signals.is_none()
     }
 
-    /// Takes in the answer to a question that was asked after so many `events`. Returns whether it is current.
-    pub fn apply_engine_status(&mut self, vitals: ContainerHealthAndSignals, events: u64) -> bool {
-        self.stop_signals = Some(vitals.stop_signals);
-        if events != self.events {
+    /// Applies the response to an engine query that was sent when `event_count` events had been
+    /// seen. Returns false if the response is outdated.
+    pub fn apply_engine_status(
+        &mut self,
+        status: ContainerHealthAndSignals,
+        event_count: u64,
+    ) -> bool {
+        self.stop_signals = Some(status.stop_signals);
+        if event_count != self.events {
             return false;
         }
-        self.description = Some(vitals.description);
-        (self.reported, self.cookie) = (Some(vitals.health), vitals.cookie);
-        if vitals.signals.is_complete {
-            self.signals = vitals.signals
+
+        self.description = Some(status.description);
+        (self.reported, self.cookie) = (Some(status.health), status.cookie);
+        if status.signals.is_complete {
+            self.signals = status.signals;
         } else {
-            (vitals.signals.sent.iter()).for_each(|it| self.signals.add(*it))
+            for signal in &status.signals.sent {
+                self.signals.add(*signal);
+            }
         }
         true
     }
 
-    /// Other signals, such as SIGHUP for a reload, leave a container running.
+    /// Returns whether the container was sent a signal that stops it. Other signals, such as SIGHUP
+    /// for a reload, leave it running.
     fn has_had_stop_signal(&self) -> bool {
-        let mut ending = self
+        let mut stopping_signals = self
             .stop_signals
             .iter()
             .flatten()
             .chain(&ContainerHealthAndSignals::TERMINATION_SIGNALS);
-        ending.any(|number| self.signals.sent.contains(number))
+        stopping_signals.any(|number| self.signals.sent.contains(number))
     }
 
-    /// The health of a backend that has this one in its record; none if too little is known. `is_in` tells whether
-    /// its link is in the network namespace with a cookie.
+    /// Returns the health of a backend whose record says `recorded`, or `None` if too little is
+    /// known. `is_in_netns` returns whether the backend's link is in the network namespace with the
+    /// given cookie.
     pub fn effective_health(
         &self,
         recorded: BackendHealth,
-        is_in: impl Fn(u64) -> bool,
+        is_in_netns: impl Fn(u64) -> bool,
     ) -> Option<BackendHealth> {
         use BackendHealth::{Healthy, Starting, Stopped, Stopping};
         if self.reported != Some(Stopped) && self.has_had_stop_signal() {
             return Some(Stopping);
         }
+
         Some(match (self.reported?, recorded) {
             (Stopped, _) => Stopped,
             // The container has restarted, and its link has yet to be restored.
-            _ if self.cookie.is_some_and(|cookie| !is_in(cookie)) => Stopped,
+            _ if self.cookie.is_some_and(|cookie| !is_in_netns(cookie)) => Stopped,
             (reported, _) if self.signals.is_complete => reported,
-            // The signal came before the events that the engine still has.
+            // Trust the record: the stop signal may predate the events that the engine still has.
             (_, Stopping) => Stopping,
-            // Docker begins the checks of running containers anew when it restarts with `live-restore`.
+            // Stay healthy: when Docker restarts with `live-restore`, it starts the health checks
+            // of running containers over.
             (Starting, Healthy) => Healthy,
             (reported, _) => reported,
         })
@@ -144,7 +159,8 @@ mod tests {
             container_status(Starting, SentSignals::default()),
             state.events
         ));
-        for (sign, expected) in [
+
+        for (event, expected) in [
             (ContainerHealthEvent::Checked(Healthy), Healthy),
             (ContainerHealthEvent::Signal(libc::SIGHUP), Healthy),
             (ContainerHealthEvent::Signal(libc::SIGUSR1), Healthy),
@@ -154,15 +170,17 @@ mod tests {
             (ContainerHealthEvent::Signal(libc::SIGQUIT), Stopping),
             (ContainerHealthEvent::Checked(Healthy), Stopping),
         ] {
-            assert!(!state.apply_event(sign), "{sign:?}");
+            assert!(!state.apply_event(event), "{event:?}");
             assert_eq!(
                 effective_health(&state, Healthy),
                 Some(expected),
-                "{sign:?}"
+                "{event:?}"
             );
         }
+
         state.mark_stopped();
         assert_eq!(effective_health(&state, Stopping), Some(Stopped));
+
         state.mark_started();
         state.apply_engine_status(
             container_status(Healthy, SentSignals::default()),
@@ -175,11 +193,12 @@ mod tests {
     #[test]
     fn an_answer_does_not_undo_a_later_event() {
         let mut state = ContainerHealthState::default();
-        let asked = state.events;
+        let count_at_query = state.events;
         state.apply_event(ContainerHealthEvent::Paused);
-        assert!(
-            !state.apply_engine_status(container_status(Healthy, SentSignals::default()), asked)
-        );
+        assert!(!state.apply_engine_status(
+            container_status(Healthy, SentSignals::default()),
+            count_at_query
+        ));
         assert_eq!(effective_health(&state, Healthy), Some(Paused));
     }
 
@@ -189,6 +208,7 @@ mod tests {
         let started = SentSignals::empty_since_start();
         let mut signalled = lost.clone();
         signalled.add(libc::SIGQUIT);
+
         for (recorded, reported, signals, expected) in [
             (Stopping, Healthy, &lost, Stopping),
             (Stopping, Healthy, &started, Healthy),

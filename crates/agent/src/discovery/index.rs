@@ -1,4 +1,5 @@
-//! The listings of all hosts, and the view of each asker on this one. It does no I/O.
+//! An in-memory index of the discovery listings of all hosts, with a view for each client on this
+//! host. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, escape_and_truncate};
 
-/// How long a new asker waits for the next of the descriptions that are missing. A host without an agent, or with
-/// an earlier release, never writes them.
+/// How long a new client waits for the next missing listing. A host without an agent, or with an
+/// earlier release, never writes listings.
 pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An attachment that has a listing.
@@ -24,24 +25,26 @@ pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 struct ListingEntry {
     link: Arc<DiscoveredLink>,
     listing: ContainerDiscoveryRecord,
-    /// As far as the record tells.
+    /// Whether the attachment can take connections, according to its record.
     is_ready: bool,
     is_reachable: bool,
-    /// Whether it is an asker of this host, in this boot.
+    /// Whether the container is a discovery client on this host, in the current boot.
     asks_here: bool,
 }
 
 impl ListingEntry {
-    /// Traefik asks for all containers. So one that is not ready is shown only if its health check tells that.
+    /// Returns whether container `id` is shown to clients. With `ready` unset, an unready container
+    /// is shown too, but only if it has a health check that reveals this, because Traefik lists all
+    /// containers.
     fn is_container_visible(&self, id: &str, ready: bool) -> bool {
-        let mut all = self
+        let mut matching = self
             .listing
             .container_and_sidecars()
-            .filter(|it| it.0.id == id);
-        all.any(|(about, health)| match health {
-            BackendHealth::Healthy => self.is_ready && !about.is_too_large,
+            .filter(|(description, _)| description.id == id);
+        matching.any(|(description, health)| match health {
+            BackendHealth::Healthy => self.is_ready && !description.is_too_large,
             BackendHealth::Starting | BackendHealth::Unhealthy if !ready => {
-                self.is_reachable && about.has_check
+                self.is_reachable && description.has_check
             }
             _ => false,
         })
@@ -55,20 +58,21 @@ pub struct ContainerDiscoveryIndex {
     pub in_fabric: bool,
     /// Whether the records of the other hosts have been read, from the store or from the disk.
     pub is_loaded: bool,
-    /// The entries of each container, by the keys of their records.
+    /// The entries of each container, keyed by the store key of their attachment record.
     containers: BTreeMap<HostContainerKey, BTreeMap<Vec<u8>, ListingEntry>>,
     by_key: BTreeMap<Vec<u8>, HostContainerKey>,
     /// The ids of the sidecars that the views may show with each container.
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
     /// The hosts that are drained or dead.
     out: BTreeSet<String>,
-    /// The networks that have an asker, and those that had one until some moment.
+    /// The networks that have a client (`None`), or that lost their last client at the given time.
     asked: BTreeMap<TenantNetworkKey, Option<Instant>>,
-    /// Whether this host's listings have to follow a change of `asked`.
+    /// Whether `client_networks` has changed, so that this host's listings must be rechecked.
     pub needs_review: bool,
-    /// By the short ids of the askers.
+    /// The view of each client on this host, keyed by the client's short ID.
     views: BTreeMap<String, DiscoveryClientView>,
-    /// Whether only [`Self::reload_records`] can tell what a new view has to wait for.
+    /// Whether [`Self::reload_records`] must run to find out which listings a new view has to wait
+    /// for.
     pub needs_load: bool,
 }
 
@@ -77,10 +81,10 @@ fn attachment_tenant_network_key(record: &AttachmentRecord) -> Option<TenantNetw
 }
 
 impl ContainerDiscoveryIndex {
-    pub fn new(host: &str, boot: &str, in_fabric: bool) -> Self {
+    pub fn new(host: &str, boot_id: &str, in_fabric: bool) -> Self {
         Self {
             host: host.into(),
-            boot: boot.into(),
+            boot: boot_id.into(),
             in_fabric,
             ..Self::default()
         }
@@ -94,27 +98,31 @@ impl ContainerDiscoveryIndex {
         self.containers.keys().map(|(host, _)| host).collect()
     }
 
-    /// Whether an attachment's network has an asker. A proxy that is being replaced still counts.
+    /// Returns whether an attachment's network has a discovery client. A client that left within
+    /// the grace period still counts, because it may be a proxy that is being replaced.
     pub fn network_has_client(&self, record: &AttachmentRecord, now: Instant) -> bool {
-        let asked = attachment_tenant_network_key(record).and_then(|it| self.asked.get(&it));
-        asked.is_some_and(|until| until.is_none_or(|until| now < until + REMOVED_CONTAINER_GRACE))
+        let entry =
+            attachment_tenant_network_key(record).and_then(|network| self.asked.get(&network));
+        entry.is_some_and(|left_at| {
+            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
+        })
     }
 
-    /// The time after which a network that has lost its askers no longer counts.
+    /// Returns the time until the next network without clients stops counting as having one.
     pub fn time_until_network_expiry(&self, now: Instant) -> Option<Duration> {
-        let ends = self
-            .asked
+        self.asked
             .values()
             .flatten()
-            .map(|it| *it + REMOVED_CONTAINER_GRACE);
-        ends.filter_map(|it| it.checked_duration_since(now)).min()
+            .filter_map(|left_at| (*left_at + REMOVED_CONTAINER_GRACE).checked_duration_since(now))
+            .min()
     }
 
     pub fn client_view_mut(&mut self, short_id: &str) -> Option<&mut DiscoveryClientView> {
         self.views.get_mut(short_id)
     }
 
-    /// Takes in the change of a record. `listed` is that record if it has a listing.
+    /// Applies a change of the attachment record at `key`. `listed` is the new record if it has a
+    /// listing.
     pub fn apply_record_change(
         &mut self,
         key: &[u8],
@@ -126,10 +134,11 @@ impl ContainerDiscoveryIndex {
                 view.progress = Some(Instant::now());
             }
         }
-        let before = self.remove(key);
-        let now = listed.and_then(|record| self.insert(key, record));
-        let changed = Vec::from_iter(before.into_iter().chain(now));
-        if changed.iter().any(|(_, asks)| *asks) {
+
+        let removed = self.remove(key);
+        let inserted = listed.and_then(|record| self.insert(key, record));
+        let changed = Vec::from_iter(removed.into_iter().chain(inserted));
+        if changed.iter().any(|(_, is_client)| *is_client) {
             return self.rebuild_client_views();
         }
         for (id, _) in &changed {
@@ -137,39 +146,45 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Replaces the records of all hosts, except of those that `keeps` names. `pairs` gives all attachments.
+    /// Replaces the records of all hosts except those for which `keeps` returns true. `pairs`
+    /// yields the keys and values of all attachments.
     pub fn reload_records<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
         &mut self,
         pairs: impl Fn() -> I,
         keeps: impl Fn(&str) -> bool,
     ) {
-        let gone = self.by_key.iter().filter(|(_, (host, _))| !keeps(host));
-        for key in Vec::from_iter(gone.map(|(key, _)| key.clone())) {
+        let replaced = self.by_key.iter().filter(|(_, (host, _))| !keeps(host));
+        for key in Vec::from_iter(replaced.map(|(key, _)| key.clone())) {
             self.remove(&key);
         }
+
         let records = pairs().filter_map(|(key, value)| {
             AttachmentFilter::Listing.decode_if_matches(key, value.as_ref())
         });
-        for record in records.filter(|it| !keeps(&it.owner.host)) {
+        for record in records.filter(|record| !keeps(&record.owner.host)) {
             self.insert(&keys::attachment_key(&record.owner), &record);
         }
+
         self.rebuild_client_views();
-        for (id, view) in self.views.iter_mut().filter(|(_, it)| !it.is_settled) {
+        for (id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
             let networks = view
                 .networks
                 .keys()
                 .map(|(_, name)| AttachmentFilter::Network(name));
-            let wanted = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(id)]));
-            let undescribed = |(key, value): (&[u8], V)| {
-                let record = wanted
+            let filters = Vec::from_iter(networks.chain([AttachmentFilter::ShortId(id)]));
+            let missing_listing = |(key, value): (&[u8], V)| {
+                let record = filters
                     .iter()
-                    .find_map(|it| it.decode_if_matches(key, value.as_ref()))?;
-                let is_due = record.is_discovery_candidate() && !record.is_unfinished();
-                (is_due && !self.by_key.contains_key(key)).then(|| (key.into(), record.owner.host))
+                    .find_map(|filter| filter.decode_if_matches(key, value.as_ref()))?;
+                let needs_listing = record.is_discovery_candidate() && !record.is_unfinished();
+                (needs_listing && !self.by_key.contains_key(key))
+                    .then(|| (key.into(), record.owner.host))
             };
-            view.awaited = pairs().filter_map(undescribed).collect();
+
+            view.awaited = pairs().filter_map(missing_listing).collect();
             view.progress = Some(Instant::now());
-            // The former agent has answered this asker, whatever containers are starting now.
+            // After an agent restart, do not wait for starting containers: the previous agent
+            // already served this client.
             view.is_settled = !self.is_loaded && view.has_other_containers(id);
         }
         self.needs_load = false;
@@ -181,7 +196,8 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// The view of an asker, or else why that may still lack containers.
+    /// Returns a client's view and marks it complete, or returns the reason why it may still lack
+    /// containers.
     pub fn try_mark_view_complete(
         &mut self,
         short_id: &str,
@@ -190,25 +206,30 @@ impl ContainerDiscoveryIndex {
         if !self.is_loaded {
             return Err("the store is unreachable".into());
         }
+
         let no_view = "this container is in no network of netpipe's, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
-        let awaited = view.awaited.values().find(|it| !self.out.contains(*it));
+        let awaited_host = view.awaited.values().find(|host| !self.out.contains(*host));
         let has_others = || view.has_other_containers(short_id);
         let is_stalled = view
             .progress
             .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
-        if let Some(host) = awaited.filter(|_| !(view.is_settled || is_stalled && has_others())) {
+        if let Some(host) =
+            awaited_host.filter(|_| !(view.is_settled || is_stalled && has_others()))
+        {
             return Err(format!(
                 "host `{}` has not described its containers; it needs a running agent of this release, the store, and \
                  for Podman also podman.socket",
                 escape_and_truncate(host)
             ));
         }
+
         view.is_settled = true;
         Ok(view)
     }
 
-    /// Returns the entry's container, and whether that is an asker.
+    /// Removes the entry at `key`. Returns its container, and whether that container is a discovery
+    /// client.
     fn remove(&mut self, key: &[u8]) -> Option<(HostContainerKey, bool)> {
         let id = self.by_key.remove(key)?;
         let entries = self.containers.get_mut(&id)?;
@@ -226,17 +247,18 @@ impl ContainerDiscoveryIndex {
     ) -> Option<(HostContainerKey, bool)> {
         let listing = record.listing.clone()?;
         let network = attachment_tenant_network_key(record)?;
-        let engines = record.engine_network.as_ref();
-        let name = engines.and_then(|it| it.engine_and_name());
+        let engine_network = record.engine_network.as_ref();
+        let name = engine_network.and_then(|membership| membership.engine_and_name());
         let link = DiscoveredLink {
             name: name.map_or(network.1.as_str(), |(_, name)| name).to_owned(),
             network,
-            is_internal: engines.is_some_and(|it| it.internal),
+            is_internal: engine_network.is_some_and(|membership| membership.internal),
             addresses: record.static_and_leased_addresses(),
             gateways: record.gateways.clone(),
             mac: record.mac,
             publish: record.publish.clone(),
         };
+
         let is_own = record.owner.host == self.host;
         // Only a fabric connects the routers of different hosts.
         let is_reachable = if is_own {
@@ -244,92 +266,110 @@ impl ContainerDiscoveryIndex {
         } else {
             self.in_fabric || record.router_port.is_none()
         };
+
         let id = (record.owner.host.clone(), listing.container.id.clone());
-        let asks = listing.asks;
+        let is_client = listing.asks;
         let entry = ListingEntry {
             is_ready: is_reachable && record.is_discoverable() && !link.addresses.is_empty(),
             is_reachable,
-            asks_here: asks && is_own && is_reachable,
+            asks_here: is_client && is_own && is_reachable,
             link: Arc::new(link),
             listing,
         };
+
         self.by_key.insert(key.to_vec(), id.clone());
         let entries = self.containers.entry(id.clone()).or_default();
         entries.insert(key.to_vec(), entry);
-        Some((id, asks))
+        Some((id, is_client))
     }
 
-    /// Finds the networks that have an asker, and gives each asker of this host its view.
+    /// Recomputes which networks have a client, and builds the view of each client on this host.
     fn rebuild_client_views(&mut self) {
-        let mut asked = BTreeSet::new();
-        let mut here = BTreeMap::<_, Vec<_>>::new();
+        let mut client_networks = BTreeSet::new();
+        let mut local_clients = BTreeMap::<_, Vec<_>>::new();
         let entries = self.containers.values().flat_map(BTreeMap::values);
-        for entry in entries.filter(|it| it.listing.asks) {
-            asked.insert(entry.link.network.clone());
+        for entry in entries.filter(|entry| entry.listing.asks) {
+            client_networks.insert(entry.link.network.clone());
             let id = entry.listing.container.id.get(..SHORT_ID_LEN);
-            if let Some(id) = id.filter(|_| entry.asks_here) {
-                here.entry(id.to_owned()).or_default().push(entry);
+            if entry.asks_here
+                && let Some(id) = id
+            {
+                local_clients.entry(id.to_owned()).or_default().push(entry);
             }
         }
-        self.views.retain(|id, _| here.contains_key(id));
-        for (id, entries) in here {
+
+        self.views.retain(|id, _| local_clients.contains_key(id));
+        for (id, entries) in local_clients {
             let view = self.views.entry(id.clone()).or_default();
-            let links = entries.iter().map(|it| Arc::clone(&it.link));
-            let networks = BTreeMap::from_iter(links.map(|it| (it.network.clone(), it)));
+            let links = entries.iter().map(|entry| Arc::clone(&entry.link));
+            let networks = BTreeMap::from_iter(links.map(|link| (link.network.clone(), link)));
             self.needs_load |= !view.is_settled && networks != view.networks;
             view.networks = networks;
             view.own = build_visible_container(view, &id, entries.into_iter()).map(Arc::new);
         }
+
         let now = Instant::now();
-        self.asked.retain(|network, until| {
-            if until.is_none() && !asked.contains(network) {
-                *until = Some(now);
+        self.asked.retain(|network, left_at| {
+            if left_at.is_none() && !client_networks.contains(network) {
+                *left_at = Some(now);
                 self.needs_review = true;
             }
-            until.is_none_or(|until| now < until + REMOVED_CONTAINER_GRACE)
+            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
         });
-        for network in asked {
+        for network in client_networks {
             self.needs_review |= self.asked.insert(network, None).is_none();
         }
+
         self.refresh_all_views();
     }
 
     fn refresh_all_views(&mut self) {
-        let views = self.views.values();
-        let shown = views.flat_map(|view| view.listed.iter().chain(&view.unready));
-        let mains = shown.filter(|it| it.1.main.is_none()).map(|it| it.0);
+        let mains = self
+            .views
+            .values()
+            .flat_map(|view| view.listed.iter().chain(&view.unready))
+            .filter(|(_, container)| container.main.is_none())
+            .map(|(key, _)| key);
         let known = self.containers.keys().filter(|_| !self.views.is_empty());
         for id in BTreeSet::from_iter(mains.chain(known).chain(self.sidecars.keys()).cloned()) {
             self.refresh_container_in_views(&id);
         }
     }
 
-    /// Brings all views to the entries of one container, with its sidecars.
+    /// Updates one container and its sidecars in all views.
     fn refresh_container_in_views(&mut self, id: &HostContainerKey) {
-        let own = self.containers.get(id);
-        let entries = || own.into_iter().flat_map(BTreeMap::values);
-        let sidecars = entries().flat_map(|it| &it.listing.sidecars);
-        let now = BTreeSet::from_iter(sidecars.map(|(about, _)| about.id.clone()));
-        let sidecars = &self.sidecars.remove(id).unwrap_or_default() | &now;
+        let container_entries = self.containers.get(id);
+        let entries = || container_entries.into_iter().flat_map(BTreeMap::values);
+        let sidecars = entries().flat_map(|entry| &entry.listing.sidecars);
+        let current_sidecars =
+            BTreeSet::from_iter(sidecars.map(|(description, _)| description.id.clone()));
+        let sidecars = &self.sidecars.remove(id).unwrap_or_default() | &current_sidecars;
         self.sidecars
-            .extend((!now.is_empty()).then(|| (id.clone(), now)));
-        for (asker, view) in &mut self.views {
-            // A drained proxy still serves, and its own labels often define what the routes of other hosts need.
-            let is_itself = id.0 == self.host && id.1.starts_with(asker);
-            let is_out = self.out.contains(&id.0) && !is_itself;
-            for one in sidecars.iter().chain([&id.1]) {
-                let shown = |ready| {
-                    entries().filter(move |it| it.is_container_visible(one, ready) && !is_out)
+            .extend((!current_sidecars.is_empty()).then(|| (id.clone(), current_sidecars)));
+
+        for (client_id, view) in &mut self.views {
+            // Always show a client to itself: a drained proxy still serves, and its own labels
+            // often define what the routes of other hosts need.
+            let is_itself = id.0 == self.host && id.1.starts_with(client_id);
+            let is_excluded = self.out.contains(&id.0) && !is_itself;
+            for container_id in sidecars.iter().chain([&id.1]) {
+                let visible_entries = |ready| {
+                    entries().filter(move |entry| {
+                        entry.is_container_visible(container_id, ready) && !is_excluded
+                    })
                 };
-                let now = build_visible_container(view, one, shown(true))
-                    .or_else(|| build_visible_container(view, one, shown(false)));
-                view.update_container(&(id.0.clone(), one.clone()), now);
+                let visible = build_visible_container(view, container_id, visible_entries(true))
+                    .or_else(|| {
+                        build_visible_container(view, container_id, visible_entries(false))
+                    });
+                view.update_container(&(id.0.clone(), container_id.clone()), visible);
             }
         }
     }
 }
 
-/// The container whose id begins with `id`, with those of these entries that are in the networks of a view.
+/// Builds the container whose ID starts with `id`, from those of `entries` that are in the view's
+/// networks.
 fn build_visible_container<'e>(
     view: &DiscoveryClientView,
     id: &str,
@@ -337,19 +377,21 @@ fn build_visible_container<'e>(
 ) -> Option<DiscoveredContainer> {
     let mut container = None;
     for ListingEntry { link, listing, .. } in entries {
-        let Some(own) = view.networks.get(&link.network) else {
+        let Some(client_link) = view.networks.get(&link.network) else {
             continue;
         };
-        let (about, health) = listing
+        let (description, health) = listing
             .container_and_sidecars()
-            .find(|it| it.0.id.starts_with(id))?;
+            .find(|(description, _)| description.id.starts_with(id))?;
         let container = container.get_or_insert_with(|| DiscoveredContainer {
-            about: Arc::clone(about),
+            about: Arc::clone(description),
             health,
-            main: Some(listing.container.id.clone()).filter(|it| *it != about.id),
+            main: Some(listing.container.id.clone()).filter(|main_id| *main_id != description.id),
             links: BTreeMap::new(),
         });
-        container.links.insert(own.name.clone(), Arc::clone(link));
+        container
+            .links
+            .insert(client_link.name.clone(), Arc::clone(link));
     }
     container
 }

@@ -1,4 +1,5 @@
-//! The listening sockets inside the askers. A socket keeps its network namespace alive, so it ends with the container.
+//! The discovery API's listening sockets inside client containers. A socket keeps its network
+//! namespace alive, so it is closed when the container exits.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -16,25 +17,27 @@ use netpipe_sys::fd_store::{self, StoredFdGuard};
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::watch;
 
-/// How long a port stays open in a container that is starting, and whose process is not known yet.
+/// How long a port stays open in a starting container whose process is not known yet.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// By the cookie of each namespace: where to send the process whose end closes the port.
+/// The open ports, keyed by namespace cookie. Each sender takes the pidfd of the process whose exit
+/// closes the port.
 #[derive(Default)]
 pub struct DiscoveryListeners(Mutex<BTreeMap<u64, Sender<OwnedFd>>>);
 
 impl DiscoveryListeners {
-    /// Serves the ports that the former agent has left.
+    /// Resumes serving the ports that the previous agent left in systemd's file descriptor store.
     pub fn serve_inherited_sockets(&self, discovery: &Arc<DiscoveryServer>) {
         let resume = |name: &String| {
-            let asker =
+            let handler =
                 DiscoveryClientHandler(Arc::clone(discovery), name.split('.').nth(1)?.into());
-            let (port, kept) = fd_store::claim_inherited_fd(name)?;
+            let (port, stored_fd) = fd_store::claim_inherited_fd(name)?;
             Some((
                 netns::socket_netns_cookie(&port),
-                spawn_api_thread_for_container(port, kept, asker).ok()?,
+                spawn_api_thread_for_container(port, stored_fd, handler).ok()?,
             ))
         };
+
         lock_ignoring_poison(&self.0).extend(
             fd_store::list_unclaimed_names("asker.")
                 .iter()
@@ -42,79 +45,91 @@ impl DiscoveryListeners {
         );
     }
 
-    /// Serves an asker in the namespace at `path`, unless that has another `cookie` or is served already. Each asker
-    /// has a thread, so that none can keep another waiting.
+    /// Serves a client in the namespace at `path`, unless that namespace has a different `cookie`
+    /// or is already served. Each client gets its own thread, so that no client can block another.
     pub(super) fn listen_in_netns(
         &self,
         path: &Path,
         process: Option<u32>,
         cookie: Option<u64>,
-        asker: DiscoveryClientHandler,
+        handler: DiscoveryClientHandler,
     ) -> Result<()> {
-        // Opened before the namespace is checked, so that it is not of a later process with the same id.
-        let end = process.map(watch::open_pidfd).transpose();
-        let (Ok(end), Ok(netns)) = (end, Netns::open(path)) else {
+        // Open the pidfd before checking the namespace, so that it cannot refer to a later process
+        // that reuses the PID.
+        let pidfd = process.map(watch::open_pidfd).transpose();
+        let (Ok(pidfd), Ok(netns)) = (pidfd, Netns::open(path)) else {
             return Ok(());
         };
-        let found = netns.cookie()?;
-        if cookie.is_some_and(|it| it != found) || netns.is_current()? {
+        let actual_cookie = netns.cookie()?;
+        if cookie.is_some_and(|expected| expected != actual_cookie) || netns.is_current()? {
             return Ok(());
         }
-        let mut open = lock_ignoring_poison(&self.0);
-        open.retain(|_, it| !it.is_closed());
-        if let Entry::Vacant(free) = open.entry(found) {
-            let cannot = || format!("cannot listen at {DISCOVERY_API_ADDR} in the container");
-            let bound = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
-            let bound = bound.or_fail_with(cannot)?;
-            let kept = fd_store::store_fd_for_next_process(
-                &format!("asker.{}.{found:x}", asker.1),
-                bound.as_fd(),
+
+        let mut open_ports = lock_ignoring_poison(&self.0);
+        open_ports.retain(|_, sender| !sender.is_closed());
+        if let Entry::Vacant(vacant) = open_ports.entry(actual_cookie) {
+            let context = || format!("cannot listen at {DISCOVERY_API_ADDR} in the container");
+            let listener = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
+            let listener = listener.or_fail_with(context)?;
+            let stored_fd = fd_store::store_fd_for_next_process(
+                &format!("asker.{}.{actual_cookie:x}", handler.1),
+                listener.as_fd(),
             );
-            free.insert(spawn_api_thread_for_container(bound.into(), kept, asker)?);
+            vacant.insert(spawn_api_thread_for_container(
+                listener.into(),
+                stored_fd,
+                handler,
+            )?);
         }
-        let _ = end.map(|end| open[&found].try_send(end));
+        if let Some(pidfd) = pidfd {
+            let _ = open_ports[&actual_cookie].try_send(pidfd);
+        }
         Ok(())
     }
 }
 
 fn spawn_api_thread_for_container(
     port: OwnedFd,
-    kept: StoredFdGuard,
-    asker: DiscoveryClientHandler,
+    stored_fd: StoredFdGuard,
+    handler: DiscoveryClientHandler,
 ) -> Result<Sender<OwnedFd>> {
     let runtime = watch::new_current_thread_runtime()?;
-    let (sender, mut ends) = channel(1);
-    let served = async move || {
-        let _kept = kept;
+    let (sender, mut pidfds) = channel(1);
+    let serve = async move || {
+        let _stored_fd = stored_fd;
         let name = format!("end.{:x}", netns::socket_netns_cookie(&port));
         let port = std::net::TcpListener::from(port);
         port.set_nonblocking(true).ok()?;
         tokio::select! {
-            // First, so that the connections which the former agent has left end too.
+            // Poll `serve` first, so that it takes over the previous agent's connections, which
+            // then close with the port.
             biased;
-            () = asker.serve(TcpListener::from_std(port).ok()?) => None,
-            ended = wait_for_container_exit(&name, &mut ends) => ended,
+            () = handler.serve(TcpListener::from_std(port).ok()?) => None,
+            ended = wait_for_container_exit(&name, &mut pidfds) => ended,
         }
     };
+
     let thread = std::thread::Builder::new().name("discovery".into());
-    let thread = thread.spawn(move || runtime.block_on(served()));
+    let thread = thread.spawn(move || runtime.block_on(serve()));
     thread.or_fail_with(|| "cannot start a thread".into())?;
     Ok(sender)
 }
 
-/// Returns when the first of these processes has ended, or when none has come in time. The next agent gets that
-/// process under this `name`, so it needs no engine.
-async fn wait_for_container_exit(name: &str, ends: &mut Receiver<OwnedFd>) -> Option<()> {
+/// Waits until the first process received from `pidfds` exits, or until none has arrived in time.
+/// The pidfd is stored under `name` for the next agent, which then needs no engine to find the
+/// process.
+async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) -> Option<()> {
     let mut first = fd_store::claim_inherited_fd(name);
     if first.is_none() {
-        let end = tokio::time::timeout(CONTAINER_START_TIMEOUT, ends.recv())
+        let pidfd = tokio::time::timeout(CONTAINER_START_TIMEOUT, pidfds.recv())
             .await
             .ok()??;
-        let kept = fd_store::store_fd_for_next_process(name, end.as_fd());
-        first = Some((end, kept));
+        let stored_fd = fd_store::store_fd_for_next_process(name, pidfd.as_fd());
+        first = Some((pidfd, stored_fd));
     }
-    let (end, _kept) = first?;
-    watch::register_async_fd(end)
+
+    let (pidfd, _stored_fd) = first?;
+    watch::register_async_fd(pidfd)
         .ok()?
         .readable()
         .await

@@ -1,7 +1,9 @@
-//! Discovery: the reading part of Docker's API for all hosts, inside each container that asks for it.
+//! Discovery: serves the read-only part of Docker's API, covering all hosts, inside each container
+//! that requests it (a client).
 //!
-//! The [health](crate::container_health) follower writes this host's listings into the records. This module reads those
-//! of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`] answers. docs/design/discovery.md has the reasons.
+//! The [health](crate::container_health) tracker writes this host's listings into the records. This
+//! module reads the listings of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`]
+//! answers requests. See docs/design/discovery.md for the rationale.
 
 mod api;
 mod index;
@@ -41,13 +43,14 @@ pub struct DiscoveryServer {
     state: Mutex<DiscoveryState>,
     /// Wakes the requests that wait for a change.
     changed: watch::Sender<()>,
-    /// The short ids of this host's containers that ask.
+    /// The short IDs of this host's discovery clients.
     askers: Mutex<BTreeSet<String>>,
     ports: DiscoveryListeners,
     state_dir: PathBuf,
     cache: RecordCache,
     inbox: Arc<WorkInbox>,
-    /// Has this host's listings compared with the networks that have an asker.
+    /// Asks the health tracker to recheck this host's listings against the networks that have a
+    /// discovery client.
     pub review: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -55,73 +58,89 @@ pub struct DiscoveryServer {
 struct DiscoveryState {
     index: ContainerDiscoveryIndex,
     drained: BTreeSet<String>,
-    /// In a fabric, the hosts that do not answer the probes.
+    /// The fabric hosts that do not respond to probes.
     unreachable: BTreeSet<String>,
-    /// Without a fabric, only the agents' leases tell of dead hosts.
+    /// Tracks the agents' leases, which are the only way to detect dead hosts without a fabric.
     liveness: HostLiveness,
-    /// Whether this host's records come from the local copy, which has its changes during an outage.
+    /// Whether this host's records are read from the local copy, which receives its changes during
+    /// a store outage.
     is_on_copy: bool,
     /// Whether the index has records that a wiped or restored store lacks.
     is_ahead: bool,
 }
 
 impl DiscoveryState {
-    /// Whether the store may lack records of a host that are still true.
-    fn store_may_lack_host(&self, host: &str, all: &CacheContents) -> bool {
-        let has = |key: &[u8]| all.get(key).is_some();
+    /// Returns whether the store may be missing records of `host` that are still valid, as after a
+    /// wipe or a restore.
+    fn store_may_lack_host(&self, host: &str, contents: &CacheContents) -> bool {
+        let has_key = |key: &[u8]| contents.get(key).is_some();
         self.index.in_fabric
             && self.index.is_loaded
-            && !is_store_complete_for_host(&self.index.host, host, has)
+            && !is_store_complete_for_host(&self.index.host, host, has_key)
     }
 
-    fn reload_from_store(&mut self, all: &CacheContents) {
+    fn reload_from_store(&mut self, contents: &CacheContents) {
         let hosts = self.index.hosts().into_iter().cloned();
-        let mut kept =
-            BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, all)));
-        self.is_ahead = !kept.is_empty();
-        kept.extend(self.is_on_copy.then(|| self.index.host.clone()));
+        let mut kept_hosts =
+            BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
+        self.is_ahead = !kept_hosts.is_empty();
+        kept_hosts.extend(self.is_on_copy.then(|| self.index.host.clone()));
+
         let index = &mut self.index;
         let attachments = keys::all_attachments_prefix();
-        index.reload_records(|| all.iter_prefix(&attachments), |host| kept.contains(host));
+        index.reload_records(
+            || contents.iter_prefix(&attachments),
+            |host| kept_hosts.contains(host),
+        );
         index.is_loaded = true;
-        let hosts = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
-            BTreeSet::from_iter(all.iter_prefix(&prefix).filter_map(|(key, _)| parse(key)))
+
+        let hosts_under = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
+            BTreeSet::from_iter(
+                contents
+                    .iter_prefix(&prefix)
+                    .filter_map(|(key, _)| parse(key)),
+            )
         };
-        self.drained = &(&self.drained & &kept)
-            | &hosts(keys::drained_hosts_prefix(), keys::parse_drained_host);
-        let agents = hosts(keys::running_agents_prefix(), keys::parse_agent_key_host);
+        self.drained = &(&self.drained & &kept_hosts)
+            | &hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
+        let agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
         self.liveness.set_present_agents(&agents, Instant::now());
         self.update_excluded_hosts();
     }
 
     fn update_excluded_hosts(&mut self) {
-        let mut out = &self.drained | &self.unreachable;
+        let mut excluded = &self.drained | &self.unreachable;
         let now = Instant::now();
         if !self.index.in_fabric {
             let hosts = self.index.hosts().into_iter();
-            out.extend(hosts.filter(|it| self.liveness.is_dead(it, now)).cloned());
+            excluded.extend(
+                hosts
+                    .filter(|host| self.liveness.is_dead(host, now))
+                    .cloned(),
+            );
         }
-        self.index.set_excluded_hosts(out);
+        self.index.set_excluded_hosts(excluded);
     }
 
     fn apply_attachment_change(
         &mut self,
         key: &[u8],
         record: &LazyRecord<'_, AttachmentRecord>,
-        all: &CacheContents,
+        contents: &CacheContents,
     ) {
-        let owner = (!record.exists()).then(|| keys::parse_attachment_id(key));
-        if owner
+        let deleted_id = (!record.exists()).then(|| keys::parse_attachment_id(key));
+        if deleted_id
             .flatten()
-            .is_some_and(|it| self.store_may_lack_host(&it.host, all))
+            .is_some_and(|id| self.store_may_lack_host(&id.host, contents))
         {
             self.is_ahead |= !self.index.is_empty()
         } else {
             self.index
                 .apply_record_change(key, record.get_if_has_listing(), record.exists());
         }
+
         if self.index.needs_load {
-            self.reload_from_store(all);
+            self.reload_from_store(contents);
         }
     }
 }
@@ -138,6 +157,7 @@ impl DiscoveryServer {
             liveness: HostLiveness::new(&ctx.host),
             ..DiscoveryState::default()
         };
+
         let discovery = Arc::new(Self {
             state: Mutex::new(state),
             changed: watch::Sender::new(()),
@@ -148,23 +168,26 @@ impl DiscoveryServer {
             inbox: Arc::clone(inbox),
             review: OnceLock::new(),
         });
-        // A store that was wiped or restored meanwhile lacks containers that still run.
+
+        // Load from the local copy first: a store that was wiped or restored meanwhile lacks
+        // containers that are still running.
         if ctx.fabric_overlay().is_some()
             && !mesh::read_cached_attachments_if_discovery_used(&ctx.state_dir).is_empty()
         {
             let copy = ctx.records.open_local_copy();
-            let own = copy.and_then(|it| {
-                it.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
+            let own_records = copy.and_then(|copy| {
+                copy.get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
                     .ok()
             });
-            discovery.load_from_local_copy(&ctx.host, &own.unwrap_or_default());
+            discovery.load_from_local_copy(&ctx.host, &own_records.unwrap_or_default());
             lock_ignoring_poison(&discovery.state).is_on_copy = false;
         }
+
         let weak = Arc::downgrade(&discovery);
-        cache.subscribe(move |event, all| {
+        cache.subscribe(move |event, contents| {
             if let Some(discovery) = weak.upgrade() {
                 discovery.update_state_and_notify(|state| {
-                    discovery.apply_cache_event(state, event, all);
+                    discovery.apply_cache_event(state, event, contents);
                 });
             }
         });
@@ -176,7 +199,7 @@ impl DiscoveryServer {
         let mut state = lock_ignoring_poison(&self.state);
         change(&mut state);
         let is_due = std::mem::take(&mut state.index.needs_review);
-        if let Some(review) = self.review.get().filter(|_| is_due) {
+        if is_due && let Some(review) = self.review.get() {
             review();
         }
         self.changed.send_replace(());
@@ -186,37 +209,37 @@ impl DiscoveryServer {
         self: &Arc<Self>,
         state: &mut DiscoveryState,
         event: &RecordCacheEvent<'_>,
-        all: &CacheContents,
+        contents: &CacheContents,
     ) {
         let (key, change) = match event {
             RecordCacheEvent::Changed(key, change) => (key, change),
-            RecordCacheEvent::Listed => return state.reload_from_store(all),
+            RecordCacheEvent::Listed => return state.reload_from_store(contents),
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => return,
         };
+
         match change {
             RecordChange::OwnAttachment(_) if state.is_on_copy => {
                 self.inbox.add(WorkKey::Discovery, Duration::ZERO);
             }
             RecordChange::OwnAttachment(record) => {
-                state.apply_attachment_change(key, &record.now, all);
-                let _ = record
-                    .now
-                    .get_if_has_listing()
-                    .map(|it| self.listen_for_starting_client(it));
+                state.apply_attachment_change(key, &record.now, contents);
+                if let Some(listed) = record.now.get_if_has_listing() {
+                    self.listen_for_starting_client(listed);
+                }
             }
             RecordChange::OtherAttachment(record) => {
-                state.apply_attachment_change(key, &record.now, all);
+                state.apply_attachment_change(key, &record.now, contents);
             }
             RecordChange::Drain(host, drain) => {
                 match drain.now.exists() {
                     true => _ = state.drained.insert(host.clone()),
-                    false if state.store_may_lack_host(host, all) => state.is_ahead = true,
+                    false if state.store_may_lack_host(host, contents) => state.is_ahead = true,
                     false => _ = state.drained.remove(host),
                 }
                 state.update_excluded_hosts();
             }
             RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead => {
-                state.reload_from_store(all);
+                state.reload_from_store(contents);
             }
             RecordChange::Agent(host, agent) if !state.index.in_fabric => {
                 state
@@ -231,52 +254,63 @@ impl DiscoveryServer {
         }
     }
 
-    /// Follows what no change in the cache tells: the local copy during an outage, and hosts whose lease stays away.
-    /// Returns the time after which the latter may have changed again.
+    /// Refreshes the state that no cache event covers: the local copy during a store outage, and
+    /// hosts whose lease has stayed absent. Returns the time until the next such host's grace
+    /// period ends.
     pub fn refresh_outage_state(
         &self,
-        open: impl FnOnce() -> Result<Context>,
+        open_context: impl FnOnce() -> Result<Context>,
     ) -> Result<Option<Duration>> {
-        let is_away = self.cache.is_store_unavailable() || !self.cache.has_initial_list();
-        if is_away && self.is_used() || lock_ignoring_poison(&self.state).is_on_copy {
-            // Opening a store that has returned gives it the changes of the outage.
-            let ctx = open()?;
-            let own = ctx
+        let is_store_unavailable =
+            self.cache.is_store_unavailable() || !self.cache.has_initial_list();
+        if is_store_unavailable && self.is_used() || lock_ignoring_poison(&self.state).is_on_copy {
+            // Opening a context also replays the outage's changes to a store that is reachable
+            // again.
+            let ctx = open_context()?;
+            let own_records = ctx
                 .records
                 .kv()?
                 .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))?;
             if ctx.records.is_offline() || !self.cache.is_current() {
-                self.load_from_local_copy(&ctx.host, &own);
+                self.load_from_local_copy(&ctx.host, &own_records);
             } else {
                 self.cache.wait_until_current()?;
                 lock_ignoring_poison(&self.state).is_on_copy = false;
-                self.cache.read_contents(|all| {
-                    self.update_state_and_notify(|state| state.reload_from_store(all));
+                self.cache.read_contents(|contents| {
+                    self.update_state_and_notify(|state| state.reload_from_store(contents));
                 });
             }
         }
+
         self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
         let state = lock_ignoring_poison(&self.state);
-        let again = state.liveness.time_until_next_grace_expiry(Instant::now());
-        Ok(again.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
+        let next_expiry = state.liveness.time_until_next_grace_expiry(Instant::now());
+        Ok(next_expiry.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
     }
 
-    /// Takes this host's records from `own`. Before the store's first answer, those of the others come from the disk.
-    fn load_from_local_copy(&self, host: &str, own: &[KeyValue]) {
+    /// Loads this host's records from `own_records`. Until the store has responded once, the other
+    /// hosts' records are loaded from disk.
+    fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
         let saved = (!is_loaded)
             .then(|| mesh::read_saved_mesh(&self.state_dir))
             .flatten();
-        let others =
+        let remote_records =
             (saved.as_ref()).map(|_| mesh::read_cached_remote_attachments(&self.state_dir));
-        let others = others.iter().flatten();
-        let others = others.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
-        let all = others.chain(own.iter().map(|it| (&it.key[..], &it.value[..])));
+        let remote_records = remote_records.iter().flatten();
+        let remote_records = remote_records.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+        let records = remote_records.chain(
+            own_records
+                .iter()
+                .map(|entry| (&entry.key[..], &entry.value[..])),
+        );
+
         self.update_state_and_notify(|state| {
             let has_others = state.index.is_loaded;
-            state
-                .index
-                .reload_records(|| all.clone(), |its| has_others && its != host);
+            state.index.reload_records(
+                || records.clone(),
+                |record_host| has_others && record_host != host,
+            );
             state.is_on_copy = true;
             if let Some(saved) = saved.filter(|_| !has_others) {
                 (state.drained, state.index.is_loaded) = (saved.services.drained, true);
@@ -291,10 +325,10 @@ impl DiscoveryServer {
         });
     }
 
-    /// Notes that the container with this id asks.
+    /// Registers the container with this ID as a discovery client.
     pub fn add_client(&self, id: &str) {
         let is_new = lock_ignoring_poison(&self.askers).insert(short_container_id(id).into());
-        if let Some(review) = self.review.get().filter(|_| is_new) {
+        if is_new && let Some(review) = self.review.get() {
             review();
         }
     }
@@ -312,68 +346,76 @@ impl DiscoveryServer {
                 .is_some()
     }
 
-    /// Whether an attachment of this host is an asker's. Labels never change, so its record may know that first.
+    /// Returns whether an attachment on this host belongs to a discovery client. The record may
+    /// show that before the engine does, and stays valid because labels never change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.askers).contains(id);
-        record.listing.as_ref().is_some_and(|it| it.asks)
+        record.listing.as_ref().is_some_and(|listing| listing.asks)
             || record.short_container_id().is_some_and(is_known)
     }
 
-    /// Whether an attachment of this host should have a listing.
+    /// Returns whether an attachment on this host should have a discovery listing.
     pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
-        let (asks, index) = (
+        let (is_client, index) = (
             self.is_client_attachment(record),
             &lock_ignoring_poison(&self.state).index,
         );
-        let is_kept = !index.is_loaded && record.listing.is_some();
+        let keeps_listing = !index.is_loaded && record.listing.is_some();
         record.is_discovery_candidate()
-            && (asks || is_kept || index.network_has_client(record, Instant::now()))
+            && (is_client || keeps_listing || index.network_has_client(record, Instant::now()))
     }
 
-    /// The time after which listings may have to be removed.
+    /// Returns the time until some listings may have to be removed, because their network lost its
+    /// last client.
     pub fn time_until_listing_expiry(&self) -> Option<Duration> {
         lock_ignoring_poison(&self.state)
             .index
             .time_until_network_expiry(Instant::now())
     }
 
-    /// Whether any attachment of this host may need a listing that it lacks.
+    /// Returns whether discovery is in use: this host has a client, or any host has a listing.
     pub fn is_used(&self) -> bool {
         !lock_ignoring_poison(&self.askers).is_empty()
             || !lock_ignoring_poison(&self.state).index.is_empty()
     }
 
-    /// Opens the port of each asker that Docker's driver connects, before its program asks.
+    /// Makes Docker's driver open the API port in each client that it connects, before the client's
+    /// program starts.
     pub fn register_with_docker_driver(self: &Arc<Self>, driver: &DockerDriver) {
         let discovery = Arc::clone(self);
         let _ = driver.serve_asker.set(Box::new(move |container, path| {
             discovery.add_client(&container.id);
-            // The follower opens the port of the running container again, and reports a failure.
+            // Ignore a failure: the health tracker opens the port again once the container runs,
+            // and reports errors.
             let _ = discovery.listen_in_client_netns(&container.id, path, container.pid, None);
         }));
     }
 
-    /// Opens the port of an asker that a hook or a plugin has announced, and whose engine has yet to describe it.
+    /// Opens the API port in a client that a hook or plugin has announced, but that its engine has
+    /// not described yet.
     fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
-        let is_announced = |it: &&ContainerDiscoveryRecord| it.asks && it.container.name.is_empty();
+        let is_announced =
+            |listing: &&ContainerDiscoveryRecord| listing.asks && listing.container.name.is_empty();
         let id = &record.listing.as_ref().filter(is_announced)?.container.id;
+
         let discovery = Arc::clone(self);
         let id = id.clone();
         let cookie = record.netns_cookie;
-        let named = record.sandbox.as_ref().and_then(Target::netns_path);
-        // A failure is reported when the follower opens the port of the running container.
-        let opening = std::thread::Builder::new().spawn(move || {
-            let path = named
+        let recorded_path = record.sandbox.as_ref().and_then(Target::netns_path);
+        // Ignore a failure: the health tracker opens the port again once the container runs, and
+        // reports errors.
+        let thread = std::thread::Builder::new().spawn(move || {
+            let path = recorded_path
                 .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()))?;
             discovery
                 .listen_in_client_netns(&id, &path, None, Some(cookie))
                 .ok()
         });
-        opening.ok().map(drop)
+        thread.ok().map(drop)
     }
 
-    /// Opens the port of an asker in the network namespace at `path`, if that has this `cookie`. The port stays open
-    /// until the asker's `process` ends.
+    /// Opens a client's API port in the network namespace at `path`, provided that the namespace
+    /// has `cookie`. The port stays open until the client's `process` exits.
     pub fn listen_in_client_netns(
         self: &Arc<Self>,
         id: &str,
@@ -381,8 +423,8 @@ impl DiscoveryServer {
         process: Option<u32>,
         cookie: Option<u64>,
     ) -> Result<()> {
-        let asker = DiscoveryClientHandler(Arc::clone(self), short_container_id(id).into());
-        self.ports.listen_in_netns(path, process, cookie, asker)
+        let handler = DiscoveryClientHandler(Arc::clone(self), short_container_id(id).into());
+        self.ports.listen_in_netns(path, process, cookie, handler)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the index shows to an asker on the host h1.
+//! Tests of what the discovery index shows to a client on host h1.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -13,11 +13,13 @@ use netpipe_registry::record::AttachmentRecord;
 
 const CLIENT_ID: &str = "aaaaaaaaaaaa";
 
-/// The attachment `HOST NAME NETWORK STATE`. The container's id repeats its name, and `a` is the asker.
+/// Builds an attachment from `HOST NAME NETWORK STATE`. The container's ID is its name repeated,
+/// and container `a` is the client.
 fn parse_test_attachment(line: &str) -> AttachmentRecord {
     let [host, name, network, state] = line.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{line}");
     };
+
     let id = name.repeat(64);
     let listing = json!({"container": {"id": id, "name": name, "has_check": true}, "health": state, "asks": name == "a"});
     let record = json!({
@@ -30,8 +32,14 @@ fn parse_test_attachment(line: &str) -> AttachmentRecord {
 }
 
 pub(super) fn build_index(lines: &[&str]) -> ContainerDiscoveryIndex {
-    let pair = |it: AttachmentRecord| (keys::attachment_key(&it.owner), json!(it).to_string());
+    let pair = |record: AttachmentRecord| {
+        (
+            keys::attachment_key(&record.owner),
+            json!(record).to_string(),
+        )
+    };
     let pairs = Vec::from_iter(lines.iter().map(|line| pair(parse_test_attachment(line))));
+
     let mut index = ContainerDiscoveryIndex::new("h1", "now", true);
     index.reload_records(
         || pairs.iter().map(|(key, value)| (&key[..], value)),
@@ -43,32 +51,34 @@ pub(super) fn build_index(lines: &[&str]) -> ContainerDiscoveryIndex {
 
 fn apply_record_change(index: &mut ContainerDiscoveryIndex, line: &str, exists: bool) {
     let record = parse_test_attachment(line);
-    let listed = Some(&record).filter(|it| exists && it.listing.is_some());
+    let listed = Some(&record).filter(|record| exists && record.listing.is_some());
     index.apply_record_change(&keys::attachment_key(&record.owner), listed, exists);
 }
 
-/// Each listed container as `NAME:NETWORKS`.
+/// Returns the client's listed containers, each as `NAME:NETWORKS`, as of `later` from now.
 fn try_list_containers_after(
     index: &mut ContainerDiscoveryIndex,
     later: Duration,
 ) -> Result<String, String> {
-    let all = index
+    let containers = index
         .try_mark_view_complete(CLIENT_ID, Instant::now() + later)?
         .listed
         .values();
-    let each = all.map(|it| {
-        let networks = Vec::from_iter(it.links.keys().map(String::as_str));
-        format!("{}:{}", it.about.name, networks.join(","))
+    let descriptions = containers.map(|container| {
+        let networks = Vec::from_iter(container.links.keys().map(String::as_str));
+        format!("{}:{}", container.about.name, networks.join(","))
     });
-    Ok(Vec::from_iter(each).join(" "))
+    Ok(Vec::from_iter(descriptions).join(" "))
 }
 
 #[track_caller]
-fn assert_view_incomplete(index: &mut ContainerDiscoveryIndex, later: Duration, why: &str) {
-    let found = try_list_containers_after(index, later);
+fn assert_view_incomplete(index: &mut ContainerDiscoveryIndex, later: Duration, expected: &str) {
+    let result = try_list_containers_after(index, later);
     assert!(
-        found.as_ref().is_err_and(|it| it.contains(why)),
-        "{found:?}"
+        result
+            .as_ref()
+            .is_err_and(|reason| reason.contains(expected)),
+        "{result:?}"
     );
 }
 
@@ -87,6 +97,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
         "h3 e shop healthy",
     ]);
     assert_eq!(list_containers_now(&mut index), "a:shop c:shop e:shop");
+
     index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
     apply_record_change(&mut index, "h1 b shop healthy", true);
     apply_record_change(&mut index, "h2 c shop unhealthy", true);
@@ -97,7 +108,8 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
 
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     let changes = (0..).map_while(|number| view.get_change(number).unwrap());
-    let steps = Vec::from_iter(changes.map(|it| (it.container.about.name.as_str(), it.step)));
+    let steps =
+        Vec::from_iter(changes.map(|change| (change.container.about.name.as_str(), change.step)));
     let left = ContainerChangeKind::Left;
     let failed = ContainerChangeKind::Failed;
     let joined = ContainerChangeKind::Joined;
@@ -112,6 +124,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
             ("c", joined)
         ]
     );
+
     index.set_excluded_hosts(BTreeSet::from(["h1".into()]));
     assert_eq!(list_containers_now(&mut index), "a:back,shop c:back e:shop");
 }
@@ -157,19 +170,26 @@ fn a_restarted_agent_does_not_wait_for_a_container_that_is_starting() {
 #[test]
 fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
     let mut index = build_index(&["h2 a shop healthy"]);
-    let asked = |index: &ContainerDiscoveryIndex, later| {
-        ["shop", "back"].map(|it| {
+    let has_client = |index: &ContainerDiscoveryIndex, later| {
+        ["shop", "back"].map(|network| {
             index.network_has_client(
-                &parse_test_attachment(&format!("h1 b {it} healthy")),
+                &parse_test_attachment(&format!("h1 b {network} healthy")),
                 Instant::now() + later,
             )
         })
     };
-    assert_eq!(asked(&index, 9 * REMOVED_CONTAINER_GRACE), [true, false]);
+
+    assert_eq!(
+        has_client(&index, 9 * REMOVED_CONTAINER_GRACE),
+        [true, false]
+    );
     assert_view_incomplete(&mut index, MISSING_LISTING_TIMEOUT, "this container");
     apply_record_change(&mut index, "h2 a shop healthy", false);
-    assert_eq!(asked(&index, REMOVED_CONTAINER_GRACE / 2), [true, false]);
-    assert_eq!(asked(&index, REMOVED_CONTAINER_GRACE), [false, false]);
+    assert_eq!(
+        has_client(&index, REMOVED_CONTAINER_GRACE / 2),
+        [true, false]
+    );
+    assert_eq!(has_client(&index, REMOVED_CONTAINER_GRACE), [false, false]);
     assert!(index.needs_review && index.time_until_network_expiry(Instant::now()).is_some());
 }
 
@@ -182,6 +202,7 @@ fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
         .unwrap()
         .list_and_save_cursor(false);
     apply_record_change(&mut index, "h2 b shop healthy", true);
+
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     assert_eq!(
         (
@@ -190,6 +211,7 @@ fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
         ),
         (0, 1)
     );
+
     for exists in [false, true].repeat(1024) {
         apply_record_change(&mut index, "h2 b shop healthy", exists);
     }

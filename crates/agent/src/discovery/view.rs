@@ -1,4 +1,4 @@
-//! What one asker sees: the containers of its networks, and their latest changes.
+//! One discovery client's view: the containers in its networks, and their recent changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -10,23 +10,26 @@ use ipnetwork::IpNetwork;
 use netpipe_registry::discovery_listing::ContainerDescription;
 use netpipe_spec::{BackendHealth, Mac, NetworkName, PortMapping, TenantName};
 
-/// The changes that are kept for `since`, and for a client that reads its events slowly.
+/// How many changes are kept, for requests with `since` and for clients that read events slowly.
 const MAX_CHANGE_HISTORY: usize = 2048;
 
-/// Clients list first and subscribe afterwards. A subscription within this time gets the changes in between.
+/// Clients list first and subscribe afterwards. A subscription within this time after a list
+/// replays the changes in between.
 const REPLAY_WINDOW_AFTER_LIST: Duration = Duration::from_secs(5);
 
-/// The tenant counts, because a dead host may still have records of a removed network whose name is in use again.
+/// Identifies a network by tenant and name. The tenant is included because a dead host may still
+/// have records of a removed network whose name was reused.
 pub type TenantNetworkKey = (Option<TenantName>, NetworkName);
 
-/// A host, and the id that a container has there. Cloned hosts may have the same ids.
+/// Identifies a container by host and container ID. The host is included because cloned hosts may
+/// have the same IDs.
 pub type HostContainerKey = (String, String);
 
 /// A container's link to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveredLink {
     pub network: TenantNetworkKey,
-    /// The name that the container's engine has for the network, or else netpipe's.
+    /// The network's name in the container's engine, or else its netpipe name.
     pub name: String,
     pub is_internal: bool,
     pub addresses: Vec<IpNetwork>,
@@ -35,14 +38,14 @@ pub struct DiscoveredLink {
     pub publish: Vec<PortMapping>,
 }
 
-/// A container as one asker sees it.
+/// A container as one discovery client sees it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DiscoveredContainer {
     pub about: Arc<ContainerDescription>,
     pub health: BackendHealth,
     /// For a sidecar, the id of the container whose links it shares.
     pub main: Option<String>,
-    /// Only those in the asker's networks, by the asker's names for them.
+    /// The container's links in the client's networks, keyed by the client's name for each network.
     pub links: BTreeMap<String, Arc<DiscoveredLink>>,
 }
 
@@ -51,13 +54,13 @@ pub enum ContainerChangeKind {
     Joined,
     Changed,
     Left,
-    /// It has left because its health check has failed.
+    /// The container left the list because its health check failed.
     Failed,
 }
 
 #[derive(Debug, Clone)]
 pub struct ContainerChange {
-    /// Since 1970.
+    /// The time of the change, since the Unix epoch.
     pub time: Duration,
     pub step: ContainerChangeKind,
     pub container: Arc<DiscoveredContainer>,
@@ -65,101 +68,126 @@ pub struct ContainerChange {
 
 #[derive(Debug, Default)]
 pub struct DiscoveryClientView {
-    /// The asker's own links.
+    /// The client's own links, keyed by network.
     pub networks: BTreeMap<TenantNetworkKey, Arc<DiscoveredLink>>,
-    /// The asker itself, ready or not.
+    /// The client's own container, whether ready or not.
     pub own: Option<Arc<DiscoveredContainer>>,
     pub listed: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
-    /// Those whose health check has yet to pass, or fails. They are shown only on request.
+    /// The containers whose health check has not passed yet, or is failing. They are shown only on
+    /// request.
     pub unready: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
-    /// Whether the hosts have once described all containers of its networks.
+    /// Whether all containers in the client's networks have had a listing at some point.
     pub is_settled: bool,
-    /// Until then, the hosts of the attachments that lack a listing, by their keys, and when the last one came.
+    /// The attachments whose listing is still missing: the host of each, keyed by the record's
+    /// store key.
     pub awaited: BTreeMap<Vec<u8>, String>,
+    /// When the latest awaited listing arrived.
     pub progress: Option<Instant>,
     history: VecDeque<ContainerChange>,
-    /// The number of the first change in `history`.
+    /// The sequence number of the first change in `history`.
     first: usize,
-    /// When the asker last listed its containers, and the number of the next change at that time.
+    /// When the client last listed its containers, and the next change's sequence number at that
+    /// time.
     last_list: Option<(Instant, usize)>,
 }
 
 impl DiscoveryClientView {
-    /// Shows a container, or hides it.
+    /// Replaces a container in the view, or removes it if `current` is `None`, and records the
+    /// change.
     pub fn update_container(
         &mut self,
         id: &HostContainerKey,
-        mut now: Option<DiscoveredContainer>,
+        mut current: Option<DiscoveredContainer>,
     ) {
         use BackendHealth::{Healthy, Unhealthy};
-        // Some proxies ask for all containers and ignore their health. They skip one without an address, as if stopped.
-        let unready = now.iter_mut().filter(|it| it.health != Healthy);
-        for link in unready.flat_map(|it| it.links.values_mut()) {
+        // Hide an unready container's addresses. Some proxies list all containers and ignore their
+        // health, but skip a container without an address.
+        let unready = current
+            .iter_mut()
+            .filter(|container| container.health != Healthy);
+        for link in unready.flat_map(|container| container.links.values_mut()) {
             Arc::make_mut(link).addresses.clear();
         }
-        let before = self.listed.remove(id).or_else(|| self.unready.remove(id));
-        let now = now.map(Arc::new);
-        let [was, is] = [&before, &now].map(|it| it.as_ref().map(|it| it.health));
-        let entry = now.clone().map(|it| (id.clone(), it));
-        match is {
+
+        let previous = self.listed.remove(id).or_else(|| self.unready.remove(id));
+        let current = current.map(Arc::new);
+        let [old_health, new_health] = [&previous, &current]
+            .map(|container| container.as_ref().map(|container| container.health));
+        let entry = current.clone().map(|container| (id.clone(), container));
+        match new_health {
             Some(Healthy) => self.listed.extend(entry),
             _ => self.unready.extend(entry),
         }
-        let step = match (was, is) {
-            _ if before == now => return,
+
+        let kind = match (old_health, new_health) {
+            _ if previous == current => return,
             (Some(Healthy), Some(Healthy)) => ContainerChangeKind::Changed,
             (_, Some(Healthy)) => ContainerChangeKind::Joined,
-            (_, Some(Unhealthy)) if was != is => ContainerChangeKind::Failed,
+            (_, Some(Unhealthy)) if old_health != new_health => ContainerChangeKind::Failed,
             (Some(Healthy), _) | (_, None) => ContainerChangeKind::Left,
             _ => return,
         };
-        // The containers that were there before the asker's first answer are no news.
-        let Some(container) = now.or(before).filter(|_| self.is_settled) else {
+
+        // Record no history before the client's first complete list: those containers are not
+        // changes.
+        let Some(container) = current.or(previous).filter(|_| self.is_settled) else {
             return;
         };
+
         if self.history.len() == MAX_CHANGE_HISTORY {
             self.history.pop_front();
             self.first += 1;
         }
         self.history.push_back(ContainerChange {
             time: netpipe_base::since_epoch(),
-            step,
+            step: kind,
             container,
         });
     }
 
-    /// Whether it lists more than the asker with this short id, and its sidecars.
-    pub fn has_other_containers(&self, asker: &str) -> bool {
-        let mut all = self.listed.values();
-        all.any(|it| !it.main.as_ref().unwrap_or(&it.about.id).starts_with(asker))
+    /// Returns whether the view lists any container besides the client `client_id` and its
+    /// sidecars.
+    pub fn has_other_containers(&self, client_id: &str) -> bool {
+        self.listed.values().any(|container| {
+            !container
+                .main
+                .as_ref()
+                .unwrap_or(&container.about.id)
+                .starts_with(client_id)
+        })
     }
 
     pub fn all_containers(&self) -> impl Iterator<Item = &Arc<DiscoveredContainer>> + Clone {
         self.listed.values().chain(self.unready.values())
     }
 
-    /// The containers, the newest first.
+    /// Returns the containers, newest first, and remembers the position in the history for a
+    /// following subscription.
     pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
         self.last_list = Some((Instant::now(), self.first + self.history.len()));
-        let mut all = Vec::from_iter(self.all_containers().cloned());
-        all.retain(|it| with_unready || it.health == BackendHealth::Healthy);
-        all.sort_by_key(|it| std::cmp::Reverse(it.about.created));
-        all
+
+        let mut containers = Vec::from_iter(self.all_containers().cloned());
+        containers.retain(|container| with_unready || container.health == BackendHealth::Healthy);
+        containers.sort_by_key(|container| std::cmp::Reverse(container.about.created));
+        containers
     }
 
-    /// The number of the first change that a new subscription gets.
+    /// Returns the sequence number of the first change that a new subscription receives.
     pub fn subscription_start_index(&self, since: Option<Duration>) -> usize {
-        let kept = self.history.iter();
-        let earlier = kept.take_while(|it| since.is_none_or(|since| it.time < since));
+        let earlier = self
+            .history
+            .iter()
+            .take_while(|change| since.is_none_or(|since| change.time < since));
         match self.last_list {
             Some((at, next)) if since.is_none() && at.elapsed() < REPLAY_WINDOW_AFTER_LIST => next,
             _ => self.first + earlier.count(),
         }
     }
 
-    /// The change with a number, if it has happened yet. The outer value is none if that change is forgotten.
+    /// Returns the change with sequence number `number`. The inner `None` means that it has not
+    /// happened yet; the outer `None` means that it has dropped out of the history.
     pub fn get_change(&self, number: usize) -> Option<Option<&ContainerChange>> {
-        let place = number.checked_sub(self.first)?;
-        (place <= self.history.len()).then(|| self.history.get(place))
+        let index = number.checked_sub(self.first)?;
+        (index <= self.history.len()).then(|| self.history.get(index))
     }
 }

@@ -1,4 +1,5 @@
-//! The agent's loop: it takes keys from the queue and runs each apart from all others.
+//! The agent's event loop: takes keys from the work queue, and runs them concurrently and
+//! independently.
 
 use std::time::Duration;
 
@@ -14,22 +15,22 @@ use netpipe_base::Result;
 
 pub enum WorkQueueMessage<K> {
     Add(K, Duration, WorkPriority),
-    /// A signal has arrived, or a source of events has failed.
+    /// Stops the loop with this result, because a signal arrived or an event source failed.
     Stop(Result<()>),
 }
 
-/// The work behind the keys.
+/// Performs the work for the keys of a queue.
 pub trait WorkRunner<K> {
-    /// What a key stood for when it ran.
+    /// Describes the object that a key referred to when it ran, for reports.
     type Subject;
 
     /// Runs a key. The future must not block.
     fn run(&self, key: K) -> impl Future<Output = (Self::Subject, WorkOutcome)>;
 
-    fn report_health_change(&self, key: K, subject: Self::Subject, notice: WorkHealthChange);
+    fn report_health_change(&self, key: K, subject: Self::Subject, change: WorkHealthChange);
 }
 
-/// Runs keys until it is stopped, and then waits for those that have begun.
+/// Runs queued keys until a `Stop` message arrives, then waits for the runs in progress.
 pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
     mut messages: UnboundedReceiver<WorkQueueMessage<K>>,
     runner: &impl WorkRunner<K>,
@@ -37,23 +38,26 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
     let mut queue = WorkQueue::new();
     let mut running = FuturesUnordered::new();
     let mut inbox = Vec::new();
-    let end = 'run: loop {
+
+    let result = 'run: loop {
         for message in inbox.drain(..) {
             match message {
                 WorkQueueMessage::Add(key, delay, priority) => {
                     queue.add(key, delay, priority, Instant::now());
                 }
-                WorkQueueMessage::Stop(end) => break 'run end,
+                WorkQueueMessage::Stop(result) => break 'run result,
             }
         }
-        let wake = loop {
+
+        let wake_at = loop {
             match queue.start_next(Instant::now()) {
                 NextWork::Run(key) => {
                     running.push(async { (runner.run(K::clone(&key)).await, key) });
                 }
-                NextWork::Wait(wake) => break wake,
+                NextWork::Wait(wake_at) => break wake_at,
             }
         };
+
         tokio::select! {
             biased;
             Some(((subject, outcome), key)) = running.next() => {
@@ -64,11 +68,12 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
             count = messages.recv_many(&mut inbox, usize::MAX) => if count == 0 {
                 break Ok(());
             },
-            () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+            () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
     };
+
     while running.next().await.is_some() {}
-    end
+    result
 }
 
 #[cfg(test)]

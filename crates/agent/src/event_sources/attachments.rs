@@ -1,4 +1,4 @@
-//! Tells from the records when other processes connect and disconnect containers.
+//! Derives attach and detach events from record changes, including those made by other processes.
 
 use std::collections::HashMap;
 
@@ -9,45 +9,54 @@ use netpipe_spec::Mac;
 
 #[derive(Default)]
 pub struct AttachEventTracker {
-    /// The boot and the namespace that each record was connected in, while a command changes it.
+    /// For each record that a command is changing, the boot ID and namespace cookie in which it was
+    /// connected before.
     connected: HashMap<Vec<u8>, (String, u64)>,
-    /// The key and the MAC in the last change, if that created an active record. A rename does so before it deletes the
-    /// old record. So does the recovery of a lost record, whose later removal has the same key.
+    /// The key and MAC of the previous change, if that change created an active record. A rename
+    /// creates the new record before it deletes the old one. Recovering a lost record also creates
+    /// one, but its later removal has the same key.
     created: Option<(Vec<u8>, Mac)>,
 }
 
 impl AttachEventTracker {
-    /// The event for a change of a record, if a link has come or gone. The agent finishes the links of
-    /// Docker's networks itself, and tells of them then.
+    /// Returns the event for a record change, if a link was attached or detached. Links of Docker
+    /// networks get no attach event here, because the agent emits that when it finishes them.
     pub fn track_record_change(
         &mut self,
         key: &[u8],
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
     ) -> Option<AgentEvent> {
-        let place = |it: &AttachmentRecord| (it.boot_id.clone(), it.netns_cookie);
+        let location = |record: &AttachmentRecord| (record.boot_id.clone(), record.netns_cookie);
         let [before, now] = record.before_and_after();
-        let active = before.filter(|it| !it.is_unfinished());
-        let connected = self.connected.remove(key).or(active.map(place));
-        let whole = now.filter(|it| before.is_none() && !it.is_unfinished());
-        let created = std::mem::replace(&mut self.created, whole.map(|it| (key.to_vec(), it.mac)));
-        let renamed = created.and_then(|(other, mac)| (other != key).then_some(mac));
-        let (what, record) = match (before?, now) {
+        let active = before.filter(|record| !record.is_unfinished());
+        let connected = self.connected.remove(key).or(active.map(location));
+
+        let created_active = now.filter(|record| before.is_none() && !record.is_unfinished());
+        let previously_created = std::mem::replace(
+            &mut self.created,
+            created_active.map(|record| (key.to_vec(), record.mac)),
+        );
+        let renamed_mac =
+            previously_created.and_then(|(created_key, mac)| (created_key != key).then_some(mac));
+
+        let (kind, record) = match (before?, now) {
             (_, Some(now)) if now.is_unfinished() => {
                 self.connected
-                    .extend(connected.map(|it| (key.to_vec(), it)));
+                    .extend(connected.map(|previous_location| (key.to_vec(), previous_location)));
                 return None;
             }
-            (_, Some(now)) if connected != Some(place(now)) && !now.is_docker_endpoint() => {
+            (_, Some(now)) if connected != Some(location(now)) && !now.is_docker_endpoint() => {
                 (AgentEventKind::Attached, now)
             }
-            (before, None) if connected.is_some() && renamed != Some(before.mac) => {
+            (before, None) if connected.is_some() && renamed_mac != Some(before.mac) => {
                 (AgentEventKind::Detached, before)
             }
             _ => return None,
         };
+
         let network = record.network.as_ref().map(ToString::to_string);
         let detail = network.unwrap_or_else(|| record.link.to_string());
-        Some(AgentEvent::for_attachment(what, &record.owner, &detail))
+        Some(AgentEvent::for_attachment(kind, &record.owner, &detail))
     }
 }
 
@@ -61,9 +70,10 @@ mod tests {
         feed_states_to_tracker(&mut AttachEventTracker::default(), "web", states)
     }
 
-    /// The events for a record that goes through these states, each with the cookie of its namespace.
+    /// Returns the events for a record that goes through `states`, each given with its namespace
+    /// cookie.
     fn feed_states_to_tracker(
-        all: &mut AttachEventTracker,
+        tracker: &mut AttachEventTracker,
         target: &str,
         states: &[(&str, u64)],
     ) -> String {
@@ -75,13 +85,18 @@ mod tests {
             });
             (*state != "none").then(|| record.to_string())
         };
+
         let values = Vec::from_iter(states.iter().map(value));
         let key = &format!("/netpipe/v1/attachments/h/{target}/eth1").into_bytes();
         let events = values.windows(2).filter_map(|pair| {
-            let [before, now] = [0, 1].map(|nth| pair[nth].as_ref().map(String::as_bytes));
-            all.track_record_change(key, &RecordBeforeAndAfter::for_attachment(key, before, now))
+            let [before, now] = [0, 1].map(|index| pair[index].as_ref().map(String::as_bytes));
+            tracker
+                .track_record_change(key, &RecordBeforeAndAfter::for_attachment(key, before, now))
         });
-        events.map(|it| it.event).collect::<Vec<_>>().join(" ")
+        events
+            .map(|event| event.event)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     #[test]
@@ -92,8 +107,10 @@ mod tests {
         let life = [none, pending, active, ("detaching", 1), none];
         assert_eq!(events_for_states(&life), "attached detached");
         assert_eq!(events_for_states(&[active, none]), "detached");
+
         let restart = [active, ("pending", 2), ("active", 2)];
         assert_eq!(events_for_states(&restart), "attached");
+
         let failed = [none, pending, none];
         let repaired = [active, pending, active];
         for quiet in [failed, repaired] {
@@ -106,11 +123,12 @@ mod tests {
         let none = ("none", 0);
         let active = ("active", 1);
         assert_eq!(events_for_states(&[none, active, none]), "detached");
-        let all = &mut AttachEventTracker::default();
-        assert_eq!(feed_states_to_tracker(all, "new", &[none, active]), "");
-        assert_eq!(feed_states_to_tracker(all, "old", &[active, none]), "");
+
+        let tracker = &mut AttachEventTracker::default();
+        assert_eq!(feed_states_to_tracker(tracker, "new", &[none, active]), "");
+        assert_eq!(feed_states_to_tracker(tracker, "old", &[active, none]), "");
         assert_eq!(
-            feed_states_to_tracker(all, "new", &[active, none]),
+            feed_states_to_tracker(tracker, "new", &[active, none]),
             "detached"
         );
     }

@@ -1,4 +1,4 @@
-//! The events of Docker and Podman.
+//! Turns the events of Docker and Podman into work keys.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,26 +16,29 @@ use netpipe_plugins::docker::{API_UNREACHABLE_WARNING, DockerDriver};
 use netpipe_reconcile::WatchKey;
 use netpipe_spec::Target;
 
-/// Services are listed after this time, because containers come several at once.
+/// The delay before listing an engine's services, because containers often start several at a time.
 pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
 
-/// The time that Compose or a script gets to create its own network in place of a kept one that it has removed.
+/// How long Compose or a script has to create its own network in place of a mirrored network that
+/// it removed.
 const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
-/// Labels are looked at after this time, in which the agent records a container's links.
+/// The delay before checking a container's labels, during which the agent records the container's
+/// links.
 const LABEL_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// `first` gets each event before the queue does.
+/// Spawns the thread that watches the engine at `socket`. `on_event` gets each event before any
+/// work is queued for it.
 pub fn spawn_watcher(
     socket: PathBuf,
     docker: Arc<DockerDriver>,
     inbox: Arc<WorkInbox>,
     reporter: Arc<AgentReporter>,
-    first: impl Fn(&Path, &EngineEvent) + Send + 'static,
+    on_event: impl Fn(&Path, &EngineEvent) + Send + 'static,
 ) {
     thread::spawn(move || {
-        let mut each = |event| {
-            first(&socket, &event);
+        let mut handle_event = |event| {
+            on_event(&socket, &event);
             if event == EngineEvent::Connected {
                 reporter.emit_event(&agent::AgentEvent {
                     engine: Some(socket.display().to_string()),
@@ -45,15 +48,18 @@ pub fn spawn_watcher(
             queue_work_for_event(&socket, event, &docker, &inbox);
             true
         };
-        if let Err(error) =
-            events::watch_events(&engine_status::resolve_socket_symlink(&socket), &mut each)
-        {
+
+        if let Err(error) = events::watch_events(
+            &engine_status::resolve_socket_symlink(&socket),
+            &mut handle_event,
+        ) {
             inbox.request_shutdown(Err(error));
         }
     });
 }
 
-/// A container waits for its links, so its keys run at once.
+/// Queues the work for an engine event. The keys for a container's links run immediately, because
+/// the container is waiting for them.
 fn queue_work_for_event(
     socket: &Path,
     event: EngineEvent,
@@ -63,25 +69,28 @@ fn queue_work_for_event(
     if matches!(event, EngineEvent::Health { .. }) {
         return;
     }
+
     if !engine_socket::is_default_podman_socket_path(socket) {
         let responds = event != EngineEvent::Gone;
         docker.api_responds.store(responds, Ordering::Relaxed);
         agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
     }
     inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
-    let endpoints = |id: String, hint| {
+
+    let queue_endpoint_sync = |id: String, hint| {
         inbox.set_container_hint(&id, hint);
         inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
     };
-    let labels = |id: Option<&String>| {
+    let queue_label_check = |id: Option<&String>| {
         inbox.add(
             WorkKey::Labels(socket.into(), id.cloned()),
             LABEL_CHECK_DELAY,
         );
     };
+
     match &event {
-        EngineEvent::Connected => labels(None),
-        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => labels(Some(id)),
+        EngineEvent::Connected => queue_label_check(None),
+        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => queue_label_check(Some(id)),
         _ => {}
     }
     if let EngineEvent::Started { project, .. }
@@ -91,6 +100,7 @@ fn queue_work_for_event(
     {
         inbox.add_urgent(WorkKey::Hooks(project.clone()));
     }
+
     match event {
         EngineEvent::Connected => {
             inbox.add(WorkKey::Connected(socket.into()), Duration::ZERO);
@@ -100,16 +110,16 @@ fn queue_work_for_event(
             let name = WatchKey::Target(Target::Container(name));
             let topics = BTreeSet::from([name, WatchKey::Container(id.clone())]);
             inbox.enqueue_subscribers(&topics);
-            endpoints(id, ContainerStateHint::Started);
+            queue_endpoint_sync(id, ContainerStateHint::Started);
         }
-        EngineEvent::Changed { id } => endpoints(id, ContainerStateHint::Changed),
+        EngineEvent::Changed { id } => queue_endpoint_sync(id, ContainerStateHint::Changed),
         EngineEvent::Joined { id } if docker.has_addresses_without_owner() => {
-            endpoints(id, ContainerStateHint::Changed);
+            queue_endpoint_sync(id, ContainerStateHint::Changed);
         }
         EngineEvent::Left { id }
             if docker.is_serving && !engine_socket::is_default_podman_socket_path(socket) =>
         {
-            endpoints(id, ContainerStateHint::Changed);
+            queue_endpoint_sync(id, ContainerStateHint::Changed);
         }
         EngineEvent::Removed { id, .. } => {
             let topics = BTreeSet::from([WatchKey::Container(id.clone())]);
@@ -126,7 +136,8 @@ fn queue_work_for_event(
                 inbox.add(WorkKey::KeptNetwork(name), NETWORK_REPLACEMENT_GRACE);
             }
         }
-        // The kernel reports the end of a container's namespace.
+        // These events need no further work here; the kernel reports when a stopped container's
+        // namespace ends.
         EngineEvent::Joined { .. }
         | EngineEvent::Created { .. }
         | EngineEvent::Left { .. }

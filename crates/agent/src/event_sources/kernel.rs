@@ -1,5 +1,5 @@
-//! The kernel's events: links, addresses, routes and firewall of the host, everything in the
-//! namespaces of targets, and files.
+//! Watches kernel events: the host's links, addresses, routes and firewall, everything in the
+//! targets' namespaces, and files.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -25,7 +25,8 @@ use netpipe_sys::{link, watch};
 
 /// The namespaces and directories that are watched.
 pub struct WatchedNamespacesAndFiles {
-    /// By the numbers that the namespaces have on the host: the cookie, and the tenant if it is a router.
+    /// The watched namespaces, keyed by their ID on the host (nsid): each one's cookie, and its
+    /// tenant if it is a router.
     namespaces: Mutex<HashMap<i32, (u64, Option<TenantName>)>>,
     inotify: Inotify,
     directories: Mutex<HashMap<WatchDescriptor, PathBuf>>,
@@ -35,25 +36,26 @@ impl WatchedNamespacesAndFiles {
     pub fn has_namespace(&self, cookie: u64) -> bool {
         lock_ignoring_poison(&self.namespaces)
             .values()
-            .any(|one| one.0 == cookie)
+            .any(|(watched, _)| *watched == cookie)
     }
 
-    /// Has a namespace's events published. The agent holds nothing open that would keep it alive.
+    /// Starts watching a namespace's events. The agent keeps no descriptor open that would keep the
+    /// namespace alive.
     pub fn add_namespace(
         &self,
         netlink: &mut NetlinkSocket,
         netns: &Netns,
         router: Option<TenantName>,
     ) -> Result<()> {
-        let number = other_netns::ensure_nsid(netlink, netns.as_fd());
-        let number = number.or_fail_with(|| "cannot watch a network namespace".into())?;
+        let nsid = other_netns::ensure_nsid(netlink, netns.as_fd());
+        let nsid = nsid.or_fail_with(|| "cannot watch a network namespace".into())?;
         let cookie = netns.cookie()?;
-        lock_ignoring_poison(&self.namespaces)
-            .extend(number.map(|number| (number, (cookie, router))));
+        lock_ignoring_poison(&self.namespaces).extend(nsid.map(|nsid| (nsid, (cookie, router))));
         Ok(())
     }
 
-    /// Watches a file. If its directory is missing, the topic is the first missing one above it.
+    /// Watches a file, and returns its topic. If the file's directory is missing, the topic is the
+    /// topmost missing ancestor.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
         path.ancestors().find_map(|path| {
             let directory = path.parent()?.canonicalize().ok()?;
@@ -68,7 +70,7 @@ impl WatchedNamespacesAndFiles {
         })
     }
 
-    /// Watches all files of a directory that exists.
+    /// Watches all files in an existing directory, and returns its topic.
     pub fn add_directory(&self, path: &Path) -> Option<WatchKey> {
         let directory = path.canonicalize().ok()?;
         let watch = self
@@ -85,43 +87,47 @@ struct KernelEventSource {
     watches: Arc<WatchedNamespacesAndFiles>,
     routes: RtnetlinkSubscription,
     firewall: FirewallSubscription,
-    /// The host's links as they were last, by index.
+    /// The last known state of the host's links, keyed by index.
     links: HashMap<u32, Link>,
     changed: BTreeSet<WatchKey>,
-    /// The kernel has dropped events.
+    /// Whether the kernel has dropped events, so that a full pass is needed.
     overflowed: bool,
 }
 
 pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
-    let cannot = || "cannot subscribe to the kernel's events".to_owned();
+    let context = || "cannot subscribe to the kernel's events".to_owned();
     let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
     let watches = Arc::new(WatchedNamespacesAndFiles {
         namespaces: Mutex::default(),
-        inotify: Inotify::init(flags).or_fail_with(cannot)?,
+        inotify: Inotify::init(flags).or_fail_with(context)?,
         directories: Mutex::default(),
     });
-    let routes = RtnetlinkSubscription::subscribe().or_fail_with(cannot)?;
-    let what = "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
+
+    let routes = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
+    let warning =
+        "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
     let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
     netpipe_context::agent::raise_or_clear_failure_warning(
-        what,
+        warning,
         routes.listen_to_all_namespaces().err(),
         hint,
     )
     .inspect(|text| tracing::warn!("{text}"));
-    let mut netlink = NetlinkSocket::open().or_fail_with(cannot)?;
-    let links = link::list(&mut netlink).or_fail_with(cannot)?.into_iter();
+
+    let mut netlink = NetlinkSocket::open().or_fail_with(context)?;
+    let links = link::list(&mut netlink).or_fail_with(context)?.into_iter();
     let mut source = KernelEventSource {
         inbox: Arc::clone(&inbox),
         watches: Arc::clone(&watches),
         routes,
-        firewall: FirewallSubscription::subscribe().or_fail_with(cannot)?,
+        firewall: FirewallSubscription::subscribe().or_fail_with(context)?,
         links: links
             .map(|link| (link.index, without_volatile_bridge_fields(link)))
             .collect(),
         changed: BTreeSet::new(),
         overflowed: false,
     };
+
     thread::spawn(move || {
         let error = loop {
             if let Err(error) = source.wait_and_collect_events() {
@@ -142,8 +148,8 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     Ok(watches)
 }
 
-/// A link without the properties that change when a port comes or goes: each attach would otherwise
-/// have all attachments of its bridge compared.
+/// Clears the bridge properties that change whenever a port is added or removed. Otherwise each
+/// attach would trigger a check of all attachments on the bridge.
 fn without_volatile_bridge_fields(mut link: Link) -> Link {
     if link.is_bridge() {
         (link.mac, link.running, link.carrier) = (None, false, false);
@@ -151,33 +157,37 @@ fn without_volatile_bridge_fields(mut link: Link) -> Link {
     link
 }
 
-/// A [`Link`] does not have the ends of a tunnel, so any notification about one may be a change.
+/// Returns whether a link is a tunnel. A [`Link`] lacks the tunnel's endpoints, so any notification
+/// about a tunnel may be a change.
 fn is_tunnel_link(link: &Link) -> bool {
     let kind = link.kind.as_deref().unwrap_or_default();
     ["gre", "vxlan", "geneve"]
         .iter()
-        .any(|it| kind.contains(it))
+        .any(|tunnel_kind| kind.contains(tunnel_kind))
 }
 
 impl KernelEventSource {
-    /// Waits for events, and notes their topics.
+    /// Waits for kernel events, and adds their topics to `changed`.
     fn wait_and_collect_events(&mut self) -> io::Result<()> {
-        let mut all = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
-        all.extend(self.firewall.fds());
-        Interrupt::default().wait_any_readable(&all, self.firewall.next_poll_deadline())?;
+        let mut fds = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
+        fds.extend(self.firewall.fds());
+        Interrupt::default().wait_any_readable(&fds, self.firewall.next_poll_deadline())?;
+
         for event in self.routes.read_pending_events()? {
             self.handle_netlink_event(event);
         }
-        for number in self.firewall.take_changed_namespaces()? {
-            if let Some(number) = number.filter(|it| !self.routes.is_host_nsid(*it)) {
+
+        for nsid in self.firewall.take_changed_namespaces()? {
+            if let Some(nsid) = nsid.filter(|nsid| !self.routes.is_host_nsid(*nsid)) {
                 let cookie = lock_ignoring_poison(&self.watches.namespaces)
-                    .get(&number)
-                    .map(|it| it.0);
+                    .get(&nsid)
+                    .map(|(cookie, _)| *cookie);
                 self.changed.extend(cookie.map(WatchKey::FirewallOf));
             } else {
                 self.changed.insert(WatchKey::Firewall);
             }
         }
+
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
             let directories = lock_ignoring_poison(&self.watches.directories);
@@ -202,7 +212,10 @@ impl KernelEventSource {
             RtnetlinkEvent::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
             RtnetlinkEvent::Port(link) => {
                 self.changed.insert(WatchKey::BridgePorts);
-                [None, Some(*link).filter(|it| it.master != Some(it.index))]
+                [
+                    None,
+                    Some(*link).filter(|link| link.master != Some(link.index)),
+                ]
             }
             RtnetlinkEvent::Forwarding => return self.changed.extend([WatchKey::Routing]),
             RtnetlinkEvent::Routing => {
@@ -210,32 +223,32 @@ impl KernelEventSource {
             }
             RtnetlinkEvent::AddressGone(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
-                // Routers follow their own uplinks, and not all routing.
+                // Also report an uplink as changed: routers subscribe to their own uplinks, not to
+                // all routing changes.
                 let link = self.links.get(&index).cloned();
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
-                [None, link.filter(|it| it.name.starts_with(prefix))]
+                [None, link.filter(|link| link.name.starts_with(prefix))]
             }
-            RtnetlinkEvent::Inside(number, link) => {
-                match (namespaces.get(&number).cloned(), link) {
-                    (Some((cookie, Some(tenant))), Some(link)) => {
-                        return self.inbox.add(
-                            WorkKey::RouterPort(tenant, cookie, link),
-                            EVENT_COALESCE_DELAY,
-                        );
-                    }
-                    (found, _) => {
-                        return self
-                            .changed
-                            .extend(found.map(|it| WatchKey::Namespace(it.0)));
-                    }
+            RtnetlinkEvent::Inside(nsid, link) => match (namespaces.get(&nsid).cloned(), link) {
+                (Some((cookie, Some(tenant))), Some(link)) => {
+                    return self.inbox.add(
+                        WorkKey::RouterPort(tenant, cookie, link),
+                        EVENT_COALESCE_DELAY,
+                    );
                 }
-            }
-            RtnetlinkEvent::NamespaceGone(number) => {
-                let cookie = namespaces.remove(&number).map(|it| it.0);
+                (watched, _) => {
+                    return self
+                        .changed
+                        .extend(watched.map(|(cookie, _)| WatchKey::Namespace(cookie)));
+                }
+            },
+            RtnetlinkEvent::NamespaceGone(nsid) => {
+                let cookie = namespaces.remove(&nsid).map(|(cookie, _)| cookie);
                 return self.changed.extend(cookie.map(WatchKey::Namespace));
             }
             RtnetlinkEvent::Overflow => return self.overflowed = true,
         };
+
         for link in links.into_iter().flatten() {
             let names = link.other_names.into_iter().chain([link.name]);
             self.changed.extend(names.map(WatchKey::Link));

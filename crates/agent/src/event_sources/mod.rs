@@ -1,4 +1,4 @@
-//! The sources of events. Each has a thread, and only puts keys into the queue.
+//! The agent's event sources. Each runs on its own thread, and only adds keys to the work queue.
 
 mod attachments;
 pub mod engine;

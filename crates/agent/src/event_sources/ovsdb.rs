@@ -1,4 +1,4 @@
-//! The changes in the databases of Open vSwitch, which the kernel does not see.
+//! Watches Open vSwitch databases for changes, which produce no kernel events.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -11,30 +11,33 @@ use netpipe_spec::OvsdbRemote;
 use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
 
-/// The databases that are followed.
+/// The Open vSwitch databases that are being watched.
 #[derive(Default)]
 pub struct OvsdbWatchers(Arc<Mutex<BTreeSet<OvsdbRemote>>>);
 
 impl OvsdbWatchers {
-    /// Follows a database until its server ends. Then its objects fail, and each retry comes here again.
+    /// Watches a database until its server exits. The checks of its objects then fail, and each
+    /// retry calls this again.
     pub fn ensure_watching(&self, database: OvsdbRemote, inbox: &Arc<WorkInbox>) {
         if !lock_ignoring_poison(&self.0).insert(database.clone()) {
             return;
         }
-        let followed = self.0.clone();
+
+        let watched = self.0.clone();
         let inbox = inbox.clone();
         thread::spawn(move || {
-            let mut is_heard = false;
-            let ended =
+            let mut received_update = false;
+            let result =
                 OvsdbClient::connect(&database, &Interrupt::default()).and_then(|mut client| {
                     client.watch_bridges_and_ports(|names| {
-                        is_heard = true;
+                        received_update = true;
                         inbox.enqueue_subscribers(&names.into_iter().map(WatchKey::Link).collect());
                     })
                 });
-            tracing::debug!(?ended, "no events of Open vSwitch");
-            lock_ignoring_poison(&followed).remove(&database);
-            if is_heard {
+
+            tracing::debug!(ended = ?result, "no events of Open vSwitch");
+            lock_ignoring_poison(&watched).remove(&database);
+            if received_update {
                 inbox.enqueue_subscribers(&[WatchKey::Switch(database)].into());
             }
         });

@@ -1,4 +1,4 @@
-//! Tells from the records when a backend of any host changes its state, and when a host is drained.
+//! Derives events from record changes: a backend on any host changes state, or a host is drained.
 
 use std::collections::BTreeSet;
 
@@ -8,37 +8,40 @@ use netpipe_registry::record_change::RecordBeforeAndAfter;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::ServiceName;
 
-/// The state of a backend that has left its service.
+/// The state reported for a backend that has left its service.
 const REMOVED_BACKEND_STATE: &str = "removed";
 
-/// The event for a drain that begins or ends.
+/// Returns the event for a drain that begins or ends.
 pub fn host_drain_change_to_event(
     host: &str,
     drain: &RecordBeforeAndAfter<'_, ()>,
 ) -> Option<AgentEvent> {
-    let what = match (drain.before.exists(), drain.now.exists()) {
+    let kind = match (drain.before.exists(), drain.now.exists()) {
         (false, true) => AgentEventKind::HostDrained,
         (true, false) => AgentEventKind::HostUndrained,
         _ => return None,
     };
     Some(AgentEvent {
         host: Some(host.to_owned()),
-        ..AgentEvent::new(what, "")
+        ..AgentEvent::new(kind, "")
     })
 }
 
-/// The events for a change of an attachment, on the host `own`.
+/// Returns the backend events for a change of an attachment record. `local_host` is this host's
+/// name.
 pub fn backend_change_to_events(
-    own: &str,
+    local_host: &str,
     record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
 ) -> Vec<AgentEvent> {
-    // Until Docker has started a container, its record has the name of an endpoint.
+    // Ignore a record until Docker has started its container: it has only an endpoint's placeholder
+    // name.
     let [before, now] = record
         .backend_before_and_after()
-        .map(|it| it.filter(|it| !it.awaits_engine_move()));
+        .map(|record| record.filter(|record| !record.awaits_engine_move()));
     let Some(record) = now.or(before) else {
         return Vec::new();
     };
+
     let services = before
         .into_iter()
         .chain(now)
@@ -50,21 +53,23 @@ pub fn backend_change_to_events(
             _ => format!("is {state} in service {name}"),
         };
         (state != backend_state_in_service(before, name)).then(|| AgentEvent {
-            host: Some(record.owner.host.clone()).filter(|host| host != own),
+            host: Some(record.owner.host.clone()).filter(|host| host != local_host),
             tenant: record.tenant.as_ref().map(ToString::to_string),
             service: Some(name.to_string()),
             state: Some(state.to_owned()),
             ..AgentEvent::for_attachment(AgentEventKind::Backend, &record.owner, &detail)
         })
     };
+
     let names = BTreeSet::from_iter(services.map(|service| &service.name));
     names.into_iter().filter_map(event).collect()
 }
 
-/// The state of the container itself: a drain is one event for the whole host.
+/// Returns a container's own state in a service. A drain is ignored, because it gets one event for
+/// the whole host.
 fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
-    let record = record.filter(|it| it.services().any(|service| service.name == *name));
-    let state = record.and_then(|it| BackendState::from_attachment(it, false, false));
+    let record = record.filter(|record| record.services().any(|service| service.name == *name));
+    let state = record.and_then(|record| BackendState::from_attachment(record, false, false));
     state.map_or(REMOVED_BACKEND_STATE, BackendState::as_str)
 }
 
@@ -76,7 +81,7 @@ mod tests {
     use netpipe_registry::keys;
     use netpipe_registry::record_change::RecordChange;
 
-    /// The details of the events for a backend that goes from one health to another.
+    /// Returns the details of the events for a backend that goes from one health to another.
     fn event_details_for_transition(healths: [Option<&str>; 2]) -> Vec<String> {
         let values = healths.map(|health| {
             let record = json!({
@@ -86,8 +91,9 @@ mod tests {
             });
             Some(record.to_string())
         });
-        let [before, now] = [0, 1].map(|nth| values[nth].as_ref().map(String::as_bytes));
-        let all = backend_change_to_events(
+
+        let [before, now] = [0, 1].map(|index| values[index].as_ref().map(String::as_bytes));
+        let events = backend_change_to_events(
             "h",
             &RecordBeforeAndAfter::for_attachment(
                 b"/netpipe/v1/attachments/h/web/eth1",
@@ -95,7 +101,10 @@ mod tests {
                 now,
             ),
         );
-        all.into_iter().filter_map(|it| it.detail).collect()
+        events
+            .into_iter()
+            .filter_map(|event| event.detail)
+            .collect()
     }
 
     #[test]
@@ -122,13 +131,14 @@ mod tests {
         let key = keys::drained_host_key("h2");
         let name = |[before, now]: [_; 2]| match RecordChange::new("h", &key, before, now) {
             RecordChange::Drain(host, drain) => {
-                host_drain_change_to_event(&host, &drain).map(|it| it.event)
+                host_drain_change_to_event(&host, &drain).map(|event| event.event)
             }
             _ => panic!("no drain"),
         };
-        let set = Some(&b"{}"[..]);
-        assert_eq!(name([None, set]).as_deref(), Some("host-drained"));
-        assert_eq!(name([set, None]).as_deref(), Some("host-undrained"));
-        assert_eq!(name([set, set]), None);
+
+        let drained = Some(&b"{}"[..]);
+        assert_eq!(name([None, drained]).as_deref(), Some("host-drained"));
+        assert_eq!(name([drained, None]).as_deref(), Some("host-undrained"));
+        assert_eq!(name([drained, drained]), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The changes of the records, as the cache of the store reports them.
+//! Turns record changes, as the store's cache reports them, into work keys and events.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,10 +22,12 @@ use netpipe_spec::{NetworkName, Target};
 use netpipe_store::CacheContents;
 use netpipe_tenants::ipam::network_update::change_affects_attachments;
 
-/// A command writes its record before and after its work, and has mostly ended after this time.
+/// The delay after a record change. A command writes its record before and after its work, and has
+/// usually finished by then.
 const COMMAND_SETTLE_DELAY: Duration = Duration::from_millis(100);
 
-/// The delay of a comparison that many changes in a row may ask for, so that one run covers them all.
+/// The delay for a check that many consecutive changes may request, so that one run covers them
+/// all.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 struct StoreEventSource {
@@ -75,7 +77,9 @@ impl StoreEventSource {
         match change {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
-                if *host == self.host && (!now.exists() || now.get().is_some_and(|it| it.asked)) {
+                if *host == self.host
+                    && (!now.exists() || now.get().is_some_and(|agent| agent.asked))
+                {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
                     // A wipe of the store deletes this key together with all records.
                     self.inbox.add(WorkKey::Store, Duration::ZERO);
@@ -98,22 +102,22 @@ impl StoreEventSource {
                 self.handle_local_attachment_change(key, record);
             }
             RecordChange::OtherAttachment(record) => self.handle_backend_change(record),
-            RecordChange::Address(_, _, held) => {
-                self.queue_work_for_key(key, !held.now.exists());
-                self.handle_address_change(held);
+            RecordChange::Address(_, _, record) => {
+                self.queue_work_for_key(key, !record.now.exists());
+                self.handle_address_change(record);
             }
             RecordChange::Service(_, record) => {
                 self.queue_work_for_key(key, !record.now.exists());
-                // This host may have a backend of the service.
+                // Recheck the records, because this host may have a backend of the changed service.
                 if record.before.exists() {
                     self.inbox
                         .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
                 }
             }
             RecordChange::Drain(host, drain) => {
-                services::host_drain_change_to_event(host, drain)
-                    .iter()
-                    .for_each(|it| self.reporter.emit_event(it));
+                if let Some(event) = services::host_drain_change_to_event(host, drain) {
+                    self.reporter.emit_event(&event);
+                }
             }
             RecordChange::FabricPorts => {
                 for key in [
@@ -124,31 +128,33 @@ impl StoreEventSource {
                     self.inbox.add(key, Duration::ZERO);
                 }
             }
-            // The local copy has the tenants' numbers that are spent.
+            // Refresh the local copy, which includes the tenant numbers already used.
             RecordChange::Other(_) if key == keys::tenant_numbers_key() => {
                 self.inbox.add(WorkKey::Store, Duration::ZERO);
             }
             RecordChange::Other(RecordBeforeAndAfter { now, .. }) => {
                 self.queue_work_for_key(key, !now.exists());
-                // A container may have started after the hook listed them.
+                // Recheck the project, because a container may have started after the hook listed
+                // the project's containers.
                 if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
                     self.inbox
                         .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
                 }
-                if let Some(about) = now.bytes.and_then(|it| {
-                    host_query::decode_request_sent_to_this_host(&self.host, key, it)
+                if let Some(query) = now.bytes.and_then(|bytes| {
+                    host_query::decode_request_sent_to_this_host(&self.host, key, bytes)
                 }) {
-                    self.inbox.add(WorkKey::Answer(about), Duration::ZERO);
+                    self.inbox.add(WorkKey::Answer(query), Duration::ZERO);
                 }
             }
         }
-        // The local copy has all services.
+
+        // Refresh the local copy, which includes all services.
         if key.starts_with(&keys::services_ports_and_drains_prefix()) {
             self.inbox.add(WorkKey::Store, BATCH_DELAY);
         }
     }
 
-    /// The prefix of the host's own attachments.
+    /// Returns the key prefix of the attachments whose target is the host itself.
     fn host_attachment_key_prefix(&self) -> Vec<u8> {
         keys::target_attachments_prefix(&self.host, &Target::Host)
     }
@@ -159,24 +165,29 @@ impl StoreEventSource {
         record: &RecordBeforeAndAfter<'_, NetworkRecord>,
         contents: &CacheContents,
     ) {
-        // The devices and the copy have all networks.
+        // Refresh the container devices and the local copy, which include all networks.
         self.inbox.add(WorkKey::Store, Duration::ZERO);
         self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
-        let [before, now] = record
-            .before_and_after()
-            .map(|it| it.map_or((&None, &None), |it| (&it.spec.outbound, &it.spec.exit)));
-        let members_follow = matches!(record.before_and_after(), [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec));
-        // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
-        if members_follow || before != now {
+
+        let [before, now] = record.before_and_after().map(|network| {
+            network.map_or((&None, &None), |network| {
+                (&network.spec.outbound, &network.spec.exit)
+            })
+        });
+        let affects_members = matches!(record.before_and_after(), [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec));
+        // The outbound list and the exit determine whether Docker's DNS server is blocked in the
+        // network's containers.
+        if affects_members || before != now {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
         }
+
         let specs = record
             .before_and_after()
             .into_iter()
             .flatten()
-            .map(|it| &it.spec);
-        for spec in specs.filter(|it| it.is_managed()) {
+            .map(|network| &network.spec);
+        for spec in specs.filter(|spec| spec.is_managed()) {
             for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
                 self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
             }
@@ -190,20 +201,21 @@ impl StoreEventSource {
                     COMMAND_SETTLE_DELAY,
                 );
             }
-            // Podman has a file for each, which has to be watched.
+            // Podman has a file for each managed network, which must be watched.
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Devices), BATCH_DELAY);
         }
+
         self.inbox
             .add(WorkKey::KeptNetwork(name.clone()), COMMAND_SETTLE_DELAY);
     }
 
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
-        let has = |kind: &ObjectKind| {
+        let matches_key = |kind: &ObjectKind| {
             kind.store_key_prefix(&self.host)
-                .is_some_and(|it| key.starts_with(&it))
+                .is_some_and(|prefix| key.starts_with(&prefix))
         };
-        let kind = ObjectKind::ALL.into_iter().find(has);
+        let kind = ObjectKind::ALL.into_iter().find(matches_key);
         match kind {
             Some(kind @ ObjectKind::Attachment) => {
                 if key.starts_with(&self.host_attachment_key_prefix()) {
@@ -225,7 +237,9 @@ impl StoreEventSource {
             Some(kind) => self.inbox.add(WorkKey::Kind(kind), COMMAND_SETTLE_DELAY),
             None => {}
         }
-        // A project that is down keeps its record only for the sake of such an object.
+
+        // A Compose project that is down keeps its record only while such an object exists, so
+        // recheck the projects.
         if is_deleted
             && matches!(
                 kind,
@@ -236,24 +250,28 @@ impl StoreEventSource {
         {
             self.inbox.add(WorkKey::HookedProjects, BATCH_DELAY);
         }
-        let is_below = |prefix: Vec<u8>| key.starts_with(&prefix);
+
+        let has_prefix = |prefix: Vec<u8>| key.starts_with(&prefix);
         if is_deleted
-            && (is_below(keys::all_docker_networks_prefix())
-                || is_below(keys::all_addresses_prefix()))
+            && (has_prefix(keys::all_docker_networks_prefix())
+                || has_prefix(keys::all_addresses_prefix()))
         {
             self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
         }
-        // It may have been the last user of a bridge or network of a project that is down.
+
+        // The deleted record may have been the last user of a bridge or network of a Compose
+        // project that is down.
         if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses_prefix())) {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);
         }
     }
 
-    fn handle_address_change(&self, held: &RecordBeforeAndAfter<'_, AddressRecord>) {
-        let is_disputed =
-            |it: &AddressRecord| it.rival.is_some() && it.has_owner_on_host(&self.host);
-        if held
+    fn handle_address_change(&self, record: &RecordBeforeAndAfter<'_, AddressRecord>) {
+        let is_disputed = |address: &AddressRecord| {
+            address.rival.is_some() && address.has_owner_on_host(&self.host)
+        };
+        if record
             .before_and_after()
             .into_iter()
             .flatten()
@@ -262,17 +280,20 @@ impl StoreEventSource {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
-        // If another host has freed a reservation of this host, the local copy would still give it out.
-        let is_own = |held: Option<&AddressRecord>| {
-            held.is_some_and(|it| host_records::is_reserved_by_host(&self.host, it))
+
+        // Refresh the local copy if another host freed one of this host's reservations; otherwise
+        // the copy would still hand it out.
+        let is_reserved_here = |address: Option<&AddressRecord>| {
+            address.is_some_and(|address| host_records::is_reserved_by_host(&self.host, address))
         };
-        if held.before_and_after().map(is_own) == [true, false] {
+        if record.before_and_after().map(is_reserved_here) == [true, false] {
             self.inbox.add(WorkKey::Store, COMMAND_SETTLE_DELAY);
         }
     }
 
     fn handle_backend_change(&self, record: &RecordBeforeAndAfter<'_, AttachmentRecord>) {
-        // A port outlasts its last backend for a while, because that backend may be about to be replaced.
+        // Keep a fabric port for a grace period after its last backend, which may be about to be
+        // replaced.
         let [before, now] = record
             .backend_before_and_after()
             .map(FabricPortClaims::from_backends);
@@ -280,6 +301,7 @@ impl StoreEventSource {
             self.inbox
                 .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
         }
+
         for event in services::backend_change_to_events(&self.host, record) {
             self.reporter.emit_event(&event);
         }
@@ -291,25 +313,33 @@ impl StoreEventSource {
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
     ) {
         let event = self.attachments.track_record_change(key, record);
-        event.iter().for_each(|it| self.reporter.emit_event(it));
+        if let Some(event) = &event {
+            self.reporter.emit_event(event);
+        }
+
         let [before, now] = record.before_and_after();
-        let [had, has] = [before, now].map(|it| {
-            it.filter(|it| !it.detaching)
-                .map_or(&[][..], |it| &it.publish)
+        let [old_ports, new_ports] = [before, now].map(|attachment| {
+            attachment
+                .filter(|attachment| !attachment.detaching)
+                .map_or(&[][..], |attachment| &attachment.publish)
         });
-        if had != has || now.is_some_and(AttachmentRecord::is_host_target) {
+        if old_ports != new_ports || now.is_some_and(AttachmentRecord::is_host_target) {
             self.inbox.add_urgent(WorkKey::Ports);
         }
-        if let Some(before) = before.filter(|_| !record.now.exists()) {
-            if let Some(role) = before
-                .compose
-                .as_ref()
-                .filter(|_| before.topology.is_some())
+
+        if !record.now.exists()
+            && let Some(before) = before
+        {
+            if before.topology.is_some()
+                && let Some(identity) = &before.compose
             {
-                self.inbox
-                    .add(WorkKey::Hooks(role.project.clone()), COMMAND_SETTLE_DELAY);
+                self.inbox.add(
+                    WorkKey::Hooks(identity.project.clone()),
+                    COMMAND_SETTLE_DELAY,
+                );
             }
-            // Neither a detach nor a rename has deleted the record. Only then are all namespaces searched for its link.
+            // The record was deleted by something other than a detach or a rename. Only then search
+            // all namespaces for its link.
             if !before.is_unfinished() && event.is_some() {
                 self.inbox
                     .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
@@ -319,13 +349,17 @@ impl StoreEventSource {
                     .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
             }
         }
-        // A command records lists, names or health first, and may be killed before the router has them.
-        if let Some(now) = now.filter(|it| it.tenant.is_some() && !it.is_unfinished()) {
-            let differs = |it: &AttachmentRecord| {
-                let is_backend = it.backend.is_some() || now.backend.is_some();
+
+        // Recheck the router: a command records access lists, names or health first, and may be
+        // killed before it updates the router.
+        if let Some(now) =
+            now.filter(|attachment| attachment.tenant.is_some() && !attachment.is_unfinished())
+        {
+            let differs = |previous: &AttachmentRecord| {
+                let is_backend = previous.backend.is_some() || now.backend.is_some();
                 is_backend
-                    || it.own_access_lists() != now.own_access_lists()
-                    || it.access_list_names() != now.access_list_names()
+                    || previous.own_access_lists() != now.own_access_lists()
+                    || previous.access_list_names() != now.access_list_names()
             };
             if before.is_none_or(differs) {
                 self.inbox
@@ -336,9 +370,12 @@ impl StoreEventSource {
 
     fn report_joined_and_left_hosts(&mut self, contents: &CacheContents) {
         let prefix = keys::running_agents_prefix();
-        let names = contents.iter_prefix(&prefix);
-        let names = names.filter_map(|(key, _)| keys::parse_agent_key_host(key));
-        let now: BTreeSet<String> = names.filter(|name| *name != self.host).collect();
+        let now: BTreeSet<String> = contents
+            .iter_prefix(&prefix)
+            .filter_map(|(key, _)| keys::parse_agent_key_host(key))
+            .filter(|name| *name != self.host)
+            .collect();
+
         if let Some(before) = &self.agents {
             let left = before
                 .difference(&now)
@@ -346,10 +383,10 @@ impl StoreEventSource {
             let joined = now
                 .difference(before)
                 .map(|host| (AgentEventKind::HostJoined, host));
-            for (what, host) in left.chain(joined) {
+            for (kind, host) in left.chain(joined) {
                 self.reporter.emit_event(&AgentEvent {
                     host: Some(host.clone()),
-                    ..AgentEvent::new(what, "")
+                    ..AgentEvent::new(kind, "")
                 });
             }
         }
@@ -373,9 +410,11 @@ mod tests {
             agents: None,
             attachments: AttachEventTracker::default(),
         };
+
         let key = keys::tenant_numbers_key();
         let change = RecordChange::new("h1", &key, None, Some(b"{}"));
         source.handle_record_change(&key, &change, &CacheContents::default());
+
         let first = queued.try_recv();
         assert!(matches!(
             first,

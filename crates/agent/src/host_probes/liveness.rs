@@ -1,17 +1,19 @@
-//! Decides from a host's answers whether its backends get new connections.
+//! Decides from a host's probe replies whether its backends get new connections.
 //!
-//! It counts rounds of probes, not time, so an agent that was suspended or starved takes no host out.
+//! It counts probe rounds instead of time, so an agent that was suspended or starved of CPU marks
+//! no host as down.
 
-/// The rounds without an answer after which a host is out.
+/// The number of consecutive rounds without a reply after which a host is down.
 const MISSED_ROUNDS_UNTIL_DOWN: u8 = 5;
 
-/// The rounds with an answer after which it is back. Meanwhile, the cache learns what has changed there.
+/// The number of consecutive answered rounds after which a host is up again. The delay lets the
+/// cache learn what changed on that host.
 const ANSWERED_ROUNDS_UNTIL_UP: u8 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostProbeReply {
     Ready,
-    /// The host has booted, and the store still has its earlier backends.
+    /// The host has rebooted, and the store still has its backends from before.
     NotReady,
     None,
 }
@@ -19,21 +21,21 @@ pub enum HostProbeReply {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProbedHostLiveness {
     pub is_out: bool,
-    /// The last rounds in a row that contradict `is_out`.
+    /// The number of consecutive rounds whose result contradicts `is_down`.
     contrary: u8,
 }
 
 impl ProbedHostLiveness {
-    pub fn new(is_out: bool) -> Self {
+    pub fn new(is_down: bool) -> Self {
         Self {
-            is_out,
+            is_out: is_down,
             contrary: 0,
         }
     }
 
-    /// Counts a round. Returns whether the host went out or came back.
-    pub fn record_probe_round(&mut self, answer: HostProbeReply) -> bool {
-        let needed = match (self.is_out, answer) {
+    /// Records the reply of one round. Returns whether the host went down or came back up.
+    pub fn record_probe_round(&mut self, reply: HostProbeReply) -> bool {
+        let rounds_needed = match (self.is_out, reply) {
             (false, HostProbeReply::None) => MISSED_ROUNDS_UNTIL_DOWN,
             (false, HostProbeReply::NotReady) => 1,
             (true, HostProbeReply::Ready) => ANSWERED_ROUNDS_UNTIL_UP,
@@ -42,12 +44,13 @@ impl ProbedHostLiveness {
                 return false;
             }
         };
+
         self.contrary += 1;
-        let turns = self.contrary >= needed;
-        if turns {
+        let has_flipped = self.contrary >= rounds_needed;
+        if has_flipped {
             *self = Self::new(!self.is_out);
         }
-        turns
+        has_flipped
     }
 }
 
@@ -57,21 +60,21 @@ mod tests {
 
     #[test]
     fn a_host_goes_after_five_lost_rounds_or_a_reboot_and_returns_after_three_good_ones() {
-        for (answers, expected) in [
+        for (replies, expected) in [
             ("....r....r", "iiiiiiiiii"),
             (".....rr.rrr", "iiiiooooooi"),
             ("..bbrrbrrr", "iioooooooi"),
         ] {
             let mut host = ProbedHostLiveness::default();
-            let states = answers.chars().map(|answer| {
-                host.record_probe_round(match answer {
+            let states = replies.chars().map(|reply| {
+                host.record_probe_round(match reply {
                     'r' => HostProbeReply::Ready,
                     'b' => HostProbeReply::NotReady,
                     _ => HostProbeReply::None,
                 });
                 if host.is_out { 'o' } else { 'i' }
             });
-            assert_eq!(String::from_iter(states), expected, "{answers}");
+            assert_eq!(String::from_iter(states), expected, "{replies}");
         }
     }
 }

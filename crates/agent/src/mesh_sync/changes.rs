@@ -1,4 +1,5 @@
-//! Decides what a change in the store means for this host's routers. It looks up a few keys, however many there are.
+//! Translates a change in the store into actions for this host's routers. Each change costs only a
+//! few key lookups, whatever the size of the store.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,13 +23,16 @@ pub(super) enum MeshSyncAction {
     Route(RouterWorkerMessage),
     Name(RouterWorkerMessage),
     Backend(RouterWorkerMessage),
-    /// The saved mesh is outdated.
+    /// Save the mesh, because the saved copy is outdated.
     Save,
-    /// Another host may be waiting for this one, or this one for another.
+    /// Wake the publisher of this host's applied revision: another host may be waiting for this
+    /// host, or the reverse.
     Confirm,
-    /// Only a whole comparison of the hub and the routers can judge the change.
+    /// Run a full comparison of the hub and the routers, because the change cannot be applied on
+    /// its own.
     Reconcile,
-    /// The same for names, which are in no hurry.
+    /// Run a full comparison of the routers after a delay. Used for access list names, which are
+    /// not urgent.
     ReconcileLater,
 }
 
@@ -38,28 +42,30 @@ pub(super) struct MeshChangePlanner {
     pub shared: Arc<PendingSaveAndResyncFlags>,
 }
 
-/// The state that the follower shares with the [confirmer](super::progress).
+/// The flags that the change planner shares with the [revision publisher](super::progress).
 #[derive(Default)]
 pub(super) struct PendingSaveAndResyncFlags {
-    /// Whether some hosts have yet to give their records back to a restored store.
+    /// Whether some hosts have yet to republish their records to a restored store.
     pub awaits_hosts: AtomicBool,
     /// Whether the mesh has changed since it was saved.
     pub is_unsaved: AtomicBool,
-    /// Whether a change of names or backends was left to the reconciler.
+    /// Whether a change of names or backends was left to the reconciler, so that the routers must
+    /// be verified.
     pub is_in_doubt: AtomicBool,
 }
 
-/// Whether the store has all records of `host`. It does not if it lacks the host `own`, as after a wipe, or if it was
-/// restored and `host` has yet to give its records back. A record that an incomplete store lacks may still be true.
+/// Returns whether the store has all records of `host`. It does not if it lacks `local_host`, as
+/// after a wipe, or if it was restored and `host` has not republished its records yet. A record
+/// missing from an incomplete store may still be valid.
 pub(crate) fn is_store_complete_for_host(
-    own: &str,
+    local_host: &str,
     host: &str,
-    has: impl Fn(&[u8]) -> bool,
+    has_key: impl Fn(&[u8]) -> bool,
 ) -> bool {
-    let is_back = || has(&keys::running_agent_key(host));
-    has(&keys::node_enrolment_key(own))
-        && has(&keys::vtep_key(own))
-        && (!has(&keys::last_restore_key()) || is_back())
+    let has_republished = || has_key(&keys::running_agent_key(host));
+    has_key(&keys::node_enrolment_key(local_host))
+        && has_key(&keys::vtep_key(local_host))
+        && (!has_key(&keys::last_restore_key()) || has_republished())
 }
 
 impl MeshChangePlanner {
@@ -77,31 +83,33 @@ impl MeshChangePlanner {
     pub fn handle_cache_event(
         &self,
         event: &RecordCacheEvent<'_>,
-        all: &CacheContents,
+        contents: &CacheContents,
     ) -> Vec<MeshSyncAction> {
         let awaits_hosts = &self.shared.awaits_hosts;
-        let mut effects = Vec::new();
-        let note_restore =
-            || awaits_hosts.store(all.get(&keys::last_restore_key()).is_some(), SeqCst);
+        let mut actions = Vec::new();
+        let update_restore_flag =
+            || awaits_hosts.store(contents.get(&keys::last_restore_key()).is_some(), SeqCst);
+
         match event {
             RecordCacheEvent::Changed(key, RecordChange::Fabric)
                 if *key == keys::last_restore_key() =>
             {
-                note_restore();
-                effects.push(MeshSyncAction::Save);
+                update_restore_flag();
+                actions.push(MeshSyncAction::Save);
             }
             RecordCacheEvent::Changed(key, change) => {
-                effects.extend(self.actions_for_record_change(key, change, all));
+                actions.extend(self.actions_for_record_change(key, change, contents));
             }
-            // After a new list of all records, the reconciler compares every router.
+            // After a fresh list of all records, the reconciler compares every router.
             RecordCacheEvent::Listed => {
                 self.shared.is_in_doubt.store(true, SeqCst);
-                note_restore();
-                effects.push(MeshSyncAction::Save);
+                update_restore_flag();
+                actions.push(MeshSyncAction::Save);
             }
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
         }
-        let is_awaited = match event {
+
+        let affects_progress = match event {
             RecordCacheEvent::Changed(key, RecordChange::Other(_)) => {
                 key.starts_with(&keys::freed_addresses_prefix())
                     || key.starts_with(&keys::networks_prefix())
@@ -116,15 +124,17 @@ impl MeshChangePlanner {
             RecordCacheEvent::Listed | RecordCacheEvent::Resumed => true,
             RecordCacheEvent::Lost => false,
         };
-        effects.extend(is_awaited.then_some(MeshSyncAction::Confirm));
-        effects
+        if affects_progress {
+            actions.push(MeshSyncAction::Confirm);
+        }
+        actions
     }
 
     fn actions_for_record_change(
         &self,
         key: &[u8],
         change: &RecordChange<'_>,
-        all: &CacheContents,
+        contents: &CacheContents,
     ) -> Vec<MeshSyncAction> {
         let awaits_hosts = self.shared.awaits_hosts.load(SeqCst);
         match change {
@@ -132,29 +142,34 @@ impl MeshChangePlanner {
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            // A host that gives its records back writes addresses whose routes exist already, and deletes those that
-            // have moved to a host that has not given them back yet.
+            // Leave this to the reconciler. A host that is republishing writes addresses whose
+            // routes already exist, and deletes addresses that have moved to a host which has not
+            // republished yet.
             RecordChange::Address(_, _, RecordBeforeAndAfter { before, now })
                 if awaits_hosts
                     && let Some(host) = now
                         .get()
                         .or(before.get())
                         .and_then(AddressRecord::owner_host)
-                    && all.get(&keys::running_agent_key(host)).is_none() =>
+                    && contents.get(&keys::running_agent_key(host)).is_none() =>
             {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            RecordChange::Address(network, ip, held) => {
-                match self.plan_route_change(network, *ip, held, all) {
+            RecordChange::Address(network, ip, record) => {
+                match self.plan_route_change(network, *ip, record, contents) {
                     Some(task) => vec![MeshSyncAction::Route(task), MeshSyncAction::Save],
                     None => Vec::new(),
                 }
             }
             RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
-                self.actions_for_remote_attachment(key, record, all)
+                self.actions_for_remote_attachment(key, record, contents)
             }
             RecordChange::Service((tenant, _), record) if !record.before.exists() => {
-                let addresses = record.now.get().into_iter().flat_map(|it| &it.addresses);
+                let addresses = record
+                    .now
+                    .get()
+                    .into_iter()
+                    .flat_map(|service| &service.addresses);
                 let opened = addresses.map(|ip| {
                     RouterWorkerMessage::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip))
                 });
@@ -177,32 +192,37 @@ impl MeshChangePlanner {
         &self,
         network: &NetworkName,
         ip: IpAddr,
-        held: &RecordBeforeAndAfter<'_, AddressRecord>,
-        all: &CacheContents,
+        record: &RecordBeforeAndAfter<'_, AddressRecord>,
+        contents: &CacheContents,
     ) -> Option<RouterWorkerMessage> {
         fn decode_cached_record<T: serde::de::DeserializeOwned>(
-            all: &CacheContents,
+            contents: &CacheContents,
             key: &[u8],
         ) -> Option<T> {
-            decode(key, &all.get(key)?).ok()
+            decode(key, &contents.get(key)?).ok()
         }
+
         let overlay = self.overlay?;
-        let [before, now] = held
+        let [before, now] = record
             .before_and_after()
-            .map(|held| remote_host_of_address(held?, &self.host));
+            .map(|record| remote_host_of_address(record?, &self.host));
         if before == now {
             return None;
         }
-        let tenant = decode_cached_record::<NetworkRecord>(all, &keys::network_key(network))?
+
+        let tenant = decode_cached_record::<NetworkRecord>(contents, &keys::network_key(network))?
             .spec
             .tenant?;
         let peer = now.and_then(|host| {
-            decode_cached_record(all, &keys::node_enrolment_key(host))
-                .zip(decode_cached_record(all, &keys::vtep_key(host)))
+            decode_cached_record(contents, &keys::node_enrolment_key(host))
+                .zip(decode_cached_record(contents, &keys::vtep_key(host)))
         });
         Some(RouterWorkerMessage::Apply(
             tenant,
-            MeshChange::Route(ip, peer.map(|it| overlay.remote_container_route(ip, &it))),
+            MeshChange::Route(
+                ip,
+                peer.map(|peer| overlay.remote_container_route(ip, &peer)),
+            ),
         ))
     }
 
@@ -210,71 +230,81 @@ impl MeshChangePlanner {
         &self,
         key: &[u8],
         record: &RecordBeforeAndAfter<'_, AttachmentRecord>,
-        all: &CacheContents,
+        contents: &CacheContents,
     ) -> Vec<MeshSyncAction> {
         let host = keys::parse_attachment_id(key)
-            .map(|it| it.host)
+            .map(|id| id.host)
             .unwrap_or_default();
-        // The contents have the whole transaction, so a wipe shows before the fabric's own keys are reported.
+        // The cache's contents already include the whole transaction, so a wipe is visible before
+        // the fabric's own keys are reported.
         let is_complete =
-            is_store_complete_for_host(&self.host, &host, |key| all.get(key).is_some());
-        let mut effects = plan_access_list_name_changes(record.before_and_after(), is_complete);
-        effects.extend((!is_complete).then_some(MeshSyncAction::ReconcileLater));
+            is_store_complete_for_host(&self.host, &host, |key| contents.get(key).is_some());
+
+        let mut actions = plan_access_list_name_changes(record.before_and_after(), is_complete);
+        if !is_complete {
+            actions.push(MeshSyncAction::ReconcileLater);
+        }
         if is_complete || record.now.exists() {
-            effects.extend(
+            actions.extend(
                 plan_backend_changes(record.backend_before_and_after())
                     .map(MeshSyncAction::Backend),
             );
         }
-        effects.push(MeshSyncAction::Save);
-        effects
+        actions.push(MeshSyncAction::Save);
+        actions
     }
 }
 
-/// The changes of the names in access lists, for another host's attachment before and after a change.
+/// Returns the changes to access list names, given another host's attachment before and after a
+/// change.
 fn plan_access_list_name_changes(
     records: [Option<&AttachmentRecord>; 2],
     may_remove: bool,
 ) -> Vec<MeshSyncAction> {
-    let [before, now] = records.map(|it| {
+    let [before, now] = records.map(|record| {
         Some((
-            it?.tenant.as_ref()?,
-            AttachmentIdAndAccessListNames::address_map_from_record(it?),
+            record?.tenant.as_ref()?,
+            AttachmentIdAndAccessListNames::address_map_from_record(record?),
         ))
     });
-    let mut effects = Vec::new();
+    let mut actions = Vec::new();
     if before == now {
-        return effects;
+        return actions;
     }
-    if let Some((tenant, members)) = before.filter(|_| may_remove) {
-        let gone = members
-            .into_iter()
-            .map(|(ip, it)| MeshChange::Unnamed(ip, it.owner));
-        effects.extend(
-            gone.map(|it| MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), it))),
-        );
+    if may_remove && let Some((tenant, members)) = before {
+        for (ip, member) in members {
+            let change = MeshChange::Unnamed(ip, member.owner);
+            actions.push(MeshSyncAction::Name(RouterWorkerMessage::Apply(
+                tenant.clone(),
+                change,
+            )));
+        }
     }
     if let Some((tenant, members)) = now {
-        let new = members
-            .into_iter()
-            .map(|(ip, it)| MeshChange::Named(ip, it));
-        effects.extend(
-            new.map(|it| MeshSyncAction::Name(RouterWorkerMessage::Apply(tenant.clone(), it))),
-        );
+        for (ip, member) in members {
+            let change = MeshChange::Named(ip, member);
+            actions.push(MeshSyncAction::Name(RouterWorkerMessage::Apply(
+                tenant.clone(),
+                change,
+            )));
+        }
     }
-    effects
+    actions
 }
 
-/// The same for the backends of services.
+/// Returns the changes to service backends, given another host's attachment before and after a
+/// change.
 fn plan_backend_changes(
     records: [Option<&AttachmentRecord>; 2],
 ) -> impl Iterator<Item = RouterWorkerMessage> {
-    let [before, now] = records.map(|it| MeshBackend::from_record_if_healthy(it?));
+    let [before, now] = records.map(|record| MeshBackend::from_record_if_healthy(record?));
     let differs = before != now;
-    let left =
-        before.map(|it| RouterWorkerMessage::Apply(it.tenant.clone(), MeshChange::BackendLeft(it)));
-    let joined =
-        now.map(|it| RouterWorkerMessage::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
+    let left = before.map(|backend| {
+        RouterWorkerMessage::Apply(backend.tenant.clone(), MeshChange::BackendLeft(backend))
+    });
+    let joined = now.map(|backend| {
+        RouterWorkerMessage::Apply(backend.tenant.clone(), MeshChange::BackendJoined(backend))
+    });
     left.into_iter().chain(joined).filter(move |_| differs)
 }
 
@@ -284,16 +314,18 @@ mod tests {
 
     #[test]
     fn a_wiped_or_restored_store_is_incomplete() {
-        let is_trusted = |all: &[Vec<u8>]| {
-            is_store_complete_for_host("h1", "h2", |key| all.iter().any(|it| it == key))
+        let is_trusted = |stored_keys: &[Vec<u8>]| {
+            is_store_complete_for_host("h1", "h2", |key| {
+                stored_keys.iter().any(|stored_key| stored_key == key)
+            })
         };
-        let all = [
+        let stored_keys = [
             keys::node_enrolment_key("h1"),
             keys::vtep_key("h1"),
             keys::last_restore_key(),
             keys::running_agent_key("h2"),
         ];
-        let trusted = [0, 1, 2, 3, 4].map(|count| is_trusted(&all[..count]));
+        let trusted = [0, 1, 2, 3, 4].map(|count| is_trusted(&stored_keys[..count]));
         assert_eq!(trusted, [false, false, true, false, true]);
     }
 }

@@ -1,5 +1,6 @@
-//! Follows the other hosts: each change of their addresses, names and backends goes straight to this host's routers.
-//! The reconciler compares everything now and then, and whenever a single change cannot be applied.
+//! Applies each change of the other hosts' addresses, names and backends directly to this host's
+//! routers. The reconciler compares everything periodically, and whenever a single change cannot be
+//! applied.
 
 mod changes;
 mod progress;
@@ -26,12 +27,13 @@ use save::MeshSaver;
 
 pub(crate) use changes::is_store_complete_for_host;
 
-/// The delay of a whole comparison while the store may be incomplete, so that one run covers many changes.
+/// The delay of a full comparison while the store may be incomplete, so that one run covers many
+/// changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
 const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 
-/// Work for the routers.
+/// A task for a thread that updates the routers.
 #[derive(Debug)]
 #[allow(
     clippy::large_enum_variant,
@@ -39,94 +41,101 @@ const ROUTERS_WORK_KEY: WorkKey = WorkKey::Kind(ObjectKind::Router);
 )]
 pub(crate) enum RouterWorkerMessage {
     Apply(TenantName, MeshChange),
-    /// For a change that may concern any service.
+    /// Compares all services, after a change that may concern any of them.
     CompareServices,
-    /// The sender is dropped when the earlier tasks are done.
+    /// A flush marker: its sender is dropped once all earlier tasks are done.
     Finish(#[expect(dead_code, reason = "its end is the signal")] Sender<()>),
 }
 
-/// On a host of a fabric, returns the sender by which the probes have the services compared, and what saves the mesh.
+/// Starts the threads that update the routers. On a fabric host, returns the sender through which
+/// the prober requests a comparison of the services, and the mesh saver.
 pub(crate) fn start_router_sync_threads(
     ctx: &Context,
     settings: &ResolvedHostOptions,
     cache: &RecordCache,
     inbox: &Arc<WorkInbox>,
 ) -> Option<(Sender<RouterWorkerMessage>, Arc<MeshSaver>)> {
-    let follower = MeshChangePlanner::new(ctx);
-    let saver = Arc::new(MeshSaver::new(ctx, cache, &follower.shared));
-    // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
-    let worker = |is_confirmed: bool, failed: fn(&Error, &WorkInbox)| {
-        let shared = Arc::clone(&follower.shared);
+    let planner = MeshChangePlanner::new(ctx);
+    let saver = Arc::new(MeshSaver::new(ctx, cache, &planner.shared));
+
+    // Routes, names and backends each get their own thread, because updates of names and backends
+    // may each wait for a different lock.
+    let spawn_worker = |affects_confirmation: bool, on_failure: fn(&Error, &WorkInbox)| {
+        let shared = Arc::clone(&planner.shared);
         let settings = settings.clone();
         let cache = cache.clone();
         let inbox = Arc::clone(inbox);
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok(first) = tasks.recv() {
-                let all = std::iter::once(first).chain(tasks.try_iter());
-                let (_waiting, all): (Vec<_>, Vec<_>) =
-                    all.partition(|it| matches!(it, RouterWorkerMessage::Finish(_)));
+                let batch = std::iter::once(first).chain(tasks.try_iter());
+                let (_flush_markers, batch): (Vec<_>, Vec<_>) =
+                    batch.partition(|task| matches!(task, RouterWorkerMessage::Finish(_)));
                 if let Err(error) = open_context_without_store_wait(&settings, &cache)
-                    .and_then(|ctx| apply_queued_router_changes(&ctx, all))
+                    .and_then(|ctx| apply_queued_router_changes(&ctx, batch))
                 {
-                    shared.is_in_doubt.fetch_or(is_confirmed, SeqCst);
-                    failed(&error, &inbox);
+                    shared.is_in_doubt.fetch_or(affects_confirmation, SeqCst);
+                    on_failure(&error, &inbox);
                 }
             }
         });
         sender
     };
-    let backends = worker(true, |error, inbox| {
+
+    let backends = spawn_worker(true, |error, inbox| {
         tracing::debug!(target: "netpipe::agent::backends", %error, "the reconciler is to change these backends");
         inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
     });
-    let in_fabric = ctx.fabric_overlay().map(|_| {
-        let routes = worker(false, |error, _| {
-            // Whatever keeps the route from the router causes an event of its own.
+    let fabric_channels = ctx.fabric_overlay().map(|_| {
+        let routes = spawn_worker(false, |error, _| {
+            // No retry is needed: whatever prevents adding the route also causes its own event.
             tracing::debug!(target: "netpipe::agent::mesh", %error, "the reconciler is to add this route");
         });
-        let names = worker(true, |error, inbox| {
+        let names = spawn_worker(true, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::members", %error, "the reconciler is to add these names");
             inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         });
-        let thread = AppliedRevisionPublisher {
+        let publisher = AppliedRevisionPublisher {
             settings: settings.clone(),
             cache: cache.clone(),
-            shared: Arc::clone(&follower.shared),
+            shared: Arc::clone(&planner.shared),
             workers: [names.clone(), backends.clone()],
             saver: Arc::clone(&saver),
         };
-        let (confirmer, wakes) = mpsc::sync_channel(1);
-        std::thread::spawn(move || thread.run(&wakes));
-        FabricWorkerChannels { routes, names, confirmer }
+        let (publisher_wake, wake_rx) = mpsc::sync_channel(1);
+        std::thread::spawn(move || publisher.run(&wake_rx));
+        FabricWorkerChannels { routes, names, confirmer: publisher_wake }
     });
+
     let probes = ctx.fabric_overlay().map(|_| {
-        worker(false, |error, inbox| {
+        spawn_worker(false, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::probes", %error, "the reconciler is to follow the unreachable hosts");
             inbox.add(ROUTERS_WORK_KEY, Duration::ZERO);
         })
     });
+
     let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
-        for effect in follower.handle_cache_event(event, contents) {
-            match (effect, &in_fabric) {
-                (MeshSyncAction::Route(task), Some(to)) => drop(to.routes.send(task)),
-                (MeshSyncAction::Name(task), Some(to)) => drop(to.names.send(task)),
+        for action in planner.handle_cache_event(event, contents) {
+            match (action, &fabric_channels) {
+                (MeshSyncAction::Route(task), Some(channels)) => drop(channels.routes.send(task)),
+                (MeshSyncAction::Name(task), Some(channels)) => drop(channels.names.send(task)),
                 (MeshSyncAction::Backend(task), _) => drop(backends.send(task)),
-                (MeshSyncAction::Save, Some(to)) => {
-                    // The confirmer looks again by itself while the mesh is unsaved.
-                    if !follower.shared.is_unsaved.swap(true, SeqCst) {
-                        let _ = to.confirmer.try_send(());
+                (MeshSyncAction::Save, Some(channels)) => {
+                    // Wake the publisher only once: it rechecks by itself while the mesh is
+                    // unsaved.
+                    if !planner.shared.is_unsaved.swap(true, SeqCst) {
+                        let _ = channels.confirmer.try_send(());
                     }
                 }
-                (MeshSyncAction::Confirm, Some(to)) => drop(to.confirmer.try_send(())),
+                (MeshSyncAction::Confirm, Some(channels)) => drop(channels.confirmer.try_send(())),
                 (MeshSyncAction::Reconcile, Some(_)) => {
                     for kind in [ObjectKind::Hub, ObjectKind::Router] {
                         inbox.add(WorkKey::Kind(kind), Duration::ZERO);
                     }
                 }
                 (MeshSyncAction::ReconcileLater, _) => {
-                    follower.shared.is_in_doubt.store(true, SeqCst);
+                    planner.shared.is_in_doubt.store(true, SeqCst);
                     inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
                 (_, None) => {}
@@ -136,44 +145,47 @@ pub(crate) fn start_router_sync_threads(
     probes.zip(Some(saver))
 }
 
-/// The threads that only a host in a fabric has.
+/// The channels to the threads that only a fabric host runs.
 struct FabricWorkerChannels {
     routes: Sender<RouterWorkerMessage>,
     names: Sender<RouterWorkerMessage>,
     confirmer: SyncSender<()>,
 }
 
-/// A context that never waits for the store. During an outage, only the local copy has this host's newest records.
+/// Opens a context that never waits for the store. During an outage it uses the local copy, which
+/// alone has this host's newest records.
 fn open_context_without_store_wait(
     settings: &ResolvedHostOptions,
     cache: &RecordCache,
 ) -> Result<Context> {
-    let purpose = if cache.is_current() && !cache.is_store_unavailable() {
+    let access_mode = if cache.is_current() && !cache.is_store_unavailable() {
         StoreAccessMode::Report
     } else {
         StoreAccessMode::restore_with_timeout(Duration::ZERO)
     };
-    settings.build_context(purpose, Interrupt::default())
+    settings.build_context(access_mode, Interrupt::default())
 }
 
-/// Applies each tenant's changes in their order. The fault of one router does not hold up the others.
+/// Applies each tenant's changes in order. A failure in one router does not hold up the other
+/// routers.
 fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<bool> {
     let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
-    let mut compares = false;
+    let mut compare_services = false;
     for task in tasks {
         match task {
             RouterWorkerMessage::Apply(tenant, change) => {
                 by_tenant.entry(tenant).or_default().push(change);
             }
-            RouterWorkerMessage::CompareServices => compares = true,
+            RouterWorkerMessage::CompareServices => compare_services = true,
             RouterWorkerMessage::Finish(_) => {}
         }
     }
+
     let scopes = by_tenant
         .iter()
-        .map(|(tenant, all)| ConvergeScope::Mesh(tenant, all));
+        .map(|(tenant, changes)| ConvergeScope::Mesh(tenant, changes));
     let mut outcome = Ok(false);
-    for scope in scopes.chain(compares.then_some(ConvergeScope::Services)) {
+    for scope in scopes.chain(compare_services.then_some(ConvergeScope::Services)) {
         outcome = outcome.and(converge(ctx, scope));
     }
     outcome

@@ -1,6 +1,6 @@
-//! Has the mesh saved, and tells the other hosts how far this one has applied their changes.
+//! Saves the mesh, and publishes how far this host has applied the other hosts' changes.
 //!
-//! It has a thread of its own, because neither the disk nor the store may hold up a route.
+//! This runs on its own thread, so that neither the disk nor the store can delay a route update.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{address_reuse, lagging_hosts};
 
-/// The pause before the next look at routers that lack a change doubles from the first to the last.
+/// The minimum and maximum delay before rechecking routers that still lack a change. The delay
+/// doubles each time.
 const RETRY_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(5));
 
@@ -31,31 +32,32 @@ pub(super) struct AppliedRevisionPublisher {
     pub settings: ResolvedHostOptions,
     pub cache: RecordCache,
     pub shared: Arc<PendingSaveAndResyncFlags>,
-    /// The threads that change names and backends.
+    /// The channels to the threads that update names and backends.
     pub workers: [Sender<RouterWorkerMessage>; 2],
     pub saver: Arc<MeshSaver>,
 }
 
 impl AppliedRevisionPublisher {
-    pub(super) fn run(self, wakes: &Receiver<()>) {
+    pub(super) fn run(self, wake_rx: &Receiver<()>) {
         let mut retry = RETRY_BACKOFF_RANGE.0;
         let mut wait = Duration::MAX;
-        while wakes.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
-            let began = Instant::now();
+        while wake_rx.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
+            let started = Instant::now();
             let is_done =
                 open_context_without_store_wait(&self.settings, &self.cache).and_then(|ctx| {
                     let is_due = self.saver.is_due();
-                    let confirmed = self.publish_applied_revision(&ctx);
+                    let published = self.publish_applied_revision(&ctx);
                     self.unblock_reused_addresses()?;
                     if is_due {
                         self.saver.save_if_changed()?;
                     }
-                    confirmed
+                    published
                 });
             let is_done = is_done.unwrap_or_else(|error| {
                 tracing::debug!(target: "netpipe::agent::mesh", %error, "the other hosts are not told of this one's progress");
                 false
             });
+
             (wait, retry) = match is_done {
                 true if self.shared.is_unsaved.load(SeqCst) => {
                     (MIN_SAVE_INTERVAL, RETRY_BACKOFF_RANGE.0)
@@ -63,8 +65,10 @@ impl AppliedRevisionPublisher {
                 true => (Duration::MAX, RETRY_BACKOFF_RANGE.0),
                 false => (retry, RETRY_BACKOFF_RANGE.1.min(2 * retry)),
             };
-            // A large fabric that changes all the time keeps this thread busy for a fifth of the time at most.
-            std::thread::sleep(MIN_SAVE_INTERVAL.min(4 * began.elapsed()));
+
+            // Throttle, so that a large, constantly changing fabric keeps this thread busy at most
+            // a fifth of the time.
+            std::thread::sleep(MIN_SAVE_INTERVAL.min(4 * started.elapsed()));
         }
     }
 
@@ -79,91 +83,114 @@ impl AppliedRevisionPublisher {
         Ok(())
     }
 
-    /// Returns whether the store has this host's progress, and no later change is waiting for it.
+    /// Publishes this host's applied revisions to the store. Returns whether no later change is
+    /// still waiting to be applied.
     fn publish_applied_revision(&self, ctx: &Context) -> Result<bool> {
         let cache = RecordCache::clone(&self.cache);
-        // A new list wakes this thread just before the cache counts as current.
+        // Report "not done" for a cache that is not current: a fresh list wakes this thread just
+        // before the cache becomes current.
         if !cache.is_current() || cache.get(&keys::vtep_key(&ctx.host))?.is_none() {
             return Ok(cache.is_current());
         }
+
         let revision = cache.read_contents(netpipe_store::CacheContents::revision);
         let freed = cache.get_prefix(&keys::freed_addresses_prefix())?;
         let networks = cache.get_prefix(&keys::networks_prefix())?;
-        let before = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
+        let published = AppliedRevisionsByHost::read(&*cache)?.revisions_reported_by(&ctx.host);
         let is_new = |pair: &KeyValue, applied: Revision| pair.mod_revision > applied;
-        let networks = Vec::from_iter(networks.iter().filter(|it| is_new(it, before.networks)));
-        let has_freed = before.members == 0 || freed.iter().any(|it| is_new(it, before.members));
-        let mut now = before;
+        let networks = Vec::from_iter(
+            networks
+                .iter()
+                .filter(|pair| is_new(pair, published.networks)),
+        );
+        let has_freed =
+            published.members == 0 || freed.iter().any(|pair| is_new(pair, published.members));
+
+        let mut applied_now = published;
         if has_freed && self.flush_and_verify_routers(ctx)? {
             self.saver.save_if_changed()?;
-            now.members = revision;
+            applied_now.members = revision;
         }
-        let changed = networks.iter().filter_map(|it| {
-            NetworkRecord::from_key_value(&it.key, &it.value)?
+
+        let changed_tenants = networks.iter().filter_map(|pair| {
+            NetworkRecord::from_key_value(&pair.key, &pair.value)?
                 .1
                 .spec
                 .tenant
         });
         if !networks.is_empty()
-            && lagging_hosts::has_this_host_applied_networks(ctx, &BTreeSet::from_iter(changed))?
+            && lagging_hosts::has_this_host_applied_networks(
+                ctx,
+                &BTreeSet::from_iter(changed_tenants),
+            )?
         {
-            now.networks = revision;
+            applied_now.networks = revision;
         }
-        if now != before {
+
+        if applied_now != published {
             let put = Op::put(
                 keys::applied_revisions_key(&ctx.host),
-                encode(&AppliedRevisions::new(now.members, now.networks))?,
+                encode(&AppliedRevisions::new(
+                    applied_now.members,
+                    applied_now.networks,
+                ))?,
             );
             ctx.records
                 .open_unjournaled_store()?
                 .txn(&Txn::unconditional([put]))?;
             cache.wait_until_current()?;
         }
+
         self.delete_freed_address_records(ctx, freed)?;
-        Ok((!has_freed || now.members == revision)
-            && (networks.is_empty() || now.networks == revision))
+        Ok((!has_freed || applied_now.members == revision)
+            && (networks.is_empty() || applied_now.networks == revision))
     }
 
-    /// Whether the routers have the names and backends of all changes that the cache had before this call.
+    /// Waits for the router threads to finish their queued tasks. Returns whether the routers then
+    /// have the names and backends of all changes cached before this call.
     fn flush_and_verify_routers(&self, ctx: &Context) -> Result<bool> {
         self.cache.wait_until_current()?;
-        let (done, all_done) = mpsc::channel::<()>();
+        let (done_tx, done_rx) = mpsc::channel::<()>();
         for worker in &self.workers {
-            let _ = worker.send(RouterWorkerMessage::Finish(done.clone()));
+            let _ = worker.send(RouterWorkerMessage::Finish(done_tx.clone()));
         }
-        drop(done);
-        let _ = all_done.recv();
+        drop(done_tx);
+        let _ = done_rx.recv();
+
         if !self.shared.is_in_doubt.swap(false, SeqCst) {
             return Ok(true);
         }
-        let has_all = lagging_hosts::routers_have_names_and_backends(ctx);
+        let is_complete = lagging_hosts::routers_have_names_and_backends(ctx);
         self.shared
             .is_in_doubt
-            .fetch_or(!matches!(has_all, Ok(true)), SeqCst);
-        has_all
+            .fetch_or(!matches!(is_complete, Ok(true)), SeqCst);
+        is_complete
     }
 
-    /// Deletes the records of freed addresses that all hosts have applied. The first host that reports does that.
+    /// Deletes the records of freed addresses that all hosts have applied. Only the first host that
+    /// reports progress does this.
     fn delete_freed_address_records(&self, ctx: &Context, mut freed: Vec<KeyValue>) -> Result<()> {
         let progress = AppliedRevisionsByHost::read(&*self.cache)?;
         let hosts = Vec::from_iter(FabricHosts::read(&*self.cache)?.0.into_keys());
         if hosts
             .iter()
-            .find(|it| progress.revisions_reported_by(it).members > 0)
+            .find(|host| progress.revisions_reported_by(host).members > 0)
             != Some(&ctx.host)
         {
             return Ok(());
         }
-        let least = hosts
+
+        let applied_by_all = hosts
             .iter()
             .map(|host| progress.revisions_of_host(host).members)
             .min();
-        freed.retain(|it| Some(it.mod_revision) <= least);
-        for part in freed.chunks(MAX_TXN_OPS / 2) {
-            let same = part
+        freed.retain(|pair| Some(pair.mod_revision) <= applied_by_all);
+        for chunk in freed.chunks(MAX_TXN_OPS / 2) {
+            let unchanged = chunk
                 .iter()
-                .map(|it| Compare::mod_revision_equals(it.key.clone(), it.mod_revision));
-            let txn = Txn::when(same).then(part.iter().map(|it| Op::delete(it.key.clone())));
+                .map(|pair| Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision));
+            let txn =
+                Txn::when(unchanged).then(chunk.iter().map(|pair| Op::delete(pair.key.clone())));
             ctx.records.open_unjournaled_store()?.txn(&txn)?;
         }
         Ok(())

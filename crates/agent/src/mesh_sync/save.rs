@@ -1,4 +1,4 @@
-//! Saves the mesh for a start without the store.
+//! Saves the mesh to disk, so that the agent can start without the store.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::SeqCst;
@@ -12,7 +12,7 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_tenants::mesh::restore_pending::HostsPendingRepublish;
 use netpipe_tenants::mesh::{self, UndecodedMesh};
 
-/// The least time between two saves of the mesh for which no other host waits.
+/// The minimum time between two saves of the mesh, unless another host is waiting for the save.
 pub(super) const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct MeshSaver {
@@ -20,7 +20,7 @@ pub(crate) struct MeshSaver {
     host: String,
     cache: RecordCache,
     shared: Arc<PendingSaveAndResyncFlags>,
-    /// Locked during a save, so that the agent's last one waits for it.
+    /// Locked during a save, so that the agent's final save waits for a running one.
     last: Mutex<LastSave>,
 }
 
@@ -51,34 +51,45 @@ impl MeshSaver {
             .is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
     }
 
-    /// Saves the mesh, if it has changed. A failure is logged.
+    /// Saves the mesh if it has changed. A failure is logged as well as returned.
     pub(crate) fn save_if_changed(&self) -> Result<()> {
         let mut last = lock_ignoring_poison(&self.last);
         if !self.shared.is_unsaved.swap(false, SeqCst) {
             return Ok(());
         }
+
         let state_dir = &self.state_dir;
         let host = &self.host;
-        let copied = self.cache.read_contents(|all| {
-            let copied = UndecodedMesh::copy_from_cache(all, state_dir, host, true);
-            let awaits = copied.awaited.as_ref().is_some_and(|it| !it.is_empty());
-            self.shared.awaits_hosts.store(awaits, SeqCst);
+        let copied = self.cache.read_contents(|contents| {
+            let copied = UndecodedMesh::copy_from_cache(contents, state_dir, host, true);
+            let awaits_hosts = copied
+                .awaited
+                .as_ref()
+                .is_some_and(|hosts| !hosts.is_empty());
+            self.shared.awaits_hosts.store(awaits_hosts, SeqCst);
             copied
         });
+
         let attachments = copied.remote_attachments(host);
         let (saved, awaited) = copied.decode(&self.cache, state_dir, host);
         last.at = Some(Instant::now());
+
         if saved.mesh.hosts.0.contains_key(host) {
-            let new = awaited.as_ref().filter(|_| awaited != last.awaited);
-            let done = mesh::write_mesh_and_attachment_caches(state_dir, &saved, &attachments, new);
-            let what = "cannot save the list of hosts for a boot without the store";
+            let changed_awaited = awaited.as_ref().filter(|_| awaited != last.awaited);
+            let result = mesh::write_mesh_and_attachment_caches(
+                state_dir,
+                &saved,
+                &attachments,
+                changed_awaited,
+            );
+            let warning = "cannot save the list of hosts for a boot without the store";
             netpipe_context::agent::raise_or_clear_failure_warning(
-                what,
-                done.as_ref().err(),
+                warning,
+                result.as_ref().err(),
                 crate::status::DISK_WRITE_HINT,
             )
             .inspect(|text| tracing::warn!(target: "netpipe::agent::mesh", "{text}"));
-            done.inspect_err(|_| self.shared.is_unsaved.store(true, SeqCst))?;
+            result.inspect_err(|_| self.shared.is_unsaved.store(true, SeqCst))?;
             last.awaited = awaited;
         }
         Ok(())

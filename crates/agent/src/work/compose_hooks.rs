@@ -15,7 +15,8 @@ pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result
         .open_read_context(None)
         .and_then(|ctx| ctx.registry()?.list_hooks())
     {
-        // The store is one problem, and its return starts a full pass.
+        // The outage is reported under `WorkKey::Store`, and a full pass follows when the store
+        // returns.
         Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(WorkOutcome::Done),
         records => records?,
     };
@@ -32,7 +33,8 @@ pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result
     outcome
 }
 
-/// A project without hooks costs one look at the cache.
+/// Applies a project's recorded hooks to its containers. A project without hooks costs only one
+/// cache lookup.
 pub(super) fn apply_project_hooks(
     shared: &AgentSharedResources,
     project: &ComposeName,

@@ -1,6 +1,7 @@
-//! The agent renews each DHCP lease that no process of its own holds, with a thread for each attachment.
+//! Renews each DHCP lease that has no renewer process of its own, with one thread per attachment.
 //!
-//! A thread starts from the times in the record, so the agent may end and start at any moment.
+//! A thread takes its timers from the attachment record, so the agent may stop and start at any
+//! moment.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -25,50 +26,54 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::procfile;
 
-/// The pause after a thread has failed: a server may repeat an answer that cannot be used.
+/// The delay before restarting a failed thread, because a DHCP server may keep sending an unusable
+/// reply.
 const FAILURE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The attachments that ask for leases, each with its thread if it has one.
+/// The attachments that use DHCP, each with its renewer thread if the agent runs one.
 #[derive(Default)]
 pub struct DhcpRenewerThreads(Mutex<BTreeMap<ObjectId, Option<RenewerThread>>>);
 
-/// The thread ends when this is dropped.
+/// A handle to a renewer thread, which stops when the handle is dropped.
 struct RenewerThread {
     record: AttachmentRecord,
     _stop: UnixStream,
-    /// Disconnected once the thread has ended.
+    /// Receives the thread's startup result, and disconnects once the thread has exited.
     alive: mpsc::Receiver<Result<()>>,
 }
 
 impl RenewerThread {
     fn is_current_for(&self, record: &AttachmentRecord) -> bool {
-        let was = &self.record;
-        let is = record;
-        // A repair that found no server leaves its lease due at once.
+        let old = &self.record;
+        let new = record;
+        // A repair that found no DHCP server marks its lease as due immediately, which needs a new
+        // thread.
         let is_newly_due =
-            |lease: &AddressLease| lease.rebind == 0 && !was.leasing.leases.contains(lease);
+            |lease: &AddressLease| lease.rebind == 0 && !old.leasing.leases.contains(lease);
+
         matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty))
-            && (was.netns_cookie, was.mac) == (is.netns_cookie, is.mac)
-            && (&was.leasing.asks, &was.leasing.told) == (&is.leasing.asks, &is.leasing.told)
-            && !is.leasing.leases.iter().any(is_newly_due)
+            && (old.netns_cookie, old.mac) == (new.netns_cookie, new.mac)
+            && (&old.leasing.asks, &old.leasing.told) == (&new.leasing.asks, &new.leasing.told)
+            && !new.leasing.leases.iter().any(is_newly_due)
     }
 }
 
-/// Adds the key for the leases of an object that asks for some, or did so.
+/// Enqueues the lease check for an object that uses DHCP, or used to.
 pub(super) fn queue_if_using_dhcp(
     shared: &AgentSharedResources,
     id: &ObjectId,
     record: Option<&AttachmentRecord>,
 ) {
-    let asks = record.is_some_and(|record| !record.leasing.asks.is_empty());
-    if asks || lock_ignoring_poison(&shared.memory.leases.0).contains_key(id) {
+    let uses_dhcp = record.is_some_and(|record| !record.leasing.asks.is_empty());
+    if uses_dhcp || lock_ignoring_poison(&shared.memory.leases.0).contains_key(id) {
         shared
             .inbox
             .add(WorkKey::Leases(id.clone()), Duration::ZERO);
     }
 }
 
-/// Starts or ends the thread of an attachment. A pause does not count here: a lease would run out in it.
+/// Starts or stops an attachment's renewer thread. Ignores agent pauses, because a lease could
+/// expire during one.
 pub(super) fn start_or_stop_renewer(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -77,27 +82,33 @@ pub(super) fn start_or_stop_renewer(
     let ctx = shared.open_read_context(None)?;
     let object = id.load_object(&ctx)?;
     let threads = || lock_ignoring_poison(&shared.memory.leases.0);
-    let before = threads().remove(id).flatten();
+    let previous = threads().remove(id).flatten();
+
     let record = object
         .as_ref()
         .and_then(|object| object.attachment_record());
     let Some(record) = record.filter(|record| record.leasing.needs_renewal()) else {
         return Ok(WorkOutcome::Done);
     };
+
     subject.label = format!("leases of {} {}", record.owner.target, record.owner.ifname);
     subject.owner = Some(record.owner.clone());
-    let has_holder = renewer_process::find_renewer_pid(&ctx, &record.owner).is_some();
-    let kept = before.filter(|thread| !has_holder && thread.is_current_for(record));
-    let is_served = has_holder || kept.is_some();
+
+    let has_renewer_process = renewer_process::find_renewer_pid(&ctx, &record.owner).is_some();
+    let kept = previous.filter(|thread| !has_renewer_process && thread.is_current_for(record));
+    let is_renewed = has_renewer_process || kept.is_some();
     threads().insert(id.clone(), kept);
-    if !is_served && let Some(place) = resolve_target_if_link_exists(shared, &ctx, record)? {
-        let thread = spawn_renewer_thread(shared, id, place, record)?;
+    if !is_renewed
+        && let Some(resolved_target) = resolve_target_if_link_exists(shared, &ctx, record)?
+    {
+        let thread = spawn_renewer_thread(shared, id, resolved_target, record)?;
         threads().insert(id.clone(), Some(thread));
     }
     Ok(WorkOutcome::Done)
 }
 
-/// The place of an attachment whose link is there. The repair of any other adds the key again.
+/// Resolves an attachment's target, or returns `None` if its link is missing. Repairing the link
+/// enqueues the lease check again.
 fn resolve_target_if_link_exists(
     shared: &AgentSharedResources,
     ctx: &Context,
@@ -106,76 +117,87 @@ fn resolve_target_if_link_exists(
     if record.is_unfinished() {
         return Ok(None);
     }
-    let answers = |socket: &String| {
+
+    let engine_responds = |socket: &String| {
         shared.probe_engine_or_queue_recheck(ctx.resolve_engine_socket(socket).as_ref())
     };
-    let may_ask = !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(answers);
-    let place = match may_ask.then(|| target_state::query_for_record(ctx, record)) {
-        Some(Ok(TargetState::Here(place))) => Some(*place),
+    let may_query =
+        !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(engine_responds);
+    let resolved_target = match may_query.then(|| target_state::query_for_record(ctx, record)) {
+        Some(Ok(TargetState::Here(resolved_target))) => Some(*resolved_target),
         Some(Ok(_)) => None,
         Some(Err(_)) | None => find_target_by_netns_cookie(ctx, record)?,
     };
-    let Some(place) = place else {
+    let Some(resolved_target) = resolved_target else {
         return Ok(None);
     };
-    let is_there = record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?)
-        && find_link_index(&place, record)?.is_some();
-    Ok(is_there.then_some(place))
+
+    let link_exists = record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
+        && find_link_index(&resolved_target, record)?.is_some();
+    Ok(link_exists.then_some(resolved_target))
 }
 
-/// Returns once the thread's sockets are open, so that the queue backs off from a failure.
+/// Spawns a renewer thread. Returns only once the thread's sockets are open, so that the queue
+/// backs off after a failure.
 fn spawn_renewer_thread(
     shared: &AgentSharedResources,
     id: &ObjectId,
     resolved_target: ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<RenewerThread> {
-    // Each thread has about ten descriptors.
+    // Each renewer thread needs about ten file descriptors.
     procfile::raise_fd_limit();
-    let cannot = || "cannot start a thread for the leases".to_owned();
-    let (stop, stopped) = UnixStream::pair().or_fail_with(cannot)?;
-    stopped.set_nonblocking(true).or_fail_with(cannot)?;
+    let context = || "cannot start a thread for the leases".to_owned();
+    let (stop, stopped) = UnixStream::pair().or_fail_with(context)?;
+    stopped.set_nonblocking(true).or_fail_with(context)?;
     let (started, alive) = mpsc::channel();
+
     let settings = shared.settings.clone();
     let interrupt = shared.interrupt.clone();
     let inbox = shared.inbox.clone();
     let reporter = shared.reporter.clone();
     let key = WorkKey::Leases(id.clone());
-    let own = record.clone();
+    let thread_record = record.clone();
     let renew = move || {
-        let owner = own.owner.clone();
+        let owner = thread_record.owner.clone();
         let opened = settings
             .build_context(StoreAccessMode::RESTORE, interrupt)
             .and_then(|ctx| {
-                let holding =
-                    LeaseRenewer::start(&ctx, RenewerMode::Agent(stopped), resolved_target, own)?;
-                Ok((ctx, holding))
+                let renewer = LeaseRenewer::start(
+                    &ctx,
+                    RenewerMode::Agent(stopped),
+                    resolved_target,
+                    thread_record,
+                )?;
+                Ok((ctx, renewer))
             });
-        let (ctx, holding) = match opened {
+        let (ctx, renewer) = match opened {
             Ok(opened) => opened,
             Err(error) => return drop(started.send(Err(error))),
         };
         drop(started.send(Ok(())));
-        let tell = |text: &str| tracing::info!(target = %owner.target, "{text}");
-        let pause = match holding.run_renewal_loop(&ctx, &tell) {
+
+        let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
+        let delay = match renewer.run_renewal_loop(&ctx, &log) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                let why = format!("cannot renew its leases: {error}");
+                let message = format!("cannot renew its leases: {error}");
                 reporter.emit_event(&AgentEvent::for_attachment(
                     AgentEventKind::Warning,
                     &owner,
-                    &why,
+                    &message,
                 ));
                 FAILURE_RETRY_DELAY
             }
             _ => EVENT_COALESCE_DELAY,
         };
         drop(started);
-        inbox.add(key, pause);
+        inbox.add(key, delay);
     };
+
     std::thread::Builder::new()
         .spawn(renew)
-        .or_fail_with(cannot)?;
-    alive.recv().map_err(|_| Error::failed(cannot()))??;
+        .or_fail_with(context)?;
+    alive.recv().map_err(|_| Error::failed(context()))??;
     Ok(RenewerThread {
         record: record.clone(),
         _stop: stop,

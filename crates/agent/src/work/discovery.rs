@@ -1,4 +1,4 @@
-//! The work for discovery that needs an engine or the store.
+//! The discovery work that needs a container engine or the store.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use crate::queue::WorkOutcome;
 use netpipe_base::{ErrorKind, Result};
 use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 
-/// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
+/// Finds an engine's discovery clients by their label. An invalid label, or one inherited from the
+/// image, is reported by the general label check.
 pub(super) fn register_labelled_discovery_clients(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -15,33 +16,37 @@ pub(super) fn register_labelled_discovery_clients(
     if !shared.probe_engine_or_queue_recheck(socket) {
         return Ok(WorkOutcome::Done);
     }
+
     let ctx = shared.open_read_context(Some(socket))?;
-    let all = match ctx
+    let containers = match ctx
         .connect_engine()
-        .and_then(|mut it| it.list_discovery_clients(&ctx.interrupt))
+        .and_then(|mut engine| engine.list_discovery_clients(&ctx.interrupt))
     {
-        // The engine is reported by its own key, and its return starts a full pass.
+        // The engine's outage is reported under `WorkKey::Engine`, and a full pass follows when it
+        // returns.
         Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(WorkOutcome::Done),
-        all => all?,
+        containers => containers?,
     };
+
     let mut ignored = Vec::new();
-    for (id, asks) in all {
-        match asks {
+    for (id, is_client) in containers {
+        match is_client {
             Ok(true) => shared.discovery.add_client(&id),
             Err(name) if !shared.discovery.is_client(&id) => {
-                let why = format!("container `{name}` gets no discovery: its image is gone");
+                let detail = format!("container `{name}` gets no discovery: its image is gone");
                 ignored.push(UnrepairedProblemReport::new(
                     "engine",
                     name,
-                    why,
+                    detail,
                     "recreate the container",
                 ));
             }
             _ => {}
         }
     }
+
     replace_active_warnings(&socket.to_string_lossy(), ignored)
-        .inspect(|it| shared.reporter.warn(it));
+        .inspect(|text| shared.reporter.warn(text));
     Ok(WorkOutcome::Done)
 }
 
@@ -50,7 +55,8 @@ pub(super) fn refresh_store_outage_state(shared: &AgentSharedResources) -> Resul
         .discovery
         .refresh_outage_state(|| shared.open_write_context(None))
     {
-        // The store is reported by its own key, and its return starts a full pass.
+        // The outage is reported under `WorkKey::Store`, and a full pass follows when the store
+        // returns.
         Err(error) if error.kind() == ErrorKind::Unreachable => Ok(WorkOutcome::Done),
         again => Ok(again?.map_or(WorkOutcome::Done, WorkOutcome::Again)),
     }

@@ -1,4 +1,5 @@
-//! When the agent runs the work of Docker's driver, and when that work waits.
+//! Runs the Docker driver's background work, and postpones it while the engine or the store is
+//! unavailable.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -22,14 +23,16 @@ use netpipe_tenants::ipam::docker_declared;
 
 #[derive(Default)]
 pub(super) struct WorkAwaitingEngineReturn {
-    /// The keys whose engine had ended. No record leads to a container that has left its last network.
+    /// The keys postponed because their engine had stopped. A full pass would miss them: no record
+    /// leads to a container that has left its last network.
     postponed: Mutex<BTreeSet<WorkKey>>,
 }
 
-/// The pause after an engine or the store has not answered.
+/// The delay before retrying after an engine or the store did not respond.
 const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Retries a failed call of Docker's. An unreachable store is reported by its own key.
+/// Retries a cleanup that failed when Docker requested it. An unreachable store is reported under
+/// `WorkKey::Store` instead.
 pub(super) fn retry_failed_cleanup(
     shared: &AgentSharedResources,
     cleanup: &DockerCleanupTask,
@@ -37,8 +40,8 @@ pub(super) fn retry_failed_cleanup(
     if shared.cache.is_store_unavailable() {
         return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
     }
-    // A request would start a Docker that systemd has stopped. `requeue_and_free_ips_on_connect` does the same work at its
-    // return.
+    // Do not query a stopped Docker, because socket activation would start it.
+    // `requeue_and_free_ips_on_connect` frees the addresses when it returns.
     if *cleanup == DockerCleanupTask::Addresses
         && mirrored_network::running_docker_sockets(&shared.engines)
             .next()
@@ -46,10 +49,12 @@ pub(super) fn retry_failed_cleanup(
     {
         return Ok(WorkOutcome::Done);
     }
+
     shared
         .docker
         .run_cleanup_task(cleanup, shared.interrupt.clone())?;
-    // Docker's `ReleaseAddress` came while the endpoint still had the address, and had no effect.
+    // Free the endpoint's addresses too: Docker's `ReleaseAddress` had no effect, because the
+    // endpoint still had them.
     if let DockerCleanupTask::Endpoint(_) = cleanup {
         shared.inbox.add(
             WorkKey::Cleanup(DockerCleanupTask::Addresses),
@@ -59,7 +64,8 @@ pub(super) fn retry_failed_cleanup(
     Ok(WorkOutcome::Done)
 }
 
-/// Asks an engine a question that locks no container, and remembers if it does not answer.
+/// Sends the engine a query that locks no container, and marks the engine as hung if it does not
+/// respond.
 pub(super) fn probe_and_mark_hung_engine(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -77,20 +83,22 @@ pub(super) fn probe_and_mark_hung_engine(
     }
 }
 
-/// Finds out whether an engine answers, and catches up with what it did while nobody listened.
+/// Checks whether an engine responds, and catches up on what it did while the agent missed its
+/// events.
 pub(super) fn probe_and_resync_engine(
     shared: &AgentSharedResources,
     socket: &Path,
 ) -> Result<WorkOutcome> {
-    let is_there = engine_status::is_engine_running(socket);
-    if is_there {
+    let is_running = engine_status::is_engine_running(socket);
+    if is_running {
         probe_and_mark_hung_engine(shared, socket)?;
     }
     if lock_ignoring_poison(&shared.memory.silent_engines).remove(socket) {
         shared.inbox.add(WorkKey::All, Duration::ZERO);
     }
+
     let ctx = shared.open_write_context(Some(socket))?;
-    if is_there {
+    if is_running {
         shared.flush_context(&ctx, resync_and_free_unclaimed(shared, &ctx, socket))
     } else {
         Ok(WorkOutcome::Done)
@@ -107,24 +115,26 @@ fn resync_and_free_unclaimed(
         let key = WorkKey::Endpoints(socket.into(), container);
         shared.inbox.add(key, Duration::ZERO);
     }
+
     if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
     let keeps_addresses = || remaining_boot_address_grace(shared).is_some();
-    let again =
+    let next_check =
         shared
             .docker
             .free_unclaimed(ctx, socket, differences.unclaimed, keeps_addresses)?;
-    Ok(again.map_or(WorkOutcome::Done, WorkOutcome::Again))
+    Ok(next_check.map_or(WorkOutcome::Done, WorkOutcome::Again))
 }
 
-/// The time for which removed containers still keep their addresses because of a reboot.
+/// Returns how much longer removed containers keep their addresses because of a reboot.
 pub(super) fn remaining_boot_address_grace(shared: &AgentSharedResources) -> Option<Duration> {
     let is_new_boot = shared.docker.boot.is_new.load(Ordering::Relaxed);
     shared.memory.boot.remaining_grace(is_new_boot)
 }
 
-/// Frees what containers have kept that went while nobody listened, before others start.
+/// After connecting to an engine, requeues the postponed work, and frees the addresses of
+/// containers that were removed meanwhile before new containers start.
 pub(super) fn requeue_and_free_ips_on_connect(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -133,12 +143,13 @@ pub(super) fn requeue_and_free_ips_on_connect(
     for key in std::mem::take(&mut *lock_ignoring_poison(&shared.memory.docker.postponed)) {
         shared.inbox.add(key, Duration::ZERO);
     }
+
     if shared.retry_outcome_if_paused(&[])?.is_none()
         && engine_status::is_engine_running(socket)
         && remaining_boot_address_grace(shared).is_none()
     {
         let ctx = shared.open_write_context(Some(socket))?;
-        // After a failure, `WorkKey::Engine` does the same later, and reports.
+        // Ignore a failure: `WorkKey::Engine` repeats this later, and reports errors.
         let _ = shared.flush_context(
             &ctx,
             address_owner::free_or_retain_unused_addresses(&ctx, &[], true),
@@ -147,7 +158,8 @@ pub(super) fn requeue_and_free_ips_on_connect(
     Ok(WorkOutcome::Done)
 }
 
-/// Brings the records of a container's links and addresses to what Docker says.
+/// Syncs the records of a container's links and addresses with Docker, or postpones that if the
+/// engine is not running.
 pub(super) fn sync_or_postpone_endpoints(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -155,6 +167,7 @@ pub(super) fn sync_or_postpone_endpoints(
 ) -> Result<WorkOutcome> {
     let hint = shared.inbox.take_container_hint(container);
     let ctx = shared.open_write_context(Some(socket))?;
+
     let is_awake = !engine_status::is_only_systemd_listening(socket);
     match is_awake.then(|| {
         shared.flush_context(
@@ -180,7 +193,7 @@ pub(super) fn sync_container_endpoints(
     container: &str,
     hint: ContainerStateHint,
 ) -> Result<()> {
-    // The start of one that does not run yet is another event.
+    // Skip a container that is not running yet: its start causes another event.
     if hint == ContainerStateHint::Changed
         && !ctx
             .connect_engine()?
@@ -188,14 +201,16 @@ pub(super) fn sync_container_endpoints(
     {
         return Ok(());
     }
-    let all = shared.docker.sync_container(ctx, container)?;
-    let has_new_link = hint == ContainerStateHint::Nothing || all.iter().any(Result::is_ok);
+
+    let results = shared.docker.sync_container(ctx, container)?;
+    let has_new_link = hint == ContainerStateHint::Nothing || results.iter().any(Result::is_ok);
     let mut outcome = if has_new_link || hint == ContainerStateHint::Changed {
         dns::refresh_container_nameserver(ctx, container, has_new_link)
     } else {
         Ok(())
     };
-    for synced in all {
+
+    for synced in results {
         match synced {
             Ok(record) => {
                 let network = record.engine_network.as_ref();
@@ -210,27 +225,29 @@ pub(super) fn sync_container_endpoints(
     outcome.and(shared.docker.record_address_owners(ctx, container))
 }
 
-/// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
+/// Warns about container labels that have no effect. Errors are ignored, because a failing engine
+/// or store is reported under its own key.
 pub(super) fn warn_of_ineffective_labels(
     shared: &AgentSharedResources,
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
-    let look = || {
+    let find_warnings = || {
         find_ineffective_label_warnings(&shared.open_read_context(Some(socket)).ok()?, container)
             .ok()
     };
     let warnings = shared
         .probe_engine_or_queue_recheck(socket)
-        .then(look)
+        .then(find_warnings)
         .flatten();
+
     for warning in warnings.into_iter().flatten() {
         shared.reporter.warn(&warning.text);
     }
     WorkOutcome::Done
 }
 
-/// Frees the addresses that a removed container has kept in Docker's networks.
+/// Frees the addresses retained for a removed container in Docker's networks.
 pub(super) fn free_removed_container_ips(
     shared: &AgentSharedResources,
     socket: &Path,
@@ -239,27 +256,30 @@ pub(super) fn free_removed_container_ips(
     if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
+
     if shared.probe_engine_or_queue_recheck(socket) {
         let ctx = shared.open_write_context(Some(socket))?;
-        let held = address_owner::list_reservations_of_container(&ctx, container)?;
-        if let Some(left) = (!held.is_empty())
-            .then(|| remaining_boot_address_grace(shared))
-            .flatten()
+        let reservations = address_owner::list_reservations_of_container(&ctx, container)?;
+        if !reservations.is_empty()
+            && let Some(remaining) = remaining_boot_address_grace(shared)
         {
-            return Ok(WorkOutcome::Again(left));
+            return Ok(WorkOutcome::Again(remaining));
         }
-        shared.flush_context(&ctx, address_owner::free_or_pass_to_successor(&ctx, held))?;
+        shared.flush_context(
+            &ctx,
+            address_owner::free_or_pass_to_successor(&ctx, reservations),
+        )?;
     }
     Ok(WorkOutcome::Done)
 }
 
-/// The engines to keep networks in. One that is away starts a full pass when it returns.
+/// Returns the Docker sockets in which to mirror networks. An unavailable engine is left out; a
+/// full pass follows when it returns.
 fn engines_for_mirrored_networks(shared: &AgentSharedResources) -> Vec<&PathBuf> {
     if !shared.docker.is_serving {
         return Vec::new();
     }
-    let awake = mirrored_network::running_docker_sockets(&shared.engines);
-    awake
+    mirrored_network::running_docker_sockets(&shared.engines)
         .filter(|socket| shared.probe_engine_or_queue_recheck(socket))
         .collect()
 }
@@ -269,11 +289,13 @@ pub(super) fn sync_docker_declared_networks(shared: &AgentSharedResources) -> Re
         return Ok(WorkOutcome::Done);
     }
     run_store_write_unless_paused(shared, |ctx| {
-        let new = agent::replace_active_warnings(
+        let warning = agent::replace_active_warnings(
             "declared networks",
             tenant::join_new_and_delete_gone_networks(ctx)?,
         );
-        new.into_iter().for_each(|text| ctx.warn(text));
+        if let Some(text) = warning {
+            ctx.warn(text);
+        }
         Ok(())
     })
 }
@@ -286,12 +308,14 @@ pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Re
         Ok(unused) if !unused.is_empty() => {
             run_store_write_unless_paused(shared, docker_declared::remove_unused_networks)
         }
-        // A store that cannot be read is reported by its own key, and its return starts a full pass.
+        // A read error is reported under `WorkKey::Store`, and a full pass follows when the store
+        // returns.
         _ => Ok(WorkOutcome::Done),
     }
 }
 
-/// Does work that needs the store itself. An unreachable engine or store is reported by its own key.
+/// Runs `change`, which needs the store itself, unless the agent is paused. Retries later if an
+/// engine or the store is unreachable.
 fn run_store_write_unless_paused(
     shared: &AgentSharedResources,
     change: fn(&Context) -> Result<()>,
@@ -299,6 +323,7 @@ fn run_store_write_unless_paused(
     if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
+
     match shared
         .open_write_context(None)
         .and_then(|ctx| shared.flush_context(&ctx, change(&ctx)))
@@ -306,11 +331,11 @@ fn run_store_write_unless_paused(
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY))
         }
-        done => done.map(|()| WorkOutcome::Done),
+        result => result.map(|()| WorkOutcome::Done),
     }
 }
 
-/// Adds the keys of the networks that differ.
+/// Enqueues the networks whose Docker mirror is out of sync.
 pub(super) fn queue_drifted_mirrored_networks(
     shared: &AgentSharedResources,
 ) -> Result<WorkOutcome> {
@@ -319,7 +344,7 @@ pub(super) fn queue_drifted_mirrored_networks(
             &shared.open_read_context(None)?,
             socket,
         ) {
-            // An unreachable engine or store is reported by its own key.
+            // Just retry: an unreachable engine or store is reported under its own key.
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
             }
@@ -336,11 +361,12 @@ pub(super) fn sync_mirrored_network(
     shared: &AgentSharedResources,
     name: &NetworkName,
 ) -> Result<WorkOutcome> {
-    let mut taken = None;
+    let mut name_conflict = None;
     for socket in engines_for_mirrored_networks(shared) {
         if let Some(paused) = shared.retry_outcome_if_paused(&[name.to_string()])? {
             return Ok(paused);
         }
+
         let ctx = shared.open_write_context(None)?;
         match shared.flush_context(
             &ctx,
@@ -349,10 +375,11 @@ pub(super) fn sync_mirrored_network(
             Err(error) if error.kind() == ErrorKind::Unreachable => {
                 return Ok(WorkOutcome::Again(UNREACHABLE_RETRY_DELAY));
             }
-            found => taken = taken.or(found?),
+            result => name_conflict = name_conflict.or(result?),
         }
     }
-    agent::replace_active_warnings(&format!("network {name}"), taken)
-        .inspect(|it| shared.reporter.warn(it));
+
+    agent::replace_active_warnings(&format!("network {name}"), name_conflict)
+        .inspect(|text| shared.reporter.warn(text));
     Ok(WorkOutcome::Done)
 }

@@ -1,4 +1,4 @@
-//! The work behind each key. It runs on a thread of its own, with a context of its own.
+//! The work that the agent does for each key. Each run has its own thread and its own context.
 
 mod announced_services;
 mod boot_grace;
@@ -44,7 +44,7 @@ use netpipe_sys::lock::PidFileLock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{connections, flow_cleanup_journal};
 
-/// The interval of full passes. They find the changes for which the kernel sends no event.
+/// The interval between full passes, which catch changes for which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
 pub struct AgentSharedResources {
@@ -53,7 +53,7 @@ pub struct AgentSharedResources {
     pub started: Instant,
     pub cache: RecordCache,
     pub interrupt: Interrupt,
-    /// The sockets of the engines that are followed.
+    /// The sockets of the engines that the agent watches.
     pub engines: Vec<PathBuf>,
     pub inbox: Arc<WorkInbox>,
     pub reporter: Arc<AgentReporter>,
@@ -64,16 +64,16 @@ pub struct AgentSharedResources {
     pub memory: CrossRunWorkMemory,
 }
 
-/// What one run leaves for later ones. None of it is needed after a restart.
+/// State that one run leaves for later runs. None of it needs to survive a restart.
 #[derive(Default)]
 pub struct CrossRunWorkMemory {
-    /// Tells other processes that the shared store is unreachable.
+    /// Held while the shared store is unreachable, to signal the outage to other processes.
     silence: Mutex<Option<PidFileLock>>,
-    /// Since when the store answers while the cache's watch fails.
+    /// Since when the cache's watch has been failing although the store responds.
     unwatched: Mutex<Option<Instant>>,
-    /// The engines that listen and do not answer, by their real paths.
+    /// The canonical socket paths of the engines that accept connections but do not respond.
     silent_engines: Mutex<BTreeSet<PathBuf>>,
-    /// Since when the containers of these attachments are gone.
+    /// For each attachment whose container has disappeared, the time when that was first seen.
     gone: Mutex<BTreeMap<ObjectId, Instant>>,
     boot: boot_grace::BootAddressGraceTimer,
     docker: docker::WorkAwaitingEngineReturn,
@@ -86,17 +86,19 @@ impl WorkRunner<WorkKey> for Arc<AgentSharedResources> {
     type Subject = WorkSubject;
 
     async fn run(&self, key: WorkKey) -> (WorkSubject, WorkOutcome) {
-        let (done, result) = oneshot::channel();
-        let work = Self::clone(self);
-        let unknown = describe_work_key(&key);
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        let shared = Self::clone(self);
+        let fallback_subject = describe_work_key(&key);
         let thread =
-            std::thread::Builder::new().spawn(move || drop(done.send(work.dispatch(&key))));
-        let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
-        result.await.unwrap_or((unknown, WorkOutcome::Failed(why)))
+            std::thread::Builder::new().spawn(move || drop(outcome_tx.send(shared.dispatch(&key))));
+        let reason = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        outcome_rx
+            .await
+            .unwrap_or((fallback_subject, WorkOutcome::Failed(reason)))
     }
 
-    fn report_health_change(&self, key: WorkKey, subject: WorkSubject, notice: WorkHealthChange) {
-        self.reporter.record_health_change(key, &subject, notice);
+    fn report_health_change(&self, key: WorkKey, subject: WorkSubject, change: WorkHealthChange) {
+        self.reporter.record_health_change(key, &subject, change);
     }
 }
 
@@ -158,8 +160,8 @@ impl AgentSharedResources {
             WorkKey::Lists(owner) => {
                 Ok(object_repair::queue_routers_if_rules_outdated(self, owner))
             }
-            WorkKey::RouterPort(of, netns, link) => Ok(
-                object_repair::queue_router_if_port_differs(self, of, *netns, *link),
+            WorkKey::RouterPort(tenant, netns, link) => Ok(
+                object_repair::queue_router_if_port_differs(self, tenant, *netns, *link),
             ),
             WorkKey::Settings => settings::restart_agent_if_changed(self),
             WorkKey::Leases(id) => dhcp_renewal::start_or_stop_renewer(self, id, &mut subject),
@@ -192,8 +194,9 @@ impl AgentSharedResources {
             WorkKey::Connections => object_repair::recheck_open_connections(self),
             WorkKey::StaleFlows => self.delete_stale_flows(),
             WorkKey::Presence => self.renew_heartbeat(),
-            WorkKey::Answer(about) => Ok(self.respond_to_host_query(*about)),
+            WorkKey::Answer(query) => Ok(self.respond_to_host_query(*query)),
         };
+
         let outcome = outcome.inspect_err(|error| subject.hint = error.hints().join("; "));
         let outcome = outcome.unwrap_or_else(|error| match error.kind() {
             netpipe_base::ErrorKind::Interrupted(_) => WorkOutcome::Done,
@@ -205,7 +208,9 @@ impl AgentSharedResources {
         (subject, outcome)
     }
 
-    /// Docker answers only after it has started its containers, and a fabric's store starts with its managers' agents.
+    /// Returns whether the engine or store that `key` needs is probably still starting. Docker
+    /// responds only after it has started its containers, and a fabric's store starts with its
+    /// managers' agents.
     fn is_dependency_starting(&self, key: &WorkKey) -> bool {
         let is_early = self.started.elapsed() < Duration::from_secs(15);
         *key == WorkKey::Store && is_early && self.settings.membership.is_some()
@@ -215,23 +220,26 @@ impl AgentSharedResources {
 
     fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
-        // The cache may follow a member that takes the store over without a gap, and so without a word.
+        // Also watch the local store member's files: the cache may switch to a member that takes
+        // over the store without any event.
         let member = local_member::host_store_socket_path(state_dir);
         let members = member.with_extension("members");
         let files = [pause::pause_file_path(state_dir), member, members];
         self.subscribe_key_to_topics(WorkKey::All, files.map(WatchKey::File).into());
-        let note = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
-        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![note]);
+        let cdi_spec = WatchKey::File(cdi_devices::spec_symlink_path(state_dir));
+        self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
+
         lock_ignoring_poison(&self.memory.services.candidates).clear();
         let kinds = ObjectKind::ALL.map(WorkKey::Kind);
         let engines = self.engines.iter();
-        let of_engine = [
-            |it: PathBuf| WorkKey::Engine(canonical_socket_path(&it)),
+        let engine_key_builders = [
+            |socket: PathBuf| WorkKey::Engine(canonical_socket_path(&socket)),
             WorkKey::Services,
             WorkKey::Askers,
         ];
-        let engines = engines.flat_map(|one| of_engine.map(|key| key(one.clone())));
+        let engines = engines.flat_map(|socket| engine_key_builders.map(|key| key(socket.clone())));
+
         let keys = [
             WorkKey::Settings,
             WorkKey::Store,
@@ -253,20 +261,23 @@ impl AgentSharedResources {
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
         }
+
         for socket in self
             .engines
             .iter()
-            .filter(|it| !engine_status::is_only_systemd_listening(it))
+            .filter(|socket| !engine_status::is_only_systemd_listening(socket))
         {
             crate::dns_name_claims::claim_stopped_compose_services(state_dir, socket);
         }
+
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
         self.inbox
             .add(WorkKey::UnusedPorts, REMOVED_CONTAINER_GRACE);
         WorkOutcome::Again(FULL_PASS_INTERVAL)
     }
 
-    /// The kernel closes the note of a killed command, which is an event in its directory.
+    /// Finishes the conntrack cleanups that killed commands left behind. The kernel closes a killed
+    /// command's journal file, which raises an event in the watched directory.
     fn delete_stale_flows(&self) -> Result<WorkOutcome> {
         let directory = flow_cleanup_journal::create_journal_dir(&self.settings.state_dir)?;
         self.subscribe_key_to_topics(WorkKey::StaleFlows, vec![WatchKey::Directory(directory)]);
@@ -276,30 +287,34 @@ impl AgentSharedResources {
         Ok(WorkOutcome::Done)
     }
 
-    /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
-    fn respond_to_host_query(&self, about: host_query::HostQueryKind) -> WorkOutcome {
-        let answer = |ctx: &Context| match about {
+    /// Responds to another host's query. A failure is not retried, because that host will have
+    /// timed out and reported it by then.
+    fn respond_to_host_query(&self, query: host_query::HostQueryKind) -> WorkOutcome {
+        let respond = |ctx: &Context| match query {
             host_query::HostQueryKind::Denied => access::publish_deny_log(ctx),
             host_query::HostQueryKind::Health => health::run_checks_and_publish_findings(ctx),
             host_query::HostQueryKind::Services | host_query::HostQueryKind::Close => {
-                connections::close_if_asked_and_publish_report(ctx, about)
+                connections::close_if_asked_and_publish_report(ctx, query)
             }
         };
+
         let ctx = self.open_context(StoreAccessMode::Report, None);
-        if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {
+        if let Err(error) = ctx.and_then(|ctx| respond(&ctx)) {
             tracing::warn!("cannot answer another host: {error}");
         }
         WorkOutcome::Done
     }
 
-    /// Adds the objects of a kind, and those whose records have gone: they have problems to clear.
+    /// Enqueues the objects of a kind, including those whose records were deleted, so that their
+    /// reported problems are cleared.
     fn queue_objects_of_kind(&self, kind: ObjectKind) -> Result<WorkOutcome> {
         let objects = match self
             .open_read_context(None)
             .and_then(|ctx| kind.list_objects(&ctx))
         {
             Ok(objects) => objects.into_iter(),
-            // The store is one problem, and its return starts a full pass.
+            // Report the outage once, under `WorkKey::Store`. A full pass follows when the store
+            // returns.
             Err(error) if error.kind() == netpipe_base::ErrorKind::Unreachable => {
                 self.cache.set_store_unresponsive(true);
                 self.inbox.add(WorkKey::Store, Duration::ZERO);
@@ -307,8 +322,12 @@ impl AgentSharedResources {
             }
             Err(error) => return Err(error),
         };
-        let keys = objects.map(|object| object.unique_key());
-        let keys = keys.map(|key| WorkKey::Object(ObjectId { kind, key }));
+        let keys = objects.map(|object| {
+            WorkKey::Object(ObjectId {
+                kind,
+                key: object.unique_key(),
+            })
+        });
         for key in keys.chain(self.inbox.subscribed_keys_of_kind(kind)) {
             match kind {
                 ObjectKind::Attachment | ObjectKind::Records => self.inbox.add_in_background(key),
@@ -331,7 +350,7 @@ impl AgentSharedResources {
         self.inbox.subscribe(key, watched.collect())
     }
 
-    /// A context that may write. While a shared store is unreachable, it works on the local copy.
+    /// Opens a context that may write. While a shared store is unreachable, it uses the local copy.
     pub(super) fn open_write_context(&self, engine: Option<&Path>) -> Result<Context> {
         let ctx = self.open_context(StoreAccessMode::RESTORE, engine)?;
         if self.cache.is_store_unavailable() && !ctx.records.store_may_be_restarting() {
@@ -343,7 +362,8 @@ impl AgentSharedResources {
         Ok(ctx)
     }
 
-    /// A context for a first look: it reads from memory, and may lag behind the store.
+    /// Opens a context for a quick read. It reads from the in-memory cache, and may lag behind the
+    /// store.
     pub(super) fn open_read_context(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_current() && !self.cache.is_store_unavailable() {
             return self.open_context(StoreAccessMode::Report, engine);
@@ -351,33 +371,35 @@ impl AgentSharedResources {
         self.open_write_context(engine)
     }
 
-    fn open_context(&self, purpose: StoreAccessMode, engine: Option<&Path>) -> Result<Context> {
+    fn open_context(&self, access_mode: StoreAccessMode, engine: Option<&Path>) -> Result<Context> {
         let mut settings = self.settings.clone();
         if let Some(socket) = engine {
             settings.engine = Some(format!("unix://{}", socket.display()));
         }
-        settings.build_context(purpose, self.interrupt.clone())
+        settings.build_context(access_mode, self.interrupt.clone())
     }
 
-    /// Ends the work of a context that may have changed records, and passes its result on.
+    /// Finishes a context that may have changed records: refreshes the local copy, logs warnings,
+    /// and reports an outage. Returns `result` unchanged.
     pub(super) fn flush_context<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
         ctx.records.refresh_local_copy(&result);
-        ctx.take_warnings()
-            .iter()
-            .for_each(|it| self.reporter.warn(it));
+        for warning in ctx.take_warnings() {
+            self.reporter.warn(&warning);
+        }
         if ctx.records.is_offline() {
             self.mark_store_unreachable(ctx);
         }
         result
     }
 
-    /// Whether an engine may be asked. Work for one that may not waits for the full pass that follows
-    /// its return.
+    /// Returns whether the engine at `socket` may be queried. If not, the caller skips its work
+    /// until the full pass that follows the engine's return.
     fn probe_engine_or_queue_recheck(&self, socket: &Path) -> bool {
         let is_silent = lock_ignoring_poison(&self.memory.silent_engines)
             .contains(&canonical_socket_path(socket));
         if is_silent {
-            // Its event stream outlasts a hang, so only a question tells that it is back.
+            // Probe the engine again: its event stream survives a hang, so only a query shows that
+            // it has recovered.
             self.inbox.add(
                 WorkKey::Engine(canonical_socket_path(socket)),
                 Duration::ZERO,
@@ -386,13 +408,14 @@ impl AgentSharedResources {
         !is_silent && engine_status::is_engine_running(socket)
     }
 
-    /// The rest of the longest pause of the host, or of a thing with one of these names.
+    /// If the agent is paused for the whole host or for one of `names`, returns an outcome that
+    /// retries when the longest pause ends.
     fn retry_outcome_if_paused(&self, names: &[String]) -> Result<Option<WorkOutcome>> {
-        let all = pause::list_active_agent_pauses(&self.settings.state_dir)?.into_iter();
-        let own = all.filter(|one| one.name.as_ref().is_none_or(|name| names.contains(name)));
-        let left = own
-            .map(|one| one.until.saturating_sub(unix_now_secs()))
+        let remaining_secs = pause::list_active_agent_pauses(&self.settings.state_dir)?
+            .into_iter()
+            .filter(|pause| pause.name.as_ref().is_none_or(|name| names.contains(name)))
+            .map(|pause| pause.until.saturating_sub(unix_now_secs()))
             .max();
-        Ok(left.map(|seconds| WorkOutcome::Again(Duration::from_secs(seconds))))
+        Ok(remaining_secs.map(|seconds| WorkOutcome::Again(Duration::from_secs(seconds))))
     }
 }

@@ -1,4 +1,4 @@
-//! The agent as a caller of the reconciler: when it repairs or prunes one object, and when it waits.
+//! Decides when the agent has the reconciler repair or prune an object, and when it waits instead.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -20,16 +20,16 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{BackendHealth, LinkKind, Target, TenantName};
 use netpipe_tenants::{ComparisonDepth, ConvergeScope, access, lookup, router, services};
 
-/// The pause before an object is looked at again whose lock a command has held for very long.
+/// The delay before rechecking an object whose lock a command has held for a very long time.
 const LOCK_BUSY_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReconcileAction {
     Repair,
     Prune,
-    /// Prune it unless its container is replaced soon.
+    /// Prune the object, unless its container is recreated within the grace period.
     PruneAfterGrace,
-    /// Only an administrator can decide.
+    /// Only report the difference, because an administrator must decide.
     Report,
 }
 
@@ -37,7 +37,7 @@ fn is_container_attachment(record: &AttachmentRecord) -> bool {
     matches!(record.owner.target, Target::Container(_))
 }
 
-/// The action for a difference; `None` if the host is as it should be for now.
+/// Returns the action for a difference, or `None` if nothing should be done for now.
 fn choose_reconcile_action_for_diff(
     diff: &ObjectDiff,
     record: Option<&AttachmentRecord>,
@@ -54,27 +54,32 @@ fn choose_reconcile_action_for_diff(
             _,
         ) => ReconcileAction::Report,
         (DriftRemedy::Start(_), record) => {
-            let holds = |one: &&AttachmentRecord| {
-                one.is_unfinished() || matches!(one.kind, LinkKind::Phys | LinkKind::Ovs)
+            let needs_cleanup = |record: &&AttachmentRecord| {
+                record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs)
             };
-            record.filter(holds).map(|_| ReconcileAction::Prune)?
+            record
+                .filter(needs_cleanup)
+                .map(|_| ReconcileAction::Prune)?
         }
         (DriftRemedy::Prune, None) => ReconcileAction::Prune,
-        // An engine that connects its containers itself asks for the same addresses after a boot.
-        (DriftRemedy::Prune, Some(one))
-            if one.sandbox.is_some() && one.boot_id != boot_id && !one.is_docker_endpoint() =>
+        // Keep the record: an engine that connects its containers itself requests the same
+        // addresses after a reboot.
+        (DriftRemedy::Prune, Some(record))
+            if record.sandbox.is_some()
+                && record.boot_id != boot_id
+                && !record.is_docker_endpoint() =>
         {
             return None;
         }
-        (DriftRemedy::Prune, Some(one)) if is_container_attachment(one) => {
+        (DriftRemedy::Prune, Some(record)) if is_container_attachment(record) => {
             ReconcileAction::PruneAfterGrace
         }
-        // A namespace may be made again under its name; `gc` gives it up.
+        // Do not prune: a named namespace may be recreated. `netpipe gc` releases its attachments.
         (DriftRemedy::Prune, Some(_)) => ReconcileAction::Report,
     })
 }
 
-/// The engines that have to be asked about an attachment.
+/// Returns the sockets of the engines that must be queried about an attachment and its peer.
 fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let mut ends: Vec<_> = record
         .peer_view()
@@ -84,19 +89,21 @@ fn attachment_engine_sockets(ctx: &Context, record: &AttachmentRecord) -> Vec<Pa
     ends.retain(|end| {
         is_container_attachment(end) && (end.sandbox.is_none() || end.is_docker_endpoint())
     });
-    let default = || {
+
+    let default_socket = || {
         ctx.connect_engine()
-            .map(|one| one.canonical_socket_path())
+            .map(|engine| engine.canonical_socket_path())
             .unwrap_or_default()
     };
     let sockets = ends.into_iter().map(|end| {
         end.engine
-            .map_or_else(default, |it| ctx.resolve_engine_socket(&it))
+            .map_or_else(default_socket, |socket| ctx.resolve_engine_socket(&socket))
     });
     sockets.map(PathBuf::from).collect()
 }
 
-/// Has the namespaces of an attachment watched. If one cannot be entered, the comparison says why.
+/// Starts watching the namespaces of an attachment and its peer. A namespace that cannot be entered
+/// is skipped; the comparison reports why.
 fn watch_attachment_namespaces(
     shared: &AgentSharedResources,
     ctx: &Context,
@@ -105,20 +112,21 @@ fn watch_attachment_namespaces(
     for end in record.peer_view().iter().chain([record]) {
         if !end.is_host_target()
             && !shared.watches.has_namespace(end.netns_cookie)
-            && let Ok(Some(place)) =
+            && let Ok(Some(resolved_target)) =
                 target_state::query_for_record(ctx, end).map(|state| state.into_resolved())
         {
             let mut netlink = ctx.open_host_netlink()?;
             shared
                 .watches
-                .add_namespace(&mut netlink, &place.netns, None)?;
+                .add_namespace(&mut netlink, &resolved_target.netns, None)?;
         }
     }
     Ok(())
 }
 
-/// Marks a backend or a listed container as stopped whose namespace has ended, so that it is sent nothing. Its engine
-/// may not report that, and a namespace has no engine.
+/// Marks a backend or a discovery-listed container as stopped if its namespace no longer exists, so
+/// that it gets no more traffic. Its engine may not report the stop, and a plain namespace has no
+/// engine.
 fn mark_dead_backend_stopped(
     shared: &AgentSharedResources,
     reader: &Context,
@@ -126,7 +134,7 @@ fn mark_dead_backend_stopped(
 ) -> Result<()> {
     if record
         .tracked_health()
-        .is_none_or(|it| it == BackendHealth::Stopped)
+        .is_none_or(|health| health == BackendHealth::Stopped)
         || record.awaits_engine_move()
         || record.is_unfinished()
         || shared.watches.has_namespace(record.netns_cookie)
@@ -135,9 +143,11 @@ fn mark_dead_backend_stopped(
     {
         return Ok(());
     }
+
     let ctx = shared.open_write_context(None)?;
     let _lock = ctx.lock_target(&record.owner.target)?;
-    // A restart may have given it a new namespace meanwhile.
+    // Recheck the record under the lock, because a restart may have given the container a new
+    // namespace.
     if ctx.registry()?.attachment(&record.owner)?.as_ref() == Some(record) {
         let written =
             backend::record_health_and_sync_router(&ctx, &record.owner, BackendHealth::Stopped);
@@ -154,12 +164,14 @@ fn diff_and_choose_action(
     let mut checker = DriftChecker::for_single_attachment(ctx);
     checker.depth = depth;
     let diff = netpipe_reconcile::compare_object_with_host(&mut checker, object)?;
+
     let action =
         choose_reconcile_action_for_diff(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
 }
 
-/// Brings one object to its record. The first look costs the store nothing, and mostly ends it.
+/// Reconciles one object with its record. The first comparison reads only the cache, and usually
+/// finds nothing to do.
 pub(super) fn reconcile_one_object(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -168,6 +180,7 @@ pub(super) fn reconcile_one_object(
     if !shared.inbox.take_full_check_request(id) {
         return compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Frame);
     }
+
     let outcome = compare_to_depth_and_repair_one(shared, id, subject, ComparisonDepth::Whole);
     if !matches!(outcome, Ok(WorkOutcome::Done)) {
         shared
@@ -191,6 +204,7 @@ fn compare_to_depth_and_repair_one(
         dhcp_renewal::queue_if_using_dhcp(shared, id, None);
         return Ok(WorkOutcome::Done);
     };
+
     subject.label = object.label();
     let is_new = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
     let name = object.name().and_then(|name| name.parse().ok());
@@ -204,31 +218,35 @@ fn compare_to_depth_and_repair_one(
     if let Some(tenant) = tenant.filter(|_| reader.fabric_overlay().is_some()) {
         shared.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
     }
+
     let mut engines = Vec::new();
     if let Some(record) = object.attachment_record() {
         subject.owner = Some(record.owner.clone());
         engines = self::attachment_engine_sockets(&reader, record);
-        let may_ask = engines
+        let may_query_engines = engines
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
-        // A watched namespace needs no scan. Later, the end of one must not wait for an engine.
-        if is_new && may_ask && record.tracked_health().is_some() {
+        // Watch a new object's namespace first, which saves the scan for it below. On later runs,
+        // detecting a dead namespace must not wait for an engine.
+        if is_new && may_query_engines && record.tracked_health().is_some() {
             watch_attachment_namespaces(shared, &reader, record)?;
         }
         mark_dead_backend_stopped(shared, &reader, record)?;
-        if !may_ask {
+        if !may_query_engines {
             return Ok(WorkOutcome::Done);
         }
         watch_attachment_namespaces(shared, &reader, record)?;
     }
+
     let Some((action, diff)) =
         shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
     else {
         return Ok(WorkOutcome::Done);
     };
+
     let is_unknown = diff.remedy == Some(DriftRemedy::Unknown);
     for socket in engines.iter().filter(|_| is_unknown) {
-        // An engine that hangs is one problem, and not one for each of its containers.
+        // Report a hung engine as one problem, instead of one per container.
         if docker::probe_and_mark_hung_engine(shared, &canonical_socket_path(socket)).is_err() {
             shared.inbox.add(
                 WorkKey::Engine(canonical_socket_path(socket)),
@@ -237,18 +255,22 @@ fn compare_to_depth_and_repair_one(
             return Ok(WorkOutcome::Done);
         }
     }
+
     if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
         lock_ignoring_poison(&shared.memory.gone).insert(id.clone(), since);
         let boot_id = reader.boot_id()?;
-        let is_old = object
+        let is_from_earlier_boot = object
             .attachment_record()
-            .is_some_and(|one| one.boot_id != boot_id);
-        let left = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
-        if let Some(left) = left.or_else(|| shared.memory.boot.remaining_grace(is_old)) {
-            return Ok(WorkOutcome::Again(left));
+            .is_some_and(|record| record.boot_id != boot_id);
+        let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
+        if let Some(remaining) =
+            remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot))
+        {
+            return Ok(WorkOutcome::Again(remaining));
         }
     }
+
     let ctx = shared.open_write_context(None)?;
     match object.wait_for_running_commands(&ctx) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -261,12 +283,14 @@ fn compare_to_depth_and_repair_one(
     )? {
         return Ok(paused);
     }
+
     if let Some(record) = object
         .attachment_record()
-        .filter(|one| one.is_docker_endpoint())
+        .filter(|record| record.is_docker_endpoint())
         && action == ReconcileAction::Repair
     {
-        // Docker may be taking the link away. It answers when it has, and the record goes then.
+        // Sync with Docker first, which may be removing the link: it responds only after that, and
+        // the record is then deleted.
         match docker::sync_container_endpoints(
             shared,
             &ctx,
@@ -275,18 +299,21 @@ fn compare_to_depth_and_repair_one(
         ) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
-            // One link's failure is reported by the container's own key.
+            // Ignore other errors: a single link's failure is reported under the container's own
+            // key.
             synced => drop(shared.flush_context(&ctx, synced)),
         }
     }
+
     shared.flush_context(
         &ctx,
         recheck_then_repair_or_prune(shared, &ctx, id, depth, action, subject),
     )
 }
 
-/// Whether a difference outlasts the command that may have begun since the last wait. It cannot be compared
-/// under the locks: an engine that is asked may itself wait for them.
+/// Waits for running commands, then returns whether the same difference is still there. The
+/// comparison cannot run under the commands' locks, because a queried engine may itself be waiting
+/// for them.
 fn wait_and_confirm_diff(
     ctx: &Context,
     id: &ObjectId,
@@ -298,72 +325,81 @@ fn wait_and_confirm_diff(
         Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(false),
         waited => waited?,
     }
-    let now = id
+
+    let current = id
         .load_object(ctx)?
         .map(|object| diff_and_choose_action(ctx, &*object, depth));
-    let now = now.transpose()?.flatten();
-    Ok(now.is_some_and(|(_, now)| now.lines == diff.lines))
+    let current = current.transpose()?.flatten();
+    Ok(current.is_some_and(|(_, current)| current.lines == diff.lines))
 }
 
-/// Whether a running container has a veth pair to a namespace that has only lost its name.
+/// Returns whether a running container has a veth pair to a namespace that still exists but has
+/// lost its name.
 fn has_live_peer_in_unnamed_netns(ctx: &Context, object: &dyn ReconciledObject) -> Result<bool> {
-    let Some((near, far)) = object
+    let Some((local_end, peer_end)) = object
         .attachment_record()
-        .and_then(|one| Some((one, one.peer_view()?)))
+        .and_then(|record| Some((record, record.peer_view()?)))
     else {
         return Ok(false);
     };
-    let state = target_state::query_for_record(ctx, &far)?;
+
+    let state = target_state::query_for_record(ctx, &peer_end)?;
     Ok(matches!(state, TargetState::Gone(_))
-        && !target_state::may_reclaim_addresses_and_ports(ctx, &far, &state)?
+        && !target_state::may_reclaim_addresses_and_ports(ctx, &peer_end, &state)?
         && matches!(
-            target_state::query_for_record(ctx, near)?,
+            target_state::query_for_record(ctx, local_end)?,
             TargetState::Here(_)
         ))
 }
 
-/// Looks again, now that no command is at work, and acts if the action is still the same.
+/// Compares the object again, now that no command is running, and performs `planned_action` if it
+/// still applies.
 fn recheck_then_repair_or_prune(
     shared: &AgentSharedResources,
     ctx: &Context,
     id: &ObjectId,
     depth: ComparisonDepth,
-    seen: ReconcileAction,
+    planned_action: ReconcileAction,
     subject: &WorkSubject,
 ) -> Result<WorkOutcome> {
     let Some(object) = id.load_object(ctx)? else {
         return Ok(WorkOutcome::Done);
     };
     let diff = match diff_and_choose_action(ctx, &*object, depth)? {
-        Some((action, diff)) if action == seen => diff,
+        Some((action, diff)) if action == planned_action => diff,
         Some(_) => return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
         None => return Ok(WorkOutcome::Done),
     };
-    if seen == ReconcileAction::Repair && !wait_and_confirm_diff(ctx, id, depth, &*object, &diff)? {
+    if planned_action == ReconcileAction::Repair
+        && !wait_and_confirm_diff(ctx, id, depth, &*object, &diff)?
+    {
         return Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY));
     }
+
     let differences = diff.lines.join("; ");
-    let report = |what, detail: &str| {
+    let report = |kind, detail: &str| {
         shared
             .reporter
-            .emit_event(&subject.build_event(what, detail))
+            .emit_event(&subject.build_event(kind, detail))
     };
-    match seen {
+
+    match planned_action {
         ReconcileAction::Report => Ok(WorkOutcome::Failed(differences)),
         ReconcileAction::PruneAfterGrace if has_live_peer_in_unnamed_netns(ctx, &*object)? => {
             Ok(WorkOutcome::Failed(differences))
         }
         ReconcileAction::Prune | ReconcileAction::PruneAfterGrace => {
-            let of_docker = object
+            let docker_endpoint = object
                 .attachment_record()
-                .filter(|one| one.is_docker_endpoint());
-            let engines = of_docker.map(|record| attachment_engine_sockets(ctx, record));
+                .filter(|record| record.is_docker_endpoint());
+            let engines = docker_endpoint.map(|record| attachment_engine_sockets(ctx, record));
             match object.prune(ctx)? {
-                Some(PruneOutcome::Released(why)) => report(AgentEventKind::Released, why),
-                Some(PruneOutcome::Other(what)) => report(AgentEventKind::Released, &what),
+                Some(PruneOutcome::Released(reason)) => report(AgentEventKind::Released, reason),
+                Some(PruneOutcome::Other(detail)) => report(AgentEventKind::Released, &detail),
                 None => return Ok(WorkOutcome::Done),
             }
-            // Its addresses are still reserved for Docker.
+            // Have the engine checked, because the pruned endpoint's addresses are still reserved
+            // for Docker.
             for socket in engines.into_iter().flatten() {
                 shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
             }
@@ -372,7 +408,7 @@ fn recheck_then_repair_or_prune(
         ReconcileAction::Repair => match object.repair(ctx, &diff) {
             Ok(()) => {
                 report(AgentEventKind::Repaired, &differences);
-                // A container that restarts often fights nobody.
+                // A repair after a container restart does not count towards a contested key.
                 Ok(if diff.restarted {
                     WorkOutcome::Again(EVENT_COALESCE_DELAY)
                 } else {
@@ -380,11 +416,12 @@ fn recheck_then_repair_or_prune(
                 })
             }
             Err(error) => {
-                // It may have been removed meanwhile, or its target may have ended.
-                let now = id
+                // Compare again before failing: the object may have been removed, or its target may
+                // have exited.
+                let current = id
                     .load_object(ctx)?
                     .map(|object| diff_and_choose_action(ctx, &*object, depth));
-                match now.transpose()?.flatten() {
+                match current.transpose()?.flatten() {
                     Some((ReconcileAction::Repair, _)) => Err(error),
                     _ => Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
                 }
@@ -393,8 +430,9 @@ fn recheck_then_repair_or_prune(
     }
 }
 
-/// Has a router repaired if a command was killed after it had recorded an attachment's new lists, names or health. If that
-/// cannot be told, the router's comparison reports why.
+/// Queues a router check if an attachment's access lists, names or health differ from its router,
+/// as after a command that was killed. Also does so if the comparison fails, so that the router's
+/// check reports why.
 pub(super) fn queue_routers_if_rules_outdated(
     shared: &AgentSharedResources,
     owner: &AttachmentId,
@@ -402,12 +440,13 @@ pub(super) fn queue_routers_if_rules_outdated(
     let differs = || -> Result<bool> {
         let ctx = shared.open_read_context(None)?;
         let record = ctx.registry()?.attachment(owner)?;
-        let record = record.filter(|it| !it.is_unfinished());
-        record.map_or(Ok(false), |it| {
-            Ok(access::attachment_has_access_list_drift(&ctx, &it)?
-                || services::has_attachment_drift(&ctx, &it)?)
+        let record = record.filter(|record| !record.is_unfinished());
+        record.map_or(Ok(false), |record| {
+            Ok(access::attachment_has_access_list_drift(&ctx, &record)?
+                || services::has_attachment_drift(&ctx, &record)?)
         })
     };
+
     if differs().unwrap_or(true) {
         shared.inbox.add(
             WorkKey::Kind(netpipe_reconcile::ObjectKind::Router),
@@ -417,17 +456,17 @@ pub(super) fn queue_routers_if_rules_outdated(
     WorkOutcome::Done
 }
 
-/// Has a whole router compared, unless the link that has changed is as it should be.
+/// Queues a comparison of the whole router, unless the link that changed matches its record.
 pub(super) fn queue_router_if_port_differs(
     shared: &AgentSharedResources,
     tenant: &TenantName,
     cookie: u64,
     index: u32,
 ) -> WorkOutcome {
-    let is_right = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
+    let is_in_sync = |ctx| router::compare::is_container_veth_or_lo_in_sync(&ctx, tenant, index);
     if !shared
         .open_read_context(None)
-        .and_then(is_right)
+        .and_then(is_in_sync)
         .unwrap_or(false)
     {
         shared
@@ -437,12 +476,14 @@ pub(super) fn queue_router_if_port_differs(
     WorkOutcome::Done
 }
 
-/// It changes no list, so a pause does not hold it up.
+/// Rechecks open connections against the access lists. This changes no list, so it also runs while
+/// the agent is paused.
 pub(super) fn recheck_open_connections(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     access::recheck_open_connections(&shared.open_read_context(None)?).map(|()| WorkOutcome::Done)
 }
 
-/// Removes a router that has had no container for a while. That is no repair, so it is not reported.
+/// Removes a router that has had no container for a while. This is not a repair, so it is not
+/// reported.
 pub(super) fn remove_idle_router(
     shared: &AgentSharedResources,
     tenant: &TenantName,
@@ -450,6 +491,7 @@ pub(super) fn remove_idle_router(
     if let Some(paused) = shared.retry_outcome_if_paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
+
     if !lookup::host_needs_tenant_router(&shared.open_read_context(None)?, tenant)? {
         let ctx = shared.open_write_context(None)?;
         let force = false;

@@ -1,4 +1,5 @@
-//! Binds the published ports. The reconciler opens and closes those on every host; these keys tell it when.
+//! Binds the host's published ports, and triggers the reconciler when a fabric-wide port must be
+//! opened or closed.
 
 use std::time::Duration;
 
@@ -12,26 +13,32 @@ use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::ports::{fabric_ports::LocalFabricPorts, reservation_sockets};
 use netpipe_tenants::{ConvergeScope, converge, host_member};
 
-/// The interval at which a port is tried that a local holder has. The kernel has no event for the end of a socket.
+/// How often to retry a port that a local process occupies. The kernel sends no event when a socket
+/// closes.
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Saves and binds the ports, keeps them out of the translation of `host-gateway`, and has those opened whose holder is gone.
+/// Saves and binds the published ports, and excludes them from the `host-gateway` DNAT. Queues the
+/// opening of fabric-wide ports that are no longer occupied locally.
 pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let ctx = shared.open_read_context(None)?;
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;
-    let share = LocalFabricPorts::read_for_host(&ctx)?;
-    let is_member = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
-    let has_any = is_member || !share.forwards.is_empty() || !share.conflicts.is_empty();
+
+    let local_ports = LocalFabricPorts::read_for_host(&ctx)?;
+    let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
+    let needs_firewall_watch =
+        host_is_connected || !local_ports.forwards.is_empty() || !local_ports.conflicts.is_empty();
     shared.subscribe_key_to_topics(
         WorkKey::Ports,
-        Vec::from_iter(has_any.then_some(WatchKey::Firewall)),
+        Vec::from_iter(needs_firewall_watch.then_some(WatchKey::Firewall)),
     );
-    if share.is_due {
+    if local_ports.is_due {
         shared
             .inbox
             .add(WorkKey::Kind(ObjectKind::Nat), Duration::ZERO);
     }
-    // The cache may lag behind a call of Docker's that has just bound or freed a port.
+
+    // Re-read from the store under the lock before changing sockets: the cache may lag behind a
+    // Docker call that just bound or freed a port.
     if !reservation_sockets::sockets_match_published_ports(
         &ctx,
         &ctx.registry()?.attachments_publishing_ports()?,
@@ -43,7 +50,10 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
             &ctx.registry()?.attachments_publishing_ports()?,
         )?;
     }
-    if is_member && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty() {
+
+    if host_is_connected
+        && !host_member::compare::plan_host_gateway_dnat_changes(&ctx, &[])?.is_empty()
+    {
         if let Some(paused) =
             shared.retry_outcome_if_paused(&[netpipe_spec::HOST_KEYWORD.into()])?
         {
@@ -54,14 +64,22 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
             ConvergeScope::HostGateway,
         )?;
     }
-    Ok(if share.conflicts.iter().all(|one| one.is_open) {
-        WorkOutcome::Done
-    } else {
-        WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
-    })
+
+    Ok(
+        if local_ports
+            .conflicts
+            .iter()
+            .all(|conflict| conflict.is_open)
+        {
+            WorkOutcome::Done
+        } else {
+            WorkOutcome::Again(BUSY_PORT_RETRY_INTERVAL)
+        },
+    )
 }
 
-/// Removes the ports that no backend has any more. Every host does so, because the last backend's host may be gone.
+/// Removes the fabric-wide ports that no backend has any more. Every host does this, because the
+/// last backend's host may be down.
 pub(super) fn remove_ports_without_backends(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let reader = shared.open_read_context(None)?;
     if reader.records.is_offline() || reader.registry()?.read_port_claims()?.0.is_empty() {
@@ -70,6 +88,7 @@ pub(super) fn remove_ports_without_backends(shared: &AgentSharedResources) -> Re
     if let Some(paused) = shared.retry_outcome_if_paused(&[])? {
         return Ok(paused);
     }
+
     let ctx = shared.open_write_context(None)?;
     shared.flush_context(&ctx, fabric_port::release_and_close_unused_ports(&ctx))?;
     Ok(WorkOutcome::Done)

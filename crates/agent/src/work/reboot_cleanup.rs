@@ -1,4 +1,5 @@
-//! Corrects what the last boot has left in the records of services: healthy backends, and the drain of its shutdown.
+//! Cleans up what the previous boot left in the service records: backends still marked healthy, and
+//! the drain that its shutdown began.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::services::readiness;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, drain, hub, lookup};
 
-/// The time between two looks at the backends that start while the store is unreachable.
+/// How often to recheck the backends that start while the store is unreachable.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Result<WorkOutcome> {
@@ -25,62 +26,65 @@ pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Re
 }
 
 fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
-    let hub = ctx
-        .fabric_overlay()
-        .map(|_| lookup::open_fabric_hub_netns(ctx))
-        .transpose()?;
-    hub.flatten().map_or(Ok(false), |hub| {
-        hub::compare::is_advertising_not_ready(&hub)
-    })
+    if ctx.fabric_overlay().is_none() {
+        return Ok(false);
+    }
+    match lookup::open_fabric_hub_netns(ctx)? {
+        Some(hub) => hub::compare::is_advertising_not_ready(&hub),
+        None => Ok(false),
+    }
 }
 
 fn has_pre_reboot_drain_or_health(ctx: &Context) -> Result<bool> {
-    let own = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
-    Ok(own.is_some_and(|it| it.boot.is_some())
+    let host_drain = drain::list_drained_hosts(ctx)?.remove(&ctx.host);
+    Ok(host_drain.is_some_and(|drain| drain.boot.is_some())
         || !readiness::has_no_stale_pre_reboot_health(ctx)?
         || does_hub_tell_peers_not_ready(ctx)?)
 }
 
 fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
-    let boot = ctx.boot_id()?;
-    let all = ctx.registry()?.health_tracked_attachments()?;
-    for seen in all
+    let boot_id = ctx.boot_id()?;
+    let records = ctx.registry()?.health_tracked_attachments()?;
+    for unlocked in records
         .iter()
-        .filter(|it| readiness::is_healthy_record_of_old_boot(it, boot))
+        .filter(|record| readiness::is_healthy_record_of_old_boot(record, boot_id))
     {
-        // Its container may be starting.
-        let _lock = ctx.lock_target(&seen.owner.target)?;
-        let record = ctx.registry()?.attachment(&seen.owner)?;
-        if record.is_some_and(|it| readiness::is_healthy_record_of_old_boot(&it, boot)) {
-            backend::record_health_and_sync_router(ctx, &seen.owner, BackendHealth::Stopped)?;
+        // Re-read the record under the lock, because its container may be starting.
+        let _lock = ctx.lock_target(&unlocked.owner.target)?;
+        let record = ctx.registry()?.attachment(&unlocked.owner)?;
+        if record.is_some_and(|record| readiness::is_healthy_record_of_old_boot(&record, boot_id)) {
+            backend::record_health_and_sync_router(ctx, &unlocked.owner, BackendHealth::Stopped)?;
         }
     }
+
     if !readiness::has_no_stale_pre_reboot_health(ctx)? {
         return Ok(WorkOutcome::Again(READINESS_POLL_INTERVAL));
     }
     if does_hub_tell_peers_not_ready(ctx)? {
         netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
     }
-    // The store's return starts a full pass, which comes here again.
+
+    // During an outage, leave the drain: the full pass after the store's return runs this again.
     if !ctx.records.is_offline() {
-        drain::end_host_drain_if(ctx, &ctx.host, |it| {
-            is_shutdown_drain_over(it, boot, boot::query_systemd_phase)
+        drain::end_host_drain_if(ctx, &ctx.host, |drain| {
+            is_shutdown_drain_over(drain, boot_id, boot::query_systemd_phase)
         })?;
     }
     Ok(WorkOutcome::Done)
 }
 
-/// Whether the shutdown that began a drain is over. `systemctl soft-reboot` keeps the boot's id.
+/// Returns whether the shutdown that began a drain has finished. The boot ID alone does not show
+/// that, because `systemctl soft-reboot` keeps it.
 fn is_shutdown_drain_over(
     drain: &HostDrainRecord,
-    boot: &str,
+    boot_id: &str,
     phase: impl FnOnce() -> Option<BootPhase>,
 ) -> bool {
     let is_up = || matches!(phase(), Some(BootPhase::Starting | BootPhase::Running));
     drain
         .boot
         .as_ref()
-        .is_some_and(|its| its != boot || is_up())
+        .is_some_and(|drain_boot_id| drain_boot_id != boot_id || is_up())
 }
 
 #[cfg(test)]

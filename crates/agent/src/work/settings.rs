@@ -1,5 +1,5 @@
-//! Follows the host's settings and the files that they name. Everything in the agent depends on them,
-//! so after a change it ends, and starts again in the same process.
+//! Watches the host's settings and the files that they name. Everything in the agent depends on
+//! them, so after a change the agent shuts down and restarts in the same process.
 
 use std::fs;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use netpipe_host::setup;
 use netpipe_reconcile::WatchKey;
 use netpipe_sys::signal::Interrupt;
 
-/// What the agent's settings were made of.
+/// The options that the agent's settings were loaded from, and a digest of the result.
 pub struct SettingsFingerprint {
     options: HostGlobalOptions,
     pub digest: Vec<u8>,
@@ -33,8 +33,12 @@ impl SettingsFingerprint {
 }
 
 fn tls_file_paths(settings: &ResolvedHostOptions) -> impl Iterator<Item = &PathBuf> {
-    let all = settings.remote.iter().map(|remote| &remote.access.tls);
-    all.flat_map(|tls| [&tls.ca, &tls.cert, &tls.key]).flatten()
+    settings
+        .remote
+        .iter()
+        .map(|remote| &remote.access.tls)
+        .flat_map(|tls| [&tls.ca, &tls.cert, &tls.key])
+        .flatten()
 }
 
 fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
@@ -46,51 +50,63 @@ fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
         .remote
         .as_ref()
         .and_then(|remote| remote.password());
+
     let mut digest = Sha256::new_with_prefix(format!("{settings:?} {password:?}"));
-    tls_file_paths(&settings).for_each(|path| digest.update(fs::read(path).unwrap_or_default()));
+    for path in tls_file_paths(&settings) {
+        digest.update(fs::read(path).unwrap_or_default());
+    }
     digest.finalize().to_vec()
 }
 
-/// Settings that cannot be used are a problem, and the agent goes on with those that it has.
+/// Restarts the agent if its settings have changed. Unusable new settings are reported as a
+/// problem, and the agent keeps running with the old ones.
 pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let options = &shared.origin.options;
     let root = settings_file::resolve_setup_root(options.custom_state_dir());
-    // `fabric leave` deletes this directory, which ends the watches in it, and `fabric join` makes a new one.
-    // It is subscribed to first, so that it cannot appear unnoticed while the files in it are looked for.
+
+    // Subscribe to the fabric directory first, so that it cannot appear unnoticed while its files
+    // are being looked up. `fabric leave` deletes the directory, which ends the watches in it, and
+    // `fabric join` creates a new one.
     let directory = membership::fabric_dir_path(&shared.settings.state_dir);
     shared.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
+
     let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
-    let of_fabric = [FabricFileName::Membership, FabricFileName::Certificate];
-    files.extend(of_fabric.map(|file| file.path(&shared.settings.state_dir)));
+    let fabric_files = [FabricFileName::Membership, FabricFileName::Certificate];
+    files.extend(fabric_files.map(|file| file.path(&shared.settings.state_dir)));
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
-        let named = [
+        let credential_files = [
             remote.kv_cacert,
             remote.kv_cert,
             remote.kv_key,
             remote.kv_password_file,
         ];
-        files.extend(named.into_iter().flatten());
+        files.extend(credential_files.into_iter().flatten());
     }
+
     let targets: Vec<_> = files
         .iter()
-        .filter_map(|it| it.canonicalize().ok())
+        .filter_map(|file| file.canonicalize().ok())
         .collect();
     let topics = files.into_iter().chain(targets).map(WatchKey::File);
     shared.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
+
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
     if hash_settings_and_tls_files(&settings) == shared.origin.digest {
         return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
             .map(|()| WorkOutcome::Done);
     }
+
     ctx.records.check_embedded_store_allowed()?;
-    // A new certificate may still lack its key. A store that is away is no mistake of the settings.
+    // Test the new settings first, because a new certificate may still lack its key. An unreachable
+    // store does not make them invalid.
     if let Some(remote) = &settings.remote
         && let Err(error) = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT))
         && error.kind() != ErrorKind::Unreachable
     {
         return Err(error);
     }
+
     let mut event = AgentEvent::new(
         AgentEventKind::Warning,
         "the settings have changed: starting again",

@@ -1,4 +1,4 @@
-//! An answer with an error, whose text Docker's clients print.
+//! An error response of the discovery API. Docker clients print its text.
 
 use hyper::StatusCode;
 

@@ -1,4 +1,5 @@
-//! Docker's filters. An object must pass each of them, by one of its values; `label` needs all of its values.
+//! Docker's list and event filters. An object must match at least one value of every filter, except
+//! that `label` requires all of its values.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +18,11 @@ pub const CONTAINER_FILTER_NAMES: &str =
 pub const NETWORK_FILTER_NAMES: &str = "driver, id, label, name, scope, type";
 pub const EVENT_FILTER_NAMES: &str = "container, event, image, label, scope, type";
 
-/// The most values of all filters.
+/// The maximum number of values across all filters.
 const MAX_FILTER_VALUES: usize = 32;
 
-/// The most patterns, and the most bytes and groups of each. A search needs memory for the product of all three.
+/// Limits on the `name` patterns: their number, and the compiled size and capture groups of each. A
+/// search needs memory proportional to the product of all three.
 const MAX_NAME_PATTERNS: usize = 8;
 const MAX_PATTERN_BYTES: usize = 8 << 10;
 const MAX_PATTERN_GROUPS: usize = 3;
@@ -28,11 +30,11 @@ const MAX_PATTERN_GROUPS: usize = 3;
 #[derive(Debug, Default)]
 pub struct DockerFilters {
     values: BTreeMap<String, Vec<String>>,
-    /// The values of `name`, which are regular expressions.
+    /// The compiled values of the `name` filter, which are regular expressions.
     names: Vec<Regex>,
 }
 
-/// Clients send a set as an object, or as a list.
+/// A filter's values, which clients send either as a JSON object or as a list.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum FilterValues {
@@ -41,59 +43,67 @@ enum FilterValues {
 }
 
 impl DockerFilters {
-    pub fn parse(text: Option<&str>, known: &str) -> Result<Self, DiscoveryApiError> {
-        let all: Option<BTreeMap<String, FilterValues>> =
+    pub fn parse(text: Option<&str>, supported: &str) -> Result<Self, DiscoveryApiError> {
+        let parsed: Option<BTreeMap<String, FilterValues>> =
             serde_json::from_str(text.unwrap_or("null")).map_err(|_| {
                 DiscoveryApiError::bad_request(r#"invalid filter: write {"NAME":["VALUE"]}"#.into())
             })?;
+
         let mut filters = Self::default();
-        for (name, values) in all.into_iter().flatten() {
-            if !known.split(", ").any(|it| it == name) {
+        for (name, values) in parsed.into_iter().flatten() {
+            if !supported
+                .split(", ")
+                .any(|supported_name| supported_name == name)
+            {
                 let text = format!(
-                    "invalid filter '{}': discovery has {known}",
+                    "invalid filter '{}': discovery has {supported}",
                     escape_and_truncate(&name)
                 );
                 return Err(DiscoveryApiError::bad_request(text));
             }
             let values = match values {
-                FilterValues::Object(all) => all.into_keys().collect(),
-                FilterValues::List(all) => all,
+                FilterValues::Object(object) => object.into_keys().collect(),
+                FilterValues::List(list) => list,
             };
             filters.values.insert(name, values);
         }
+
         if filters.values.values().flatten().count() > MAX_FILTER_VALUES {
             let text = format!("invalid filter: there are more than {MAX_FILTER_VALUES} values");
             return Err(DiscoveryApiError::bad_request(text));
         }
+
         for text in filters.values.get("name").into_iter().flatten() {
             let pattern = RegexBuilder::new(text)
                 .size_limit(MAX_PATTERN_BYTES)
                 .build();
-            let invalid =
-                |why: &str| DiscoveryApiError::bad_request(format!("invalid filter 'name': {why}"));
-            let pattern = pattern.map_err(|why| invalid(&why.to_string()))?;
+            let invalid = |reason: &str| {
+                DiscoveryApiError::bad_request(format!("invalid filter 'name': {reason}"))
+            };
+            let pattern = pattern.map_err(|error| invalid(&error.to_string()))?;
             if filters.names.len() == MAX_NAME_PATTERNS
                 || pattern.captures_len() > 1 + MAX_PATTERN_GROUPS
             {
-                let most = format!(
+                let limits = format!(
                     "at most {MAX_NAME_PATTERNS} values with {MAX_PATTERN_GROUPS} groups each"
                 );
-                return Err(invalid(&most));
+                return Err(invalid(&limits));
             }
             filters.names.push(pattern);
         }
         Ok(filters)
     }
 
-    /// docker-gen always asks for `all`, and for the status `running` in place of the usual list.
+    /// Returns whether the list includes unready containers. `all` with a `status` filter does not,
+    /// because docker-gen always sends `all` with `status=running` to get the usual list.
     pub fn includes_unready(&self, all: bool) -> bool {
         let has = |name| !self.is_unset_or_any_match(name, |_| false);
         has("health") || all && !has("status")
     }
 
     fn is_unset_or_any_match(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {
-        let values = self.values.get(name).filter(|all| !all.is_empty());
-        values.is_none_or(|all| all.iter().any(|value| is_met(value)))
+        let values = self.values.get(name).filter(|values| !values.is_empty());
+        values.is_none_or(|values| values.iter().any(|value| is_met(value)))
     }
 
     fn matches_name(&self, spellings: &[&str]) -> bool {
@@ -102,46 +112,51 @@ impl DockerFilters {
     }
 
     fn matches_labels(&self, labels: &BTreeMap<String, String>) -> bool {
-        let mut wanted = self.values.get("label").into_iter().flatten();
-        wanted.all(|text| match text.split_once('=') {
-            Some((name, value)) => labels.get(name).is_some_and(|it| it == value),
+        let mut filters = self.values.get("label").into_iter().flatten();
+        filters.all(|text| match text.split_once('=') {
+            Some((name, value)) => labels.get(name).is_some_and(|actual| actual == value),
             None => labels.contains_key(text),
         })
     }
 
     pub fn matches_container(&self, container: &DiscoveredContainer) -> bool {
-        let about = &container.about;
+        let description = &container.about;
         let health = container_health_status(container).unwrap_or("none");
-        let is_in = |wanted: &str| {
+        let is_in_network = |filter: &str| {
             let mut links = container.links.iter();
             links.any(|(name, link)| {
-                name == wanted || hash_network_name_to_id(link).starts_with(wanted)
+                name == filter || hash_network_name_to_id(link).starts_with(filter)
             })
         };
-        let exposes = |wanted: &str| {
-            let mut all = about.ports.iter();
-            all.any(|(port, protocol)| port_range_matches_filter(wanted, *port..=*port, protocol))
+        let exposes = |filter: &str| {
+            let mut ports = description.ports.iter();
+            ports.any(|(port, protocol)| port_range_matches_filter(filter, *port..=*port, protocol))
         };
-        let publishes = |wanted: &str| {
-            let own = container
+        let publishes = |filter: &str| {
+            let own_links = container
                 .links
                 .values()
                 .filter(|_| container.main.is_none());
-            let mut all = own.flat_map(|link| &link.publish);
-            all.any(|it| {
-                port_range_matches_filter(wanted, it.host_ports(), &it.protocol.to_string())
+            let mut mappings = own_links.flat_map(|link| &link.publish);
+            mappings.any(|mapping| {
+                port_range_matches_filter(
+                    filter,
+                    mapping.host_ports(),
+                    &mapping.protocol.to_string(),
+                )
             })
         };
-        self.matches_labels(&about.labels)
-            && self.is_unset_or_any_match("id", |start| about.id.starts_with(start))
+
+        self.matches_labels(&description.labels)
+            && self.is_unset_or_any_match("id", |start| description.id.starts_with(start))
             && self.is_unset_or_any_match("status", |status| status == "running")
-            && self.is_unset_or_any_match("health", |it| it == health)
+            && self.is_unset_or_any_match("health", |filter| filter == health)
             && self
                 .is_unset_or_any_match("ancestor", |image| matches_image_filter(container, image))
-            && self.is_unset_or_any_match("network", is_in)
+            && self.is_unset_or_any_match("network", is_in_network)
             && self.is_unset_or_any_match("expose", exposes)
             && self.is_unset_or_any_match("publish", publishes)
-            && self.matches_name(&[&about.name, &format!("/{}", about.name)])
+            && self.matches_name(&[&description.name, &format!("/{}", description.name)])
     }
 
     pub fn matches_network(&self, link: &DiscoveredLink) -> bool {
@@ -155,35 +170,39 @@ impl DockerFilters {
             && self.matches_name(&[&link.name])
     }
 
-    /// All events are those of containers.
+    /// Returns whether a container event passes the filters. Discovery has no other type of event.
     pub fn matches_event(&self, container: &DiscoveredContainer, action: &str) -> bool {
-        let about = &container.about;
-        let is_it = |start: &str| about.id.starts_with(start) || about.name.starts_with(start);
+        let description = &container.about;
+        let matches_container =
+            |start: &str| description.id.starts_with(start) || description.name.starts_with(start);
         let verb = action.split(':').next().unwrap_or(action);
+
         self.is_unset_or_any_match("type", |kind| kind == "container")
             && self.is_unset_or_any_match("scope", |scope| scope == DOCKER_SCOPE)
-            && self.is_unset_or_any_match("event", |it| it == action || it == verb)
+            && self.is_unset_or_any_match("event", |filter| filter == action || filter == verb)
             && self.is_unset_or_any_match("image", |image| matches_image_filter(container, image))
-            && self.is_unset_or_any_match("container", is_it)
-            && self.matches_labels(&about.labels)
+            && self.is_unset_or_any_match("container", matches_container)
+            && self.matches_labels(&description.labels)
     }
 }
 
-/// Whether `PORT[-PORT][/PROTOCOL]` includes one of these ports.
+/// Returns whether the filter `PORT[-PORT][/PROTOCOL]` overlaps `port_range` with this protocol.
 fn port_range_matches_filter(
-    wanted: &str,
-    own: std::ops::RangeInclusive<u16>,
+    filter: &str,
+    port_range: std::ops::RangeInclusive<u16>,
     protocol: &str,
 ) -> bool {
-    let (ports, its) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
+    let (ports, filter_protocol) = filter.split_once('/').unwrap_or((filter, "tcp"));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let first = first.parse().unwrap_or(u16::MAX);
     let last = last.parse().unwrap_or(0);
-    its == protocol && first.max(*own.start()) <= last.min(*own.end())
+    filter_protocol == protocol && first.max(*port_range.start()) <= last.min(*port_range.end())
 }
 
 fn matches_image_filter(container: &DiscoveredContainer, image: &str) -> bool {
-    let own = &container.about.image;
+    let container_image = &container.about.image;
     let repository = container.about.image_repository();
-    own == image || repository == image || image.strip_suffix(":latest") == Some(own)
+    container_image == image
+        || repository == image
+        || image.strip_suffix(":latest") == Some(container_image)
 }

@@ -1,4 +1,5 @@
-//! Whatever an asker sends is refused in plain words, or is a request that can be answered.
+//! Fuzz and schema tests: any request from a client is either answered or rejected with a printable
+//! error.
 
 use std::time::Instant;
 
@@ -36,13 +37,14 @@ fn fuzz_request_parser_and_filters() {
     assert!(
         SAMPLE_REQUESTS
             .iter()
-            .all(|it| DiscoveryRequest::parse(&Method::GET, it).is_ok())
+            .all(|target| DiscoveryRequest::parse(&Method::GET, target).is_ok())
     );
+
     netpipe_fuzz::fuzz_text(2000, &SAMPLE_REQUESTS, &|target| {
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::CONNECT] {
             assert!(DiscoveryRequest::parse(&method, target).is_err());
         }
-        let answered = DiscoveryRequest::parse(&Method::GET, target).and_then(|request| {
+        let result = DiscoveryRequest::parse(&Method::GET, target).and_then(|request| {
             match request {
                 DiscoveryRequest::Container(name) => {
                     drop(find_container_by_name_or_id(view, &name)?);
@@ -60,7 +62,8 @@ fn fuzz_request_parser_and_filters() {
             }
             Ok(())
         });
-        if let Err(DiscoveryApiError(status, text)) = answered {
+
+        if let Err(DiscoveryApiError(status, text)) = result {
             assert!(
                 status.is_client_error() && text.len() < 1024,
                 "{status} {text}"
@@ -73,7 +76,7 @@ fn fuzz_request_parser_and_filters() {
 #[test]
 fn each_limit_and_each_other_call_has_its_refusal() {
     let filters = |values: Value| format!("/containers/json?filters={values}");
-    for (target, status, why) in [
+    for (target, status, expected_text) in [
         ("/".repeat(MAX_URI_BYTES + 1), 414, "8192 bytes"),
         (filters(json!({"id": vec!["a"; 33]})), 400, "more than 32"),
         (filters(json!({"name": ["(a{99}){99}"]})), 400, "size limit"),
@@ -88,53 +91,61 @@ fn each_limit_and_each_other_call_has_its_refusal() {
         ("/containers/web/archive?path=/".into(), 404, "answers only"),
         ("/v1.47/secrets".into(), 404, "answers only"),
     ] {
-        let DiscoveryApiError(found, text) =
+        let DiscoveryApiError(actual_status, text) =
             DiscoveryRequest::parse(&Method::GET, &target).unwrap_err();
-        assert!(found == status && text.contains(why), "{found} {text}");
+        assert!(
+            actual_status == status && text.contains(expected_text),
+            "{actual_status} {text}"
+        );
     }
 }
 
-/// Claims that the specification, from which bollard's models are generated, has each field with that type.
+/// Asserts that Docker's API specification, from which bollard's models are generated, has each
+/// field of `response` with that type.
 #[track_caller]
-fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(answer: &Value) {
-    fn is_json_subset(own: &Value, model: &Value) -> bool {
-        match own.as_object() {
+fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(response: &Value) {
+    fn is_json_subset(value: &Value, model: &Value) -> bool {
+        match value.as_object() {
             Some(fields) => fields
                 .iter()
-                .all(|(name, own)| is_json_subset(own, &model[name])),
-            None => own == model,
+                .all(|(name, value)| is_json_subset(value, &model[name])),
+            None => value == model,
         }
     }
-    let model = json!(serde_json::from_value::<T>(answer.clone()).unwrap());
-    assert!(is_json_subset(answer, &model), "{answer:#}\n{model:#}");
+
+    let model = json!(serde_json::from_value::<T>(response.clone()).unwrap());
+    assert!(is_json_subset(response, &model), "{response:#}\n{model:#}");
 }
 
 #[test]
 fn the_answers_are_those_of_the_specification() {
     let mut index = build_index(&["h1 a shop healthy"]);
-    let all = index
+    let containers = index
         .try_mark_view_complete("aaaaaaaaaaaa", Instant::now())
         .unwrap()
         .list_and_save_cursor(false);
+
     assert_matches_docker_schema::<SystemVersion>(&responses::version_json());
     assert_matches_docker_schema::<SystemInfo>(&responses::system_info_json(1));
     assert_matches_docker_schema::<ContainerSummary>(&responses::container_summary_json(
-        &all[0], 0,
+        &containers[0],
+        0,
     ));
     assert_matches_docker_schema::<ContainerInspectResponse>(&responses::container_inspect_json(
-        &all[0],
+        &containers[0],
     ));
     assert_matches_docker_schema::<NetworkInspect>(&responses::network_json(
-        &all[0].links["shop"],
-        &all,
+        &containers[0].links["shop"],
+        &containers,
     ));
+
     let change = ContainerChange {
         time: std::time::Duration::from_secs(1),
         step: ContainerChangeKind::Joined,
-        container: all[0].clone(),
+        container: containers[0].clone(),
     };
     let mut event = responses::container_event_json(&change, "start");
-    // Version 1.52 has dropped these, which earlier clients read.
+    // API version 1.52 dropped these fields, but older clients still read them.
     event
         .as_object_mut()
         .unwrap()

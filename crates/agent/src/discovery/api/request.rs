@@ -1,4 +1,5 @@
-//! The requests of Docker's API that discovery answers. The asker may be hostile, so this is all that parses its text.
+//! Parses the Docker API requests that discovery supports. A client may be hostile, so all parsing
+//! of its input starts here.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use super::filters::{
 };
 use netpipe_spec::escape_and_truncate;
 
-/// The most bytes of a path with its query.
+/// The maximum length of a request's path and query.
 pub const MAX_URI_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
@@ -19,19 +20,19 @@ pub enum DiscoveryRequest {
     Ping,
     Version,
     Info,
-    /// With the most containers to list, and whether to list those that are not ready.
+    /// Lists containers: the filters, the maximum number to list, and whether `all` is set.
     Containers(DockerFilters, usize, bool),
-    /// By its id, the start of that, or its name.
+    /// Inspects a container by its name, ID or ID prefix.
     Container(String),
     Image(String),
     Networks(DockerFilters),
     Network(String),
-    /// With the times `since` and `until`, which count from 1970.
+    /// Streams events: the filters, and the `since` and `until` times since the Unix epoch.
     Events(DockerFilters, [Option<Duration>; 2]),
 }
 
 impl DiscoveryRequest {
-    /// `target` is the path with its query.
+    /// Parses a request. `target` is the path with its query.
     pub fn parse(method: &Method, target: &str) -> Result<Self, DiscoveryApiError> {
         if target.len() > MAX_URI_BYTES {
             let text = format!("the path and the query are longer than {MAX_URI_BYTES} bytes");
@@ -41,19 +42,21 @@ impl DiscoveryRequest {
             let text = "netpipe's discovery is read-only: it answers only GET and HEAD";
             return Err(DiscoveryApiError(StatusCode::FORBIDDEN, text.into()));
         }
+
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = form_urlencoded::parse(query.as_bytes());
         let query = BTreeMap::from_iter(query.filter(|(_, value)| !value.is_empty()));
         let value = |name| query.get(name).map(AsRef::as_ref);
-        let filters = |known| DockerFilters::parse(value("filters"), known);
+        let filters = |supported| DockerFilters::parse(value("filters"), supported);
         let time = |name| {
             value(name)
                 .map(|text| parse_unix_timestamp(name, text))
                 .transpose()
         };
+
         let mut parts = path.split('/').filter(|part| !part.is_empty()).peekable();
-        // The answers have the fields of all versions.
-        parts.next_if(|it| it.starts_with("v1."));
+        // Ignore the version prefix: the responses have the fields of all API versions.
+        parts.next_if(|part| part.starts_with("v1."));
         Ok(match Vec::from_iter(parts)[..] {
             ["_ping"] => Self::Ping,
             ["version"] => Self::Version,
@@ -81,24 +84,25 @@ impl DiscoveryRequest {
     }
 }
 
-/// As in Docker, a limit below 1 is none.
+/// Parses the `limit` parameter. As in Docker, a value below 1 means no limit.
 fn parse_container_list_limit(text: &str) -> Result<usize, DiscoveryApiError> {
-    let not_one = |_| {
+    let not_a_number = |_| {
         DiscoveryApiError::bad_request(format!(
             "the limit `{}` is not a number",
             escape_and_truncate(text)
         ))
     };
-    let limit = usize::try_from(text.parse::<i64>().map_err(not_one)?);
-    Ok(limit.ok().filter(|it| *it > 0).unwrap_or(usize::MAX))
+    let limit = usize::try_from(text.parse::<i64>().map_err(not_a_number)?);
+    Ok(limit.ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
 }
 
-/// Reads `SECONDS[.FRACTION]`.
+/// Parses a Unix time of the form `SECONDS[.FRACTION]`.
 fn parse_unix_timestamp(name: &str, text: &str) -> Result<Duration, DiscoveryApiError> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let nanoseconds = format!("{fraction:0<9.9}").parse().ok();
-    let both = seconds.parse::<u32>().ok().zip(nanoseconds);
-    let time = both.map(|(seconds, nanoseconds)| Duration::new(seconds.into(), nanoseconds));
+    let parts = seconds.parse::<u32>().ok().zip(nanoseconds);
+    let time = parts.map(|(seconds, nanoseconds)| Duration::new(seconds.into(), nanoseconds));
+
     time.ok_or_else(|| {
         DiscoveryApiError::bad_request(format!(
             "{name}: `{}` is not a Unix time",

@@ -1,5 +1,5 @@
-//! The objects of Docker's API, as the specification of version 1.47 has them. A field that would give something away
-//! is there and empty, because clients expect it.
+//! Builds the JSON objects of Docker's API, version 1.47. Fields that would leak information are
+//! present but empty, because clients expect them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -42,14 +42,16 @@ pub fn system_info_json(containers: usize) -> Value {
     })
 }
 
-/// Docker's id of a network differs from host to host, and clients match networks by it.
+/// Derives a network ID from the tenant and the network name. Docker's own IDs differ between
+/// hosts, but clients match networks by ID.
 pub fn hash_network_name_to_id(link: &DiscoveredLink) -> String {
     let (tenant, name) = &link.network;
-    let tenant = tenant.as_ref().map_or("", |it| it.as_str());
+    let tenant = tenant.as_ref().map_or("", |tenant| tenant.as_str());
     format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
 }
 
-/// Release 0.4 records only the image's name, but clients need an id.
+/// Returns the image ID, or a hash of the image name for records from release 0.4, which lack the
+/// ID that clients need.
 fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     match container.about.image_id.trim_start_matches("sha256:") {
         "" => format!("sha256:{:x}", Sha256::digest(&container.about.image)),
@@ -57,13 +59,14 @@ fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     }
 }
 
-/// The image of a container, if it has this name or id. docker-py reads the name from here.
-pub fn image_json_if_matching(container: &DiscoveredContainer, wanted: &str) -> Option<Value> {
+/// Returns the container's image if `name_or_id` matches it. docker-py reads the image's name from
+/// this object.
+pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str) -> Option<Value> {
     let id = image_id_or_name_hash(container);
     let name = &container.about.image;
-    let is_it = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&wanted);
+    let is_match = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&name_or_id);
     let latest = (container.about.image_repository() == name).then(|| format!("{name}:latest"));
-    is_it.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
+    is_match.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
 }
 
 fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
@@ -71,7 +74,7 @@ fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
     shared.or_else(|| container.links.keys().next().cloned())
 }
 
-/// None if the container has no health check.
+/// Returns Docker's health status, or `None` if the container has no health check.
 pub fn container_health_status(container: &DiscoveredContainer) -> Option<&'static str> {
     container.about.has_check.then_some(match container.health {
         BackendHealth::Healthy => "healthy",
@@ -80,40 +83,49 @@ pub fn container_health_status(container: &DiscoveredContainer) -> Option<&'stat
     })
 }
 
-/// A container in a list. `now` is in seconds since 1970.
+/// Builds a container's entry in a list. `now` is in seconds since the Unix epoch.
 pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Value {
-    let about = &container.about;
-    let ports = about.ports.iter();
-    let ports = ports.map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
-    let checked = container_health_status(container).map(|result| format!(" ({result})"));
-    let checked = checked.map(|it| it.replace("starting", "health: starting"));
-    let age = format_age(now.saturating_sub(about.started));
+    let description = &container.about;
+    let ports = description
+        .ports
+        .iter()
+        .map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
+    let health_suffix = container_health_status(container)
+        .map(|status| format!(" ({status})").replace("starting", "health: starting"));
+    let age = format_age(now.saturating_sub(description.started));
+
     json!({
-        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": image_id_or_name_hash(container),
-        "Command": "", "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
-        "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
+        "Id": description.id, "Names": [format!("/{}", description.name)], "Image": description.image, "ImageID": image_id_or_name_hash(container),
+        "Command": "", "Created": description.created, "Ports": Vec::from_iter(ports), "Labels": description.labels,
+        "State": "running", "Status": format!("Up {age}{}", health_suffix.unwrap_or_default()),
         "HostConfig": {"NetworkMode": container_network_mode(container)},
         "NetworkSettings": {"Networks": networks_of_container_json(container)}, "Mounts": [],
     })
 }
 
 pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
-    let about = &container.about;
+    let description = &container.about;
     let ports = |value: Value| {
-        let all = about.ports.iter();
-        Map::from_iter(all.map(|(port, protocol)| (format!("{port}/{protocol}"), value.clone())))
+        Map::from_iter(
+            description
+                .ports
+                .iter()
+                .map(|(port, protocol)| (format!("{port}/{protocol}"), value.clone())),
+        )
     };
+
     let mut state = json!({
         "Status": "running", "Running": true, "Paused": false, "Restarting": false, "OOMKilled": false, "Dead": false,
-        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": format_rfc3339(about.started), "FinishedAt": "0001-01-01T00:00:00Z",
+        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": format_rfc3339(description.started), "FinishedAt": "0001-01-01T00:00:00Z",
     });
     if let Some(result) = container_health_status(container) {
         state["Health"] = json!({"Status": result, "FailingStreak": 0, "Log": []});
     }
+
     json!({
-        "Id": about.id, "Name": format!("/{}", about.name), "Created": format_rfc3339(about.created),
+        "Id": description.id, "Name": format!("/{}", description.name), "Created": format_rfc3339(description.created),
         "Path": "", "Args": [], "Image": image_id_or_name_hash(container), "Platform": "linux", "State": state, "Mounts": [],
-        "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
+        "Config": {"Image": description.image, "Labels": description.labels, "ExposedPorts": ports(json!({})), "Env": []},
         "HostConfig": {"NetworkMode": container_network_mode(container)},
         "NetworkSettings": {"Ports": ports(Value::Null), "Networks": networks_of_container_json(container)},
     })
@@ -122,10 +134,14 @@ pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
 fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Value> {
     let endpoint = |(name, link): (&String, &Arc<DiscoveredLink>)| {
         let [v4, v6] = first_address_per_family(link);
-        let [ip4, ip6] = [v4, v6].map(|it| to_string_or_empty(it.map(|it| it.ip())));
-        let [length4, length6] = [v4, v6].map(|it| it.map_or(0, |it| it.prefix()));
-        let [gateway4, gateway6] =
-            [v4, v6].map(|it| to_string_or_empty(it.and_then(|it| gateway_for_address(link, it))));
+        let [ip4, ip6] =
+            [v4, v6].map(|address| to_string_or_empty(address.map(|address| address.ip())));
+        let [length4, length6] =
+            [v4, v6].map(|address| address.map_or(0, |address| address.prefix()));
+        let [gateway4, gateway6] = [v4, v6].map(|address| {
+            to_string_or_empty(address.and_then(|address| gateway_for_address(link, address)))
+        });
+
         let endpoint = json!({
             "NetworkID": hash_network_name_to_id(link), "EndpointID": "", "MacAddress": link.mac,
             "IPAddress": ip4, "IPPrefixLen": length4, "Gateway": gateway4,
@@ -136,14 +152,18 @@ fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Va
     container.links.iter().map(endpoint).collect()
 }
 
-/// The network of one of the asker's links, with those of these containers that are in it.
-pub fn network_json(own: &DiscoveredLink, containers: &[Arc<DiscoveredContainer>]) -> Value {
-    let subnets = first_address_per_family(own).into_iter().flatten().map(|address| {
+/// Builds the network object for one of the client's links, listing those of `containers` that are
+/// in the network.
+pub fn network_json(
+    client_link: &DiscoveredLink,
+    containers: &[Arc<DiscoveredContainer>],
+) -> Value {
+    let subnets = first_address_per_family(client_link).into_iter().flatten().map(|address| {
         let subnet = format!("{}/{}", address.network(), address.prefix());
-        json!({"Subnet": subnet, "Gateway": to_string_or_empty(gateway_for_address(own, address))})
+        json!({"Subnet": subnet, "Gateway": to_string_or_empty(gateway_for_address(client_link, address))})
     });
     let members = containers.iter().filter_map(|container| {
-        let link = container.links.get(&own.name)?;
+        let link = container.links.get(&client_link.name)?;
         let [v4, v6] = first_address_per_family(link).map(to_string_or_empty);
         let member = json!({
             "Name": container.about.name, "EndpointID": "", "MacAddress": link.mac,
@@ -151,21 +171,24 @@ pub fn network_json(own: &DiscoveredLink, containers: &[Arc<DiscoveredContainer>
         });
         Some((container.about.id.clone(), member))
     });
-    let [has_ipv4, has_ipv6] = first_address_per_family(own).map(|it| it.is_some());
+    let [has_ipv4, has_ipv6] =
+        first_address_per_family(client_link).map(|address| address.is_some());
+
     json!({
-        "Name": own.name, "Id": hash_network_name_to_id(own), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
+        "Name": client_link.name, "Id": hash_network_name_to_id(client_link), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
         "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": NETWORK_DRIVER_NAME, "Config": Vec::from_iter(subnets)},
-        "Internal": own.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
+        "Internal": client_link.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
         "Containers": Map::from_iter(members), "Options": {}, "Labels": {},
     })
 }
 
-/// Docker's actions for a change. A container that is not ready is not in the usual list, so it comes and goes as a whole.
+/// Returns Docker's event actions for a change. An unready container is absent from the usual list,
+/// so it appears to be created and destroyed as its readiness changes.
 pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'static str] {
     match (change.step, change.container.about.has_check) {
         (ContainerChangeKind::Joined, false) => &["create", "start"],
         (ContainerChangeKind::Joined, true) => &["create", "start", "health_status: healthy"],
-        // All clients read their list again at this one.
+        // Report a change as `start`, on which all clients reread their list.
         (ContainerChangeKind::Changed, _) => &["start"],
         (ContainerChangeKind::Left, _) => &["die", "stop", "destroy"],
         (ContainerChangeKind::Failed, _) => &["health_status: unhealthy", "die", "stop", "destroy"],
@@ -173,29 +196,37 @@ pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'s
 }
 
 pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
-    let about = &change.container.about;
-    let mut attributes = about.labels.clone();
-    attributes.insert("name".into(), about.name.clone());
-    attributes.insert("image".into(), about.image.clone());
+    let description = &change.container.about;
+    let mut attributes = description.labels.clone();
+    attributes.insert("name".into(), description.name.clone());
+    attributes.insert("image".into(), description.image.clone());
+
     json!({
-        "Type": "container", "Action": action, "Actor": {"ID": about.id, "Attributes": attributes}, "scope": DOCKER_SCOPE,
+        "Type": "container", "Action": action, "Actor": {"ID": description.id, "Attributes": attributes}, "scope": DOCKER_SCOPE,
         "time": change.time.as_secs(), "timeNano": u64::try_from(change.time.as_nanos()).ok(),
-        "status": action, "id": about.id, "from": about.image,
+        "status": action, "id": description.id, "from": description.image,
     })
 }
 
-/// The first of IPv4, and the first of IPv6.
+/// Returns the link's first IPv4 address and its first IPv6 address.
 fn first_address_per_family(link: &DiscoveredLink) -> [Option<IpNetwork>; 2] {
-    [true, false].map(|v4| link.addresses.iter().copied().find(|it| it.is_ipv4() == v4))
+    [true, false].map(|is_ipv4| {
+        link.addresses
+            .iter()
+            .copied()
+            .find(|address| address.is_ipv4() == is_ipv4)
+    })
 }
 
 fn gateway_for_address(link: &DiscoveredLink, address: IpNetwork) -> Option<IpAddr> {
-    let mut all = link.gateways.iter().copied();
-    all.find(|it| it.is_ipv4() == address.is_ipv4())
+    link.gateways
+        .iter()
+        .copied()
+        .find(|gateway| gateway.is_ipv4() == address.is_ipv4())
 }
 
 fn to_string_or_empty(value: Option<impl ToString>) -> String {
-    value.map(|it| it.to_string()).unwrap_or_default()
+    value.map(|value| value.to_string()).unwrap_or_default()
 }
 
 fn format_rfc3339(seconds: i64) -> Option<String> {
