@@ -6,7 +6,7 @@ use netpipe_exec::{Executor, FailedSteps};
 use netpipe_plan::Step;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Runs steps on the host atomically.
+/// Runs steps on the host, and rolls them all back if one fails.
 ///
 /// # Errors
 /// The first failure, with the steps that could not be undone as hints.
@@ -20,7 +20,8 @@ pub fn run_steps_or_roll_back(
     keep_or_roll_back_steps(executor, outcome, || Ok(()))
 }
 
-/// Commits an executor's work, or after a failure rolls it back and then calls `restore_record`.
+/// Commits an executor's steps if `outcome` is `Ok`. Otherwise rolls them back, and then calls
+/// `restore_record`.
 pub fn keep_or_roll_back_steps(
     mut executor: Executor<'_>,
     outcome: Result<()>,
@@ -33,35 +34,41 @@ pub fn keep_or_roll_back_steps(
 }
 
 /// Adds hints to an error for everything that its rollback left behind.
-pub fn add_failed_undo_hints(error: Error, leftover: FailedSteps, forgotten: Result<()>) -> Error {
+pub fn add_failed_undo_hints(
+    error: Error,
+    leftover: FailedSteps,
+    record_result: Result<()>,
+) -> Error {
     let mut error = error;
-    for (step, why) in leftover {
+    for (step, cause) in leftover {
         error = error.with_hint(format!(
-            "not undone: `{}`: {why}",
+            "not undone: `{}`: {cause}",
             step.to_shell_command("")
         ));
     }
-    match forgotten {
+
+    match record_result {
         Ok(()) => error,
-        Err(why) => error.with_hint(format!(
-            "the reservation stays ({why}); `netpipe gc` removes it"
+        Err(cause) => error.with_hint(format!(
+            "the reservation stays ({cause}); `netpipe gc` removes it"
         )),
     }
 }
 
-/// Combines errors: the first is the message, the rest are hints.
+/// Combines errors into one: the first is the message, and the rest become hints.
 pub fn first_error_with_rest_as_hints(errors: Vec<Error>) -> Error {
     let mut errors = errors.into_iter();
     let Some(mut first) = errors.next() else {
         return Error::failed("nothing failed");
     };
+
     for error in errors {
         first = first.with_hint(format!("also: {error}"));
     }
     first
 }
 
-/// The first failure of a teardown, if any.
+/// Returns the first error among the failed steps, or `Ok` if none failed.
 pub fn first_failed_step_error(failed: FailedSteps) -> Result<()> {
     let first = failed.into_iter().next();
     first.map_or(Ok(()), |(_, error)| Err(error))

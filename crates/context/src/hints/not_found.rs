@@ -7,32 +7,35 @@ use netpipe_containers::{EngineClient, engine_socket};
 use netpipe_spec::{AttachRequest, IfName, LinkSpec, Target, VlanId, has_ovs_prefix};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The typed command line with another target and link.
+/// Formats the user's `attach` command line with a different target and link.
 fn format_attach_command(
     ctx: &Context,
     request: &AttachRequest,
     target: &str,
     link: &str,
 ) -> String {
-    if let RequestOrigin::Typed(find) = ctx.origin
-        && let Some(typed) = find()
+    if let RequestOrigin::Typed(find_command_line) = ctx.origin
+        && let Some(typed) = find_command_line()
     {
         return typed.format_with_replacements(&[(0, target), (1, link)]);
     }
-    let addresses = request.addresses.iter();
-    let addresses: String = addresses.map(|address| format!(" {address}")).collect();
+    let addresses: String = request
+        .addresses
+        .iter()
+        .map(|address| format!(" {address}"))
+        .collect();
     format!("netpipe attach {target} {link}{addresses}")
 }
 
-/// Whether a name is a link of the host, or a bridge that would be created.
+/// Returns whether `name` is a link of the host, or the name of a bridge that netpipe would create.
 fn is_host_link_or_new_bridge_name(netlink: &mut NetlinkSocket, name: &IfName) -> bool {
     name.as_str().starts_with("br")
         || has_ovs_prefix(name)
-        || links::find(netlink, name).is_ok_and(|found| found.is_some())
+        || links::find(netlink, name).is_ok_and(|link| link.is_some())
 }
 
-/// Adds a hint to "target not found": another engine, a similar name, or pipework's argument order,
-/// which has the link first.
+/// Adds a hint to a "target not found" error. It suggests another engine, a similar name, or
+/// swapping the arguments, because pipework takes the link first.
 pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
     if let Target::Container(name) = &request.target
@@ -43,9 +46,11 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
             "another engine has it: pass --engine unix://{other}"
         ));
     }
+
     if matches!(request.target, Target::Netns(_)) {
         return spelling::add_similar_netns_hint(ctx, &request.target, error);
     }
+
     let (
         Target::Container(name),
         LinkSpec {
@@ -65,23 +70,27 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
     {
         return error;
     }
+
     let line = format_attach_command(ctx, request, guest.as_str(), name);
     error.replace_hints(format!("the target comes before the link: {line}"))
 }
 
-/// The default socket of another engine that has a container of that name.
+/// Returns the default socket of another engine that has a container called `name`.
 fn find_other_engine_with_container(ctx: &Context, name: &str) -> Option<String> {
-    let own = ctx.connect_engine().ok()?.canonical_socket_path();
-    let sockets = engine_socket::sockets_to_watch(None).ok()?.into_iter();
-    let engines = sockets.filter_map(|socket| EngineClient::from_url(socket.to_str()).ok());
-    let mut others = engines.filter(|engine| !engine.is_at_socket(&own));
+    let current_socket = ctx.connect_engine().ok()?.canonical_socket_path();
+    let mut others = engine_socket::sockets_to_watch(None)
+        .ok()?
+        .into_iter()
+        .filter_map(|socket| EngineClient::from_url(socket.to_str()).ok())
+        .filter(|engine| !engine.is_at_socket(&current_socket));
     others.find_map(|mut engine| {
-        let found = engine.find_container(name, &ctx.interrupt);
-        found.is_ok().then(|| engine.canonical_socket_path())
+        let container = engine.find_container(name, &ctx.interrupt);
+        container.is_ok().then(|| engine.canonical_socket_path())
     })
 }
 
-/// The existing target of that name and of the same kind as the request's.
+/// Returns the target called `name` if it exists, as a namespace if the request's target is one,
+/// and otherwise as a container.
 fn find_target_named(ctx: &Context, request: &AttachRequest, name: &IfName) -> Option<Target> {
     let other = match &request.target {
         Target::Netns(_) => Target::Netns(name.to_string()),
@@ -89,13 +98,14 @@ fn find_target_named(ctx: &Context, request: &AttachRequest, name: &IfName) -> O
     };
     match ctx.resolve_target(&other, None) {
         Ok(_) => Some(other),
-        // It exists but is not running.
+        // The container exists, but is not running.
         Err(error) if error.kind() == ErrorKind::Failed => Some(other),
         Err(_) => None,
     }
 }
 
-/// Adds a hint to "link not found" if the name is a network, a container, or an uncreated VLAN.
+/// Adds a hint to a "link not found" error if the name is that of a network, a container, or a VLAN
+/// that does not exist yet.
 pub fn add_missing_link_hint(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -108,24 +118,27 @@ pub fn add_missing_link_hint(
     if error.kind() != ErrorKind::NotFound {
         return error;
     }
+
     let target = request.target.to_string();
-    let line = |link: &str| format_attach_command(ctx, request, &target, link);
+    let command_with_link = |link: &str| format_attach_command(ctx, request, &target, link);
     let network = name.as_str().parse().ok();
     let network = network.and_then(|name| ctx.registry().ok()?.network(&name).ok()?);
     if network.is_some_and(|network| network.bridge.is_some() || network.is_routed()) {
-        let line = line(&format!("net:{name}"));
+        let line = command_with_link(&format!("net:{name}"));
         return error.replace_hints(format!("for the network of that name: {line}"));
     }
+
     if let Some((nic, vlan)) = name.as_str().rsplit_once('.')
         && let (Ok(nic), Ok(vlan)) = (nic.parse::<IfName>(), vlan.parse::<VlanId>())
-        && links::find(netlink, &nic).is_ok_and(|found| found.is_some())
+        && links::find(netlink, &nic).is_ok_and(|link| link.is_some())
     {
-        let line = line(nic.as_str());
+        let line = command_with_link(nic.as_str());
         return error.replace_hints(format!("for VLAN {vlan} of `{nic}`: {line} --vlan {vlan}"));
     }
+
     match find_target_named(ctx, request, name) {
         Some(other) => {
-            let line = line(&format!("veth:{other}"));
+            let line = command_with_link(&format!("veth:{other}"));
             error.replace_hints(format!("for a veth pair to `{other}`: {line}"))
         }
         None => error,

@@ -1,11 +1,13 @@
-//! Detects that the store has lost changes of this host, as after a restored backup, and writes them
-//! again before anything else is done.
+//! Detects that the store has lost changes made by this host, as after a backup is restored, and
+//! republishes them before any other work.
 //!
-//! The store's position is the revision of the host's last change in it: that of the host's mark in a
-//! shared store, whatever other hosts have written since, and the embedded store's own. It never
-//! decreases, so a position below that of the [journal](super::journal) proves a loss. After a reboot,
-//! the [copy](super::local_copy) of a shared store takes the journal's place. A fabric's restore also leaves a
-//! [record](netpipe_registry::restore_record), so that a host that has only learnt something gives that back too.
+//! The store's position is the revision of this host's last change in it. In a shared store, that
+//! is the revision of the host's marker key, whatever other hosts have written since; in the
+//! embedded store, it is the store's own revision. The position never decreases, so a position
+//! below the [journal](super::journal)'s proves a loss. After a reboot, the [local
+//! copy](super::local_copy) of a shared store takes the journal's place. A fabric's restore also
+//! leaves a [record](netpipe_registry::restore_record), so that a host also republishes records
+//! that it had only read.
 
 use std::io;
 use std::path::PathBuf;
@@ -31,7 +33,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv, Op, Revision, Txn, TxnResponse};
 use netpipe_sys::boot;
 
-/// A process that has had the store open for this long checks it again before a write.
+/// A process rechecks the store for losses before a write if its last check is older than this.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For this many seconds after a loss, the store may still lack the records of other hosts.
@@ -41,15 +43,15 @@ const MAX_HEADER_MEMBER_URLS: usize = 9;
 
 const MAX_SKIPPED_REVISIONS: Revision = 200;
 
-/// The warning of a read-only command about such a store.
+/// The warning that a read-only command prints if the store has lost changes of this host.
 pub const STORE_BEHIND_WARNING: &str =
     "the store lacks changes of this host, as after a restored backup";
 
-/// What the detector has found, for the request that opened the store.
+/// What the loss detector has found, to be reported by the request that opened the store.
 #[derive(Debug, Default)]
 pub(super) struct LossWarningsAndFlags {
     warnings: Mutex<Vec<String>>,
-    /// Set after lost changes were written again, which makes the copy's revision invalid.
+    /// Set after lost changes were republished, which invalidates the local copy's revision.
     pub has_restored: AtomicBool,
     /// Set if a read-only request has found a loss.
     is_behind: AtomicBool,
@@ -78,21 +80,25 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
     result.or_fail_with(|| "cannot use the journal in /run/netpipe".into())
 }
 
-/// The revision and the backup of a restore that the host has not given its records back to.
+/// If the store was restored and this host has not republished its records since, returns the
+/// restore's revision, and whether its backup is outdated.
 fn find_unhandled_restore(
     store: &StoredHostRegistration,
     head: Option<&JournalRevisionAndStoreId>,
-    copied: Option<&LocalCopySnapshot>,
+    local_copy: Option<&LocalCopySnapshot>,
 ) -> Option<(Revision, BackupFreshness)> {
-    let of_copy = copied.map(LocalCopySnapshot::restore_time_and_revision);
-    let seen = head.map(|head| head.header.restored);
-    let seen = seen.or(of_copy.map(|(restored_at, _)| restored_at));
-    let restored = store.restored.filter(|it| Some(it.at) != seen)?;
-    let written = head.filter(|head| head.position != CHANGES_LOST_POSITION);
-    let written = written.map(|head| (head.header.restored, head.position));
-    let is_outdated = of_copy
-        .max(written)
-        .is_some_and(|it| restored.backup_is_older_than(it));
+    let copy_state = local_copy.map(LocalCopySnapshot::restore_time_and_revision);
+    let handled_restore = head.map(|head| head.header.restored);
+    let handled_restore = handled_restore.or(copy_state.map(|(restored_at, _)| restored_at));
+    let restored = store
+        .restored
+        .filter(|restore| Some(restore.at) != handled_restore)?;
+
+    let journal_state = head.filter(|head| head.position != CHANGES_LOST_POSITION);
+    let journal_state = journal_state.map(|head| (head.header.restored, head.position));
+    let is_outdated = copy_state
+        .max(journal_state)
+        .is_some_and(|state| restored.backup_is_older_than(state));
     Some((restored.written, BackupFreshness { is_outdated }))
 }
 
@@ -109,30 +115,36 @@ impl LossDetector {
         }
     }
 
-    /// Whether the store has all changes, given the journal's head before the position was read. Another
-    /// process may have started to write them again in between, which moves the position.
+    /// Returns whether the store has all journaled changes. `head_before` is the journal's head
+    /// from before `store` was read. The head is read again, because another process may have
+    /// started to republish in between, which moves the position.
     fn store_matches_journal(
         &self,
-        before: Option<&JournalRevisionAndStoreId>,
+        head_before: Option<&JournalRevisionAndStoreId>,
         store: &StoredHostRegistration,
     ) -> bool {
-        before.is_some_and(|head| !head.store_lacks_changes(store))
+        head_before.is_some_and(|head| !head.store_lacks_changes(store))
             && self
                 .read_journal_head()
-                .is_some_and(|now| now.position != CHANGES_LOST_POSITION)
+                .is_some_and(|head_after| head_after.position != CHANGES_LOST_POSITION)
     }
 
     pub fn detect_and_recover(&self, kv: &dyn Kv) -> Result<()> {
-        let before = self.read_journal_head();
-        if self.store_matches_journal(before.as_ref(), &self.read_store_position(kv)?) {
+        let head_before = self.read_journal_head();
+        if self.store_matches_journal(head_before.as_ref(), &self.read_store_position(kv)?) {
             return Ok(());
         }
         self.recover_lost_changes(kv, || Ok(()))
     }
 
-    /// Writes again what the store has lost, and starts the journal if there is none. `admit` may refuse
-    /// the host. It may also write, so the loss is recorded in the journal first.
-    fn recover_lost_changes(&self, kv: &dyn Kv, admit: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Republishes what the store has lost, and starts the journal if there is none. `claim_host`
+    /// may reject the host. It may also write to the store, so the loss is recorded in the journal
+    /// first.
+    fn recover_lost_changes(
+        &self,
+        kv: &dyn Kv,
+        claim_host: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let _lock = add_journal_error_context(self.journal.lock())?;
         let store = self.read_store_position(kv)?;
         let head = self.read_journal_head();
@@ -140,57 +152,64 @@ impl LossDetector {
             .as_ref()
             .is_some_and(|head| !head.store_lacks_changes(&store))
         {
-            return admit();
+            return claim_host();
         }
-        let copied = self.copy.as_ref().and_then(LocalStoreCopy::read_all);
-        let is_past = copied
+
+        let local_copy = self.copy.as_ref().and_then(LocalStoreCopy::read_all);
+        let copy_is_ahead = local_copy
             .as_ref()
-            .is_some_and(|copied| copied.is_ahead_of_store(&store));
-        let restored = find_unhandled_restore(&store, head.as_ref(), copied.as_ref());
-        let is_lost = head.is_some() || is_past;
-        let (mut header, last, mut pairs) = match head {
+            .is_some_and(|local_copy| local_copy.is_ahead_of_store(&store));
+        let restored = find_unhandled_restore(&store, head.as_ref(), local_copy.as_ref());
+        let is_lost = head.is_some() || copy_is_ahead;
+
+        let (mut header, last_position, mut pairs) = match head {
             Some(head) => {
                 let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
-                if let Some(copied) = copied {
-                    pairs = copied.merge_over_journal(pairs, head.position);
+                if let Some(local_copy) = local_copy {
+                    pairs = local_copy.merge_over_journal(pairs, head.position);
                 }
-                let last = Some(head.position).filter(|last| *last != CHANGES_LOST_POSITION);
-                (head.header, last.unwrap_or(0), pairs)
+                let last_position = Some(head.position)
+                    .filter(|last_position| *last_position != CHANGES_LOST_POSITION);
+                (head.header, last_position.unwrap_or(0), pairs)
             }
             None => {
-                let (last, pairs) = copied
+                let (last_position, pairs) = local_copy
                     .map(|copy| (copy.position, copy.pairs))
                     .unwrap_or_default();
-                (self.header.clone(), last, pairs)
+                (self.header.clone(), last_position, pairs)
             }
         };
+
         if is_lost {
             host_republish::insert_host_link_ips_into_map(&mut pairs)?;
             header.lost_when = unix_now_secs();
-            // The revisions of a fabric's new store have nothing to do with the earlier ones.
-            header.lost_at = restored.map_or(header.lost_at.max(last), |_| 0);
+            // Forget the lost position after a fabric's restore: the new store's revisions are
+            // unrelated to the earlier ones.
+            header.lost_at = restored.map_or(header.lost_at.max(last_position), |_| 0);
             add_journal_error_context(self.journal.replace_contents(
                 &header,
                 CHANGES_LOST_POSITION,
                 pairs.clone(),
             ))?;
         }
-        admit()?;
+
+        claim_host()?;
         if is_lost {
             let is_known = |member| self.header.members.contains(member);
-            let known = LocalRecordSnapshot {
+            let snapshot = LocalRecordSnapshot {
                 host: &self.host,
                 pairs: &pairs,
-                // A store at other addresses may be another one, with records of its own.
+                // A store at different addresses may be a different store, with records of its own.
                 is_whole: restored.is_some()
                     || header.members.is_empty()
                     || header.members.iter().any(is_known),
                 position: restored.map_or(store.position, |(revision, _)| revision),
                 restored: restored.map(|(_, backup)| backup),
             };
-            self.republish_and_warn(kv, &known)?;
+            self.republish_and_warn(kv, &snapshot)?;
             self.advance_store_revision(kv, header.lost_at)?;
         }
+
         header.members.clone_from(&self.header.members);
         header.restored = store.restored_at();
         let addresses = pairs
@@ -205,8 +224,9 @@ impl LossDetector {
         Ok(())
     }
 
-    /// Advances the store past the lost position, if that takes few writes. Otherwise another backup
-    /// might have exactly the journal's position.
+    /// Advances the store's revision past the lost position, if that takes only a few writes.
+    /// Otherwise a later restore of another backup might have exactly the journal's position, and
+    /// go unnoticed.
     fn advance_store_revision(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::revision_bump_key(&self.host);
         loop {
@@ -222,12 +242,12 @@ impl LossDetector {
         }
     }
 
-    fn republish_and_warn(&self, kv: &dyn Kv, known: &LocalRecordSnapshot<'_>) -> Result<()> {
-        let given = republish_networks::republish_records_lost_by_store(kv, known);
-        let (count, conflicts) = given.map_err(|error| error.with_prefix(STORE_BEHIND_WARNING))?;
-        conflicts
-            .into_iter()
-            .for_each(|text| self.findings.add_warning(text));
+    fn republish_and_warn(&self, kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -> Result<()> {
+        let result = republish_networks::republish_records_lost_by_store(kv, snapshot);
+        let (count, conflicts) = result.map_err(|error| error.with_prefix(STORE_BEHIND_WARNING))?;
+        for conflict in conflicts {
+            self.findings.add_warning(conflict);
+        }
         self.findings.has_restored.store(true, Ordering::SeqCst);
         if count > 0 {
             self.findings.add_warning(format!(
@@ -248,32 +268,36 @@ impl LossDetector {
         if txn.success.iter().all(|op| matches!(op, Op::Range(_))) {
             return run();
         }
-        let mut verified = lock_ignoring_poison(&self.verified);
-        if verified.elapsed() > RECHECK_INTERVAL {
+
+        let mut last_check = lock_ignoring_poison(&self.verified);
+        if last_check.elapsed() > RECHECK_INTERVAL {
             self.detect_and_recover(kv)
                 .map_err(netpipe_store::KvError::from_storage_error)?;
-            *verified = Instant::now();
+            *last_check = Instant::now();
         }
-        // While the store reuses revisions, hold the lock until the change is in the journal. Otherwise
-        // another process would mistake the change for a loss.
-        let repeats = self
+
+        // While the store reuses revisions, hold the journal's lock until the change is appended.
+        // Otherwise another process would mistake the change for a loss.
+        let reuses_revisions = self
             .read_journal_head()
             .is_some_and(|head| head.store_reuses_revisions());
-        let _lock = repeats.then(|| self.journal.lock());
-        let answer = run()?;
-        // A full transaction has no room for the mark.
+        let _lock = reuses_revisions.then(|| self.journal.lock());
+        let response = run()?;
+
+        // A transaction with the maximum number of operations has no room to update the host's
+        // marker key.
         let is_marked = self.header.prefix.is_none() || txn.success.len() < MAX_TXN_OPS;
-        let revision = answer.revision;
+        let revision = response.revision;
         let position = if is_marked { revision } else { 0 };
         let journal = &self.journal;
         let header = &self.header;
-        if answer.succeeded
+        if response.succeeded
             && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
             tracing::info!(%error, "the journal lacks a change, and begins anew");
             journal.truncate();
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -286,7 +310,8 @@ impl RecordStore {
         )
     }
 
-    /// Empties the journal, whose positions mean nothing in the store that the host is moving to.
+    /// Empties the journal, because its positions are meaningless in the store that the host is
+    /// moving to.
     pub fn truncate_journal(&self) {
         if let Ok(journal) = CommittedWritesJournal::open_or_create(&self.journal_path()) {
             let _lock = journal.lock();
@@ -301,6 +326,7 @@ impl RecordStore {
         let Ok(journal) = journal else {
             return Ok(None);
         };
+
         let remote = self.shared_store_config();
         let members = remote.iter().flat_map(|remote| &remote.access.endpoints);
         Ok(Some(LossDetector {
@@ -329,8 +355,9 @@ impl RecordStore {
             .ok()?
     }
 
-    /// Makes sure that this host may use a store that was just opened, and that the store has all its
-    /// changes. Returns the detector for further changes; none if /run is not writable.
+    /// Checks that this host may use a newly opened store, and republishes any of its changes that
+    /// the store has lost. Returns the detector for further changes, or `None` if the request is
+    /// read-only or `/run` is not writable.
     pub(super) fn claim_host_and_recover_losses(
         &self,
         kv: &dyn Kv,
@@ -342,35 +369,40 @@ impl RecordStore {
         if !writes {
             return Ok(None);
         }
+
         let detector = if dry_run::is_enabled() {
             None
         } else {
             self.build_loss_detector(CommittedWritesJournal::open_or_create(&self.journal_path()))?
         };
         let Some(remote) = &self.config.remote else {
-            detector
-                .as_ref()
-                .map_or(Ok(()), |detector| detector.detect_and_recover(kv))?;
+            if let Some(detector) = &detector {
+                detector.detect_and_recover(kv)?;
+            }
             return Ok(detector);
         };
+
         let claimant = HostNameClaimant {
             host: &self.config.host,
             machine: boot::hashed_machine_id(),
             boot: self.boot_id()?,
             prefix: &remote.prefix,
         };
-        let noted = detector.as_ref().and_then(LossDetector::read_journal_head);
-        let entry = StoredHostRegistration::read(kv, &self.config.host)?;
-        let is_own = entry.is_claimed_by(&claimant)?;
+        let journal_head = detector.as_ref().and_then(LossDetector::read_journal_head);
+        let registration = StoredHostRegistration::read(kv, &self.config.host)?;
+        let is_claimed_by_us = registration.is_claimed_by(&claimant)?;
+
         match &detector {
-            Some(detector) if is_own && detector.store_matches_journal(noted.as_ref(), &entry) => {}
+            Some(detector)
+                if is_claimed_by_us
+                    && detector.store_matches_journal(journal_head.as_ref(), &registration) => {}
             Some(detector) => {
                 detector.recover_lost_changes(kv, || {
                     StoredHostRegistration::read(kv, &self.config.host)?
                         .claim_host_name(kv, &claimant)
                 })?;
             }
-            None => entry.claim_host_name(kv, &claimant)?,
+            None => registration.claim_host_name(kv, &claimant)?,
         }
         Ok(detector)
     }
@@ -378,23 +410,25 @@ impl RecordStore {
     fn warn_if_store_behind(&self, kv: &dyn Kv) {
         let is_lost = || match (self.read_only_loss_detector(), &self.config.remote) {
             (Some(detector), _) if detector.read_journal_head().is_some() => {
-                let is_lost = || {
+                let store_lacks_changes = || {
                     Some(
                         detector
                             .read_journal_head()?
                             .store_lacks_changes(&detector.read_store_position(kv).ok()?),
                     )
                 };
-                // Another command may be about to append a change, or be repairing the loss.
-                let _lock = is_lost()?.then(|| detector.journal.lock())?;
-                is_lost()
+                // Confirm under the journal's lock: another command may be about to append a
+                // change, or be repairing the loss.
+                let _lock = store_lacks_changes()?.then(|| detector.journal.lock())?;
+                store_lacks_changes()
             }
             (_, remote) => {
-                let copied = LocalStoreCopy::new(&self.config, remote.as_ref()?).read_all()?;
-                let entry = StoredHostRegistration::read(kv, &self.config.host).ok()?;
-                Some(copied.is_ahead_of_store(&entry))
+                let local_copy = LocalStoreCopy::new(&self.config, remote.as_ref()?).read_all()?;
+                let registration = StoredHostRegistration::read(kv, &self.config.host).ok()?;
+                Some(local_copy.is_ahead_of_store(&registration))
             }
         };
+
         if is_lost() == Some(true) {
             self.findings.is_behind.store(true, Ordering::SeqCst);
             self.findings.add_warning(format!(
@@ -403,7 +437,7 @@ impl RecordStore {
         }
     }
 
-    /// Writes again what the embedded store has lost, if this host has a journal of it.
+    /// Republishes what the embedded store has lost, if this host has a journal for it.
     pub fn recover_embedded_store(&self) -> Result<()> {
         if !self.is_shared()
             && self.journal_store_id().is_some()
@@ -414,14 +448,14 @@ impl RecordStore {
         Ok(())
     }
 
-    /// Whether the store lacks changes that a read-only request cannot write again.
+    /// Returns whether the store lacks changes that a read-only request cannot republish.
     pub fn is_store_behind(&self) -> Result<bool> {
         self.kv()?;
         Ok(self.findings.is_behind.load(Ordering::SeqCst))
     }
 
-    /// Whether the store has the records of other hosts. If it has lately lost changes of this one, it
-    /// may still lack theirs.
+    /// Returns whether the store can be assumed to have the other hosts' records. A store that
+    /// recently lost this host's changes may still lack theirs.
     pub fn has_other_hosts_records(&self) -> bool {
         let is_recent = |head: JournalRevisionAndStoreId| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
@@ -430,7 +464,7 @@ impl RecordStore {
         self.is_shared() && !head().is_some_and(is_recent)
     }
 
-    /// The records as this host has last written them in this boot.
+    /// Returns the records as this host last wrote them during this boot.
     pub fn journal_records(&self) -> KeyValueMap {
         let read = || {
             let detector = self.read_only_loss_detector()?;
@@ -441,7 +475,7 @@ impl RecordStore {
         read().unwrap_or_default()
     }
 
-    /// The journal, if it belongs to this boot and store.
+    /// Opens the journal, if it belongs to this boot and store.
     pub(super) fn open_journal(&self) -> Option<CommittedWritesJournal> {
         let detector = self.read_only_loss_detector()?;
         let header = detector.journal.read_head_blocking()?.header;
@@ -450,17 +484,19 @@ impl RecordStore {
             .then_some(detector.journal)
     }
 
-    /// The journal's head, which a refresh of the copy records.
+    /// Returns the journal's head, which is saved with each refresh of the local copy.
     pub(super) fn journal_head(&self) -> Option<JournalRevisionAndStoreId> {
         self.read_only_loss_detector()?.read_journal_head()
     }
 
-    /// The time of the last restore that this host has given its records back to; 0 if there was none.
+    /// Returns the time of the last store restore after which this host republished its records, or
+    /// 0 if there was none.
     pub fn last_handled_restore_time(&self) -> u64 {
         self.journal_head().map_or(0, |head| head.header.restored)
     }
 
-    /// Whether the store of a fabric was restored lately, and may still lack the addresses of another host.
+    /// Returns whether a fabric's store was restored recently, and may still lack another host's
+    /// addresses.
     pub fn is_awaiting_hosts_after_restore(&self) -> Result<bool> {
         if self.config.fabric.is_none()
             || unix_now_secs()
@@ -470,13 +506,15 @@ impl RecordStore {
         {
             return Ok(false);
         }
+
         let hosts = FabricHosts::read(self.kv()?)?;
         let agents = host::list_running_agents(self.kv()?)?;
         let mut others = hosts.0.keys().filter(|name| **name != self.config.host);
         Ok(others.any(|name| !agents.contains_key(name)))
     }
 
-    /// The id that the marks of this boot's links have, for a state directory that has lost it.
+    /// Returns the store ID in the owner marks of this boot's links, as the journal has it. Used if
+    /// the state directory has lost the ID.
     pub(super) fn journal_store_id(&self) -> Option<StoreId> {
         let header = CommittedWritesJournal::open(&self.journal_path())
             .ok()?

@@ -1,4 +1,5 @@
-//! What a host knows of its fabric without the store: the directory `fabric` in its state directory.
+//! A host's local knowledge of its fabric, available without the store: the files in the `fabric`
+//! subdirectory of its state directory.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -21,26 +22,28 @@ use netpipe_store::client_config::{ClientTlsFiles, UserCredentials};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
-/// The name in the certificates of managers. Their addresses may change.
+/// The TLS server name in every manager's certificate. It is used instead of an address, because
+/// addresses may change.
 pub const MANAGER_TLS_NAME: &str = "manager.netpipe.internal";
 
-/// How long a healthy member may take to answer a read.
+/// How long a healthy store member may take to respond to a read.
 const MEMBER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The lock that `leave` takes while it moves the host's records to the local store. Docker's calls share it.
+/// The class and name of the lock that `leave` takes exclusively while it moves the host's records
+/// to the local store. Docker's calls take it shared.
 pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 
-/// The files of the directory.
+/// The files in the host's fabric directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FabricFileName {
-    /// A host is in a fabric while this file exists.
+    /// The host's membership. The host is in a fabric while this file exists.
     Membership,
-    /// The membership of a host that has begun to leave, until the fabric has removed it.
+    /// The membership of a host that has begun to leave, kept until the fabric has removed it.
     Leaving,
     Ca,
-    /// Only managers have it.
+    /// The CA's private key. Only managers have it.
     CaKey,
-    /// The earlier CAs, with the signatures that lead from them to this one.
+    /// The earlier CAs, with the cross-signatures that lead from them to the current CA.
     CaHistory,
     /// A CA that is being installed.
     CaPending,
@@ -48,28 +51,28 @@ pub enum FabricFileName {
     Removed,
     Key,
     Certificate,
-    /// A manager's certificate for the same key, with all rights in the store.
+    /// A manager's second certificate for the host key, which grants all permissions in the store.
     ManagerCertificate,
     WireguardKey,
-    /// The other hosts and their containers, as the agent last knew them.
+    /// The other hosts and their containers, as the agent last saw them.
     Mesh,
-    /// The part of that mesh that a restored store still lacks.
+    /// The part of the saved mesh that a restored store still lacks.
     Awaited,
-    /// The reused addresses that are blocked for hosts which still know their previous holders.
+    /// The reused addresses that are blocked for hosts which still know their previous owners.
     Blocked,
-    /// The attachments of other hosts, as the agent last knew them.
+    /// The attachments of other hosts, as the agent last saw them.
     Attachments,
-    /// The ports on every host, as the agent last knew them.
+    /// The fabric-wide ports, as the agent last saw them.
     Ports,
-    /// The other hosts that do not answer the agent's probes.
+    /// The other hosts that do not respond to the agent's probes.
     Unreachable,
-    /// The data directory of its member of the store.
+    /// The data directory of this host's store member.
     Member,
-    /// The error with which that member has last exited, for `status`.
+    /// The error with which this host's store member last exited, shown by `status`.
     MemberError,
-    /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
+    /// The member data that `fabric restore` has prepared, until the controller installs it.
     RestoredMember,
-    /// A request to the controller to make this host's member the only one.
+    /// A request to the controller to make this host's store member the only voter.
     Recover,
     /// The SSH destinations that `fabric add` has used.
     Destinations,
@@ -84,39 +87,52 @@ pub fn fabric_dir_path(state_dir: &Path) -> PathBuf {
     state_dir.join("fabric")
 }
 
-/// The daily backups, and the data of former members. Leaving a fabric does not remove this directory.
+/// Returns the directory for daily backups and the data of former store members. Leaving a fabric
+/// does not remove it.
 pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
     state_dir.join("backups")
 }
 
-/// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
+/// Formats the hint that suggests `fabric restore`, naming this host's latest daily backup if it
+/// has one.
 pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
     let latest = list_daily_backups(state_dir).pop();
     let file = latest.map_or("FILE".into(), |path| path.display().to_string());
     format!("{condition}: netpipe fabric restore {file}")
 }
 
-/// The daily backups, oldest first. One from the future was made by a wrong clock, and counts as older than all others.
+/// Lists the daily backups, oldest first. A backup dated in the future was made with a wrong clock,
+/// and counts as the oldest.
 pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(backup_dir_path(state_dir))
         .into_iter()
         .flatten();
-    let mut all: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    all.retain(|path| path.extension().is_some_and(|ending| ending == "backup"));
+    let mut backups: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    backups.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "backup")
+    });
+
     let tomorrow = SystemTime::now() + Duration::from_hours(24);
-    let made = |path: &Path| path.metadata().and_then(|it| it.modified());
-    all.sort_by_cached_key(|path| (made(path).is_ok_and(|at| at < tomorrow), path.clone()));
-    all
+    let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
+    backups.sort_by_cached_key(|path| {
+        (
+            modified_at(path).is_ok_and(|at| at < tomorrow),
+            path.clone(),
+        )
+    });
+    backups
 }
 
-/// Removes a directory, in which an agent that has not noticed the end of the membership may still make a file.
+/// Removes a directory recursively. Retries while it is not empty, because an agent that has not
+/// noticed the end of the membership may still create files in it.
 pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
     use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
     loop {
         match std::fs::remove_dir_all(directory) {
             Err(error) if error.kind() == DirectoryNotEmpty => {}
             Err(error) if error.kind() == NotFound => return Ok(()),
-            done => return done.or_file_error("remove", directory),
+            result => return result.or_file_error("remove", directory),
         }
     }
 }
@@ -154,7 +170,7 @@ impl FabricFileName {
         })
     }
 
-    /// None if it is missing.
+    /// Reads the file, or returns `None` if it is missing.
     pub fn read_if_exists(self, state_dir: &Path) -> Result<Option<String>> {
         let path = self.path(state_dir);
         match fs::read_to_string(&path) {
@@ -167,13 +183,12 @@ impl FabricFileName {
         }
     }
 
-    /// The value in a file of JSON; none if the file is missing.
+    /// Parses the file as JSON, or returns `None` if it is missing.
     pub fn read_json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
-        let parsed = self
-            .read_if_exists(state_dir)?
-            .map(|it| serde_json::from_str(&it));
-        let parsed = parsed.transpose();
-        parsed.or_file_error("read", &self.path(state_dir))
+        self.read_if_exists(state_dir)?
+            .map(|text| serde_json::from_str(&text))
+            .transpose()
+            .or_file_error("read", &self.path(state_dir))
     }
 
     pub fn read(self, state_dir: &Path) -> Result<String> {
@@ -181,15 +196,17 @@ impl FabricFileName {
         fs::read_to_string(&path).or_file_error("read", &path)
     }
 
-    /// Replaces the file atomically and durably. Only its owner can read it.
+    /// Replaces the file atomically and durably, readable only by its owner.
     pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
         let path = self.path(state_dir);
-        let above = fabric_dir_path(state_dir);
-        // No parents: a state directory that was removed stays away.
-        match fs::DirBuilder::new().mode(0o700).create(&above) {
+        let fabric_dir = fabric_dir_path(state_dir);
+
+        // Do not create parent directories, so that a removed state directory is not recreated.
+        match fs::DirBuilder::new().mode(0o700).create(&fabric_dir) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            made => made.or_file_error("write", &path)?,
+            result => result.or_file_error("write", &path)?,
         }
+
         file::write_atomically(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
     }
 
@@ -205,7 +222,7 @@ impl FabricFileName {
     }
 }
 
-/// The etcd that a fabric lives in, without its files.
+/// The settings of the external etcd that stores a fabric, without the contents of its TLS files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalEtcdConfig {
     pub urls: String,
@@ -216,7 +233,8 @@ pub struct ExternalEtcdConfig {
     pub sources: OriginalTlsFilePaths,
 }
 
-/// The files that `fabric init` was given. A host that has them follows their renewals.
+/// The paths of the TLS files that were passed to `fabric init`. A host that has these files picks
+/// up their renewals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalTlsFilePaths {
     pub ca: Option<PathBuf>,
@@ -228,40 +246,45 @@ pub struct OriginalTlsFilePaths {
 pub struct FabricMembership {
     pub version: u32,
     pub fabric: FabricRecord,
-    /// None if the fabric has members of its own.
+    /// The external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<ExternalEtcdConfig>,
     pub name: String,
     pub number: u16,
-    /// The address that its packets leave with, and that which the others see.
+    /// The source address of this host's packets.
     pub local: IpAddr,
+    /// The address at which the other hosts see this host.
     pub address: IpAddr,
     pub behind_nat: bool,
     pub mtu: u32,
-    /// `local` and `mtu` as they were given or found at first. The host returns to them whenever it can.
+    /// The initially given or detected values of `local` and `mtu`. The host returns to them
+    /// whenever it can.
     pub chosen: (IpAddr, u32),
-    /// Whether its own member votes, and so answers.
+    /// Whether this host's store member is a voter, and so can serve requests.
     pub votes: bool,
-    /// Whether the member's data, if there is any, belongs to the store of an earlier epoch.
+    /// Whether the store member's data, if any, belongs to the store of an earlier epoch.
     #[serde(default)]
     pub is_member_superseded: bool,
     #[serde(default)]
     pub fixed: PinnedUnderlay,
 }
 
-/// What a host keeps to when its network changes.
+/// The underlay settings that a host keeps when its network changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PinnedUnderlay {
-    /// Whether `--advertise` has named one of its own addresses. It then waits for that one, and takes no other.
+    /// Whether `--advertise` named one of the host's own addresses. The host then waits for that
+    /// address, and uses no other.
     pub is_given: bool,
-    /// The interface that alone may carry its unencrypted packets, because that may be a VPN's.
+    /// The only interface allowed to carry the host's unencrypted fabric packets, because it may be
+    /// a VPN's.
     pub link: Option<IfName>,
-    /// Its WireGuard port, unless that is the fabric's.
+    /// The host's WireGuard port, or `None` if it uses the fabric's.
     pub port: Option<u16>,
 }
 
 impl FabricMembership {
-    /// A host that does not vote, and that others reach at its own address. It has the number of the first host.
+    /// Builds the membership of a non-voting host that other hosts reach at its local address. Its
+    /// host number starts as 1.
     pub fn new(fabric: FabricRecord, name: &str, local: IpAddr, mtu: u32) -> Self {
         Self {
             version: RECORD_VERSION,
@@ -282,25 +305,29 @@ impl FabricMembership {
 
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
         let path = FabricFileName::Membership.path(state_dir);
-        // Other users have no store here either, and are told so.
+        // Treat a file that cannot be seen as missing: unprivileged users then get the usual error
+        // for the store.
         if !path.exists() {
             return Ok(None);
         }
+
         let text = FabricFileName::Membership.read_if_exists(state_dir)?;
-        let read = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
-        text.map(read).transpose()
+        let parse = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
+        text.map(parse).transpose()
     }
 
     pub fn write(&self, state_dir: &Path) -> Result<()> {
         FabricFileName::Membership.write(state_dir, encode(self)?)
     }
 
-    /// Changes the file, if the host is in a fabric. Returns it as it is afterwards.
+    /// Applies `change` to the membership file, and returns the new membership. Returns `None` if
+    /// the host is in no fabric.
     pub fn update_file(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
         let _lock = Self::lock(state_dir)?;
         let Some(before) = Self::read(state_dir)? else {
             return Ok(None);
         };
+
         let mut after = before.clone();
         change(&mut after);
         if after != before {
@@ -309,7 +336,7 @@ impl FabricMembership {
         Ok(Some(after))
     }
 
-    /// Removes the file, so that no change brings it back.
+    /// Removes the membership file under its lock, so that no concurrent update writes it back.
     pub fn remove_file(state_dir: &Path) -> Result<()> {
         let _lock = Self::lock(state_dir)?;
         FabricFileName::Membership.remove(state_dir)
@@ -319,8 +346,9 @@ impl FabricMembership {
         lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())
     }
 
-    /// Adopts the fabric's record from the store or a manager, unless that record is older. A later epoch ends
-    /// this host's member, which could otherwise form a second store with the other former voters.
+    /// Adopts a fabric record from the store or a manager, if it is newer. A later epoch supersedes
+    /// this host's store member, which could otherwise form a second store with the other former
+    /// voters.
     pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
         if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
             if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
@@ -349,67 +377,80 @@ impl FabricMembership {
         }
     }
 
-    /// The managers, as this host reaches them. A voter's own comes first, and works at any address.
+    /// Returns the addresses at which this host reaches the managers. A voter lists its loopback
+    /// address first, which works whatever its own address is.
     pub fn manager_addresses(&self) -> Vec<IpAddr> {
-        let others = self.fabric.managers.iter().copied();
-        let others = others.filter(|ip| !self.votes || *ip != self.address);
-        let own = self.votes.then(|| self.loopback_address());
-        own.into_iter().chain(others).collect()
+        let loopback = self.votes.then(|| self.loopback_address());
+        let others = self
+            .fabric
+            .managers
+            .iter()
+            .copied()
+            .filter(|ip| !self.votes || *ip != self.address);
+        loopback.into_iter().chain(others).collect()
     }
 
-    /// The addresses of the managers other than this host.
+    /// Returns the addresses of the managers other than this host.
     pub fn other_manager_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let all = self.fabric.managers.iter().copied();
-        all.filter(|ip| *ip != self.address)
+        self.fabric
+            .managers
+            .iter()
+            .copied()
+            .filter(|ip| *ip != self.address)
     }
 
-    /// Whether the member at this address has the fabric's latest data. A member that lags, or has no majority, cannot
-    /// answer such a read.
+    /// Returns whether the store member at `ip` serves a linearizable read of the fabric's record.
+    /// A member that lags, or has no quorum, cannot.
     pub fn probe_store_member(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
         ip: IpAddr,
     ) -> bool {
-        let mut single = self.clone();
-        (single.votes, single.fabric.managers) = (false, vec![ip]);
+        let mut single_manager = self.clone();
+        (single_manager.votes, single_manager.fabric.managers) = (false, vec![ip]);
+
         let read = |mut remote: SharedStoreConfig| {
             remote.access.request_timeout = MEMBER_READ_TIMEOUT / 2;
             fabric::read_fabric_record(&*remote.connect(&self.name, Some(MEMBER_READ_TIMEOUT))?)
         };
-        let stored = single
+
+        let stored = single_manager
             .shared_store_config(state_dir, certificate)
             .and_then(read);
         stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.id == self.fabric.id))
     }
 
-    /// Asks the members at these addresses at once.
+    /// Probes the store members at `addresses` in parallel, and returns whether each responds.
     pub fn probe_store_members(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
-        all: &[IpAddr],
+        addresses: &[IpAddr],
     ) -> Vec<bool> {
         std::thread::scope(|scope| {
-            let ask =
+            let spawn_probe =
                 |&ip| scope.spawn(move || self.probe_store_member(state_dir, certificate, ip));
-            let asked: Vec<_> = all.iter().map(ask).collect();
+            let threads: Vec<_> = addresses.iter().map(spawn_probe).collect();
             Vec::from_iter(
-                asked
+                threads
                     .into_iter()
                     .map(|thread| thread.join().unwrap_or(false)),
             )
         })
     }
 
-    /// The store's endpoints, with one of the host's certificates.
+    /// Returns the store's connection settings, using the host certificate in the file
+    /// `certificate`.
     pub fn shared_store_config(
         &self,
         state_dir: &Path,
         certificate: FabricFileName,
     ) -> Result<SharedStoreConfig> {
         let state_dir = &std::path::absolute(state_dir).or_file_error("find", state_dir)?;
-        let there = |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
+        let path_if_exists =
+            |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
+
         let Some(etcd) = &self.etcd else {
             let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
             let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
@@ -423,17 +464,19 @@ impl FabricMembership {
             let prefix = String::new();
             return Ok(SharedStoreConfig { access, prefix });
         };
+
         let mut access = KvClientConfig::parse_endpoints(&etcd.urls)?;
         access.tls = ClientTlsFiles {
-            ca: there(FabricFileName::EtcdCa),
-            cert: there(FabricFileName::EtcdCertificate),
-            key: there(FabricFileName::EtcdKey),
+            ca: path_if_exists(FabricFileName::EtcdCa),
+            cert: path_if_exists(FabricFileName::EtcdCertificate),
+            key: path_if_exists(FabricFileName::EtcdKey),
             server_name: etcd.server_name.clone(),
         };
         if let Some(name) = etcd.user.clone() {
             let password = FabricFileName::EtcdPassword.read(state_dir)?;
             access.user = Some(UserCredentials { name, password });
         }
+
         let prefix = etcd.prefix.clone();
         Ok(SharedStoreConfig { access, prefix })
     }
@@ -443,11 +486,11 @@ impl FabricMembership {
 mod tests {
     #[test]
     fn a_directory_goes_while_files_are_made_in_it() {
-        let above = tempfile::tempdir().unwrap();
-        let directory = above.path().join("copy");
+        let parent = tempfile::tempdir().unwrap();
+        let directory = parent.path().join("copy");
         for _ in 0..50 {
             std::fs::create_dir(&directory).unwrap();
-            let write = |nth: u8| std::fs::write(directory.join(nth.to_string()), "");
+            let write = |index: u8| std::fs::write(directory.join(index.to_string()), "");
             std::thread::scope(|scope| {
                 write(0).unwrap();
                 scope.spawn(|| (1..50).try_for_each(write));

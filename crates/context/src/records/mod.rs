@@ -1,7 +1,8 @@
-//! This host's records. [`RecordStore::open`] takes a [`StoreAccessMode`], which decides whether the store, the
-//! process's cache or the local copy answers, and what happens while a shared store is unreachable.
+//! Access to this host's records. [`RecordStore::open`] takes a [`StoreAccessMode`], which decides
+//! whether reads go to the store, the process's cache or the local copy, and what happens while a
+//! shared store is unreachable.
 //!
-//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`FreshReadRegistry`].
+//! A [`Registry`] may be stale. Code that must not act on stale records uses [`FreshReadRegistry`].
 
 mod dry_run_store;
 mod embedded;
@@ -43,25 +44,27 @@ pub use embedded::resolve_host_name;
 pub use loss_detection::{LOSS_RECOVERY_PERIOD_SECS, STORE_BEHIND_WARNING};
 pub use shared_store::add_fabric_status_hint;
 
-/// How long work that can use the local copy waits for a shared store: enough to elect a leader.
+/// How long work that could fall back to the local copy waits for a shared store: long enough to
+/// elect a leader.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for work that holds up a boot, when the network may not be up yet.
+/// How long work that delays a boot waits for a shared store. It is short, because the network may
+/// not be up yet.
 pub const STORE_TIMEOUT_AT_BOOT: Duration = Duration::from_millis(300);
 
-/// The time in which a store that has ended or hangs is replaced.
+/// How long it may take until a crashed or hung store is running again.
 pub const STORE_RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What the records are opened for.
+/// How a request accesses the records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreAccessMode {
     /// Only reads, and creates no store. In a process with a cache, reads may lag behind the store.
     Read,
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
     Report,
-    /// Restores or removes what this host has recorded. During an outage it works on the local copy,
-    /// which refuses new claims. Without a timeout, it waits less if the agent knows of the outage.
-    /// With a timeout of zero it goes to the copy at once.
+    /// Restores or removes what this host has recorded. During an outage it uses the local copy,
+    /// which rejects new claims. Without a `timeout`, it waits less if the agent knows of the
+    /// outage; with a zero `timeout`, it uses the copy at once.
     Restore { timeout: Option<Duration> },
     /// Claims addresses or names. Every read is current, and an outage is an error.
     Claim,
@@ -75,9 +78,13 @@ impl StoreAccessMode {
         Self::Restore { timeout }
     }
 
-    /// The purpose of a command that either only shows something, or changes it.
-    pub fn from_read_only_flag(only_shows: bool) -> Self {
-        if only_shows { Self::Read } else { Self::Claim }
+    /// Returns `Read` for a command that only shows something, and `Claim` for one that changes it.
+    pub fn from_read_only_flag(is_read_only: bool) -> Self {
+        if is_read_only {
+            Self::Read
+        } else {
+            Self::Claim
+        }
     }
 
     pub fn is_read_only(self) -> bool {
@@ -88,13 +95,13 @@ impl StoreAccessMode {
         matches!(self, Self::Report | Self::Restore { .. })
     }
 
-    /// Whether the local copy is used without trying the store first.
+    /// Returns whether the local copy is used without trying the shared store first.
     pub fn skips_shared_store(self) -> bool {
         self == Self::restore_with_timeout(Duration::ZERO)
     }
 }
 
-/// Where a host's records are.
+/// The location of a host's records.
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
     pub state_dir: PathBuf,
@@ -102,11 +109,12 @@ pub struct StoreConfig {
     pub host_cookie: u64,
     /// The shared store, if one is configured. It replaces the embedded one.
     pub remote: Option<SharedStoreConfig>,
-    /// The id of the fabric whose store that is.
+    /// The ID of the fabric that the shared store belongs to, if any.
     pub fabric: Option<HexBytes32>,
-    /// Whether the embedded store was asked for by name.
+    /// Whether the embedded store was selected explicitly.
     pub is_embedded: bool,
-    /// Whether the host name was not given explicitly, and is saved with the embedded store.
+    /// Whether the host name is saved with the embedded store, which happens if it was not given
+    /// explicitly.
     pub saves_host_name: bool,
     pub cache: Option<RecordCache>,
 }
@@ -122,12 +130,12 @@ impl<'a> Deref for FreshReadRegistry<'a> {
     }
 }
 
-/// The records as one request uses them.
+/// One request's handle to the records.
 pub struct RecordStore {
     config: StoreConfig,
     purpose: StoreAccessMode,
     kv: OnceCell<Box<dyn Kv>>,
-    /// The shared store's members, if the store was found unreachable.
+    /// The shared store's member URLs, set once the store is found unreachable.
     unreachable: OnceCell<String>,
     is_full: Cell<bool>,
     touched: tracked_store::ChangedKeysToRefresh,
@@ -139,11 +147,11 @@ pub struct RecordStore {
 }
 
 impl RecordStore {
-    /// Does no I/O: the first read connects to the store.
-    pub fn open(config: StoreConfig, purpose: StoreAccessMode) -> Self {
+    /// Creates the handle without any I/O. The first read connects to the store.
+    pub fn open(config: StoreConfig, access_mode: StoreAccessMode) -> Self {
         Self {
             config,
-            purpose,
+            purpose: access_mode,
             kv: OnceCell::new(),
             unreachable: OnceCell::new(),
             is_full: Cell::new(false),
@@ -163,7 +171,7 @@ impl RecordStore {
         self.purpose
     }
 
-    /// The shared store, if one is configured.
+    /// Returns the shared store's settings, if one is configured.
     pub fn shared_store_config(&self) -> Option<&SharedStoreConfig> {
         self.config.remote.as_ref()
     }
@@ -172,31 +180,36 @@ impl RecordStore {
         self.config.remote.is_some()
     }
 
-    /// The newest records that the purpose allows. They may be stale: see [`StoreAccessMode`].
+    /// Returns the newest records that the access mode allows. They may be stale: see
+    /// [`StoreAccessMode`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         let registry =
             Registry::new(self.kv()?, &self.config.host).with_link_names(&self.link_names);
-        // The releases of an outage are noted when they are replayed.
+        // Do not track freed addresses during an outage: they are recorded when the changes are
+        // replayed.
         let registry = registry
             .with_freed_address_tracking(self.config.fabric.is_some() && !self.is_offline());
+
         if self.is_shared() && self.config.cache.is_none() && !self.is_offline() {
             return Ok(registry.with_local_copy(self));
         }
         Ok(registry)
     }
 
-    /// The records as the store has them now; none if only the cache or the local copy can be read.
+    /// Returns the records as the store has them now, or `None` if only the cache or the local copy
+    /// can be read.
     pub fn up_to_date_registry(&self) -> Result<Option<FreshReadRegistry<'_>>> {
         let registry = self.registry()?;
         let is_stale = self.is_offline() || self.cache_if_read_only().is_some();
         Ok((!is_stale).then_some(FreshReadRegistry(registry)))
     }
 
-    /// The keys and values below [`RecordStore::registry`], and as stale as that.
+    /// Returns the key-value store beneath [`RecordStore::registry`], which may be just as stale.
     pub fn kv(&self) -> Result<&dyn Kv> {
         if let Some(kv) = self.kv.get() {
             return Ok(&**kv);
         }
+
         let mut kv = match (self.cache_if_read_only(), self.shared_store_config()) {
             (Some(cache), _) => self.open_cache_or_local_copy(cache)?,
             (None, Some(remote)) => self.open_shared_or_local_copy(remote)?,
@@ -205,26 +218,29 @@ impl RecordStore {
         if dry_run::is_enabled() {
             kv = Box::new(dry_run_store::DryRunStore(kv));
         }
+
         Ok(&**self.kv.get_or_init(|| kv))
     }
 
-    /// Reads the taken addresses of all address spaces, from the cache's index if possible.
+    /// Passes the used addresses of all networks to `read`, from the cache's index if possible.
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let kv = self.kv()?;
         let may_lag = self.purpose.is_read_only();
         let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
+
         if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
             if !may_lag {
                 cache.wait_until_current_with(kv)?;
             }
-            if let Some(found) = cache.with_address_index(&self.config.host, &read) {
-                return Ok(found);
+            if let Some(result) = cache.with_address_index(&self.config.host, &read) {
+                return Ok(result);
             }
         }
+
         Ok(read(&self.registry()?.build_address_index()?))
     }
 
-    /// The error for new claims, if an earlier read has found the shared store unreachable.
+    /// Returns the error for new claims, if an earlier read found the shared store unreachable.
     pub fn outage_error(&self) -> Option<Error> {
         let members = self.unreachable.get()?;
         Some(if self.is_host_removed() {
@@ -237,17 +253,19 @@ impl RecordStore {
         })
     }
 
-    /// Whether an earlier read has found the shared store full. With a local copy, that counts as an outage.
+    /// Returns whether an earlier read found the shared store full. With a local copy, that is
+    /// treated as an outage.
     pub fn is_full(&self) -> bool {
         self.is_full.get()
     }
 
-    /// Whether an earlier read has found the shared store unreachable.
+    /// Returns whether an earlier read found the shared store unreachable.
     pub fn is_offline(&self) -> bool {
         self.unreachable.get().is_some()
     }
 
-    /// The cache, if it answers without catching up with the store first.
+    /// Returns the cache if the access mode is read-only, and so may read it without catching up
+    /// with the store first.
     fn cache_if_read_only(&self) -> Option<&RecordCache> {
         let cache = self.config.cache.as_ref();
         cache.filter(|_| self.purpose.is_read_only())
@@ -259,33 +277,35 @@ impl RecordStore {
     }
 
     pub fn boot_id(&self) -> Result<&str> {
-        if let Some(known) = self.boot_id.get() {
-            return Ok(known);
+        if let Some(cached) = self.boot_id.get() {
+            return Ok(cached);
         }
         let id = boot::read_boot_id()?;
         Ok(self.boot_id.get_or_init(|| id))
     }
 
-    /// The store's id, which its links' marks contain. A read-only command creates none, and uses a
-    /// random one if it is missing.
+    /// Returns the store's ID, which the owner marks of its links contain. A read-only command does
+    /// not create a missing ID, and uses a random one instead.
     pub fn store_id(&self) -> Result<StoreId> {
-        if let Some(known) = self.store_id.get() {
-            return Ok(*known);
+        if let Some(cached) = self.store_id.get() {
+            return Ok(*cached);
         }
+
         let dir = &self.config.state_dir;
         let is_read_only = self.purpose.is_read_only();
-        let found = match store_id::read(dir) {
+        let stored = match store_id::read(dir) {
             Ok(None) if is_read_only => Ok(self.journal_store_id()),
             Ok(None) => {
                 ensure_state_dir(dir)?;
                 let id = self.journal_store_id().unwrap_or_else(StoreId::random);
                 store_id::write_if_absent(dir, id).map(Some)
             }
-            found => found,
+            stored => stored,
         };
-        let id = match found {
+
+        let id = match stored {
             Err(_) if is_read_only => StoreId::random(),
-            found => found
+            stored => stored
                 .or_fail_with(|| {
                     format!(
                         "cannot read `{}`",
@@ -317,8 +337,9 @@ mod tests {
             saves_host_name: true,
             cache: None,
         };
-        for purpose in [StoreAccessMode::Read, StoreAccessMode::Report] {
-            let records = RecordStore::open(config.clone(), purpose);
+
+        for access_mode in [StoreAccessMode::Read, StoreAccessMode::Report] {
+            let records = RecordStore::open(config.clone(), access_mode);
             let current = records.up_to_date_registry().unwrap().unwrap();
             assert!(current.networks().unwrap().is_empty());
             records.store_id().unwrap();

@@ -1,4 +1,4 @@
-//! The local copy in place of an unreachable shared store. This host's existing records can be
+//! Uses the local copy in place of an unreachable shared store. This host's existing records can be
 //! changed, but nothing new can be claimed.
 
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use netpipe_store::{
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 
-/// The key prefix of the saved previous values.
+/// The key prefix under which the local copy saves each changed key's value from before the outage.
 pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
 
-/// The error for work that needs the shared store at `members`.
+/// Builds the error for work that needs the unreachable shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
     Error::unreachable(format!(
         "the shared store at {members} does not answer; nothing new can be recorded until it does"
@@ -39,10 +39,10 @@ impl OfflineStore {
         KvError::from_storage_error(outage_error(&self.members))
     }
 
-    /// The operations that save each key's previous value, once per key. None if the transaction
-    /// needs the shared store.
+    /// Returns the operations that save each changed key's pre-outage value, once per key. Returns
+    /// `None` if the transaction needs the shared store.
     fn build_pre_outage_value_ops(&self, txn: &Txn) -> KvResult<Option<Vec<Op>>> {
-        let mut notes = Vec::new();
+        let mut save_ops = Vec::new();
         for op in &txn.success {
             let (key, is_put) = match op {
                 Op::Put(put) => (&put.key, true),
@@ -50,25 +50,32 @@ impl OfflineStore {
                 Op::Range(_) => continue,
                 _ => return Ok(None),
             };
-            let before = self.copy.get(key)?.map(|pair| pair.value);
-            let (place, text) = build_pre_outage_value_entry(key, before.as_deref());
-            let noted = self.copy.get(&place)?;
-            let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
-            if !is_key_writable_offline(key, is_put && in_store.is_empty()) {
+
+            let current_value = self.copy.get(key)?.map(|pair| pair.value);
+            let (saved_key, saved_value) =
+                build_pre_outage_value_entry(key, current_value.as_deref());
+            let already_saved = self.copy.get(&saved_key)?;
+            let value_in_store = already_saved
+                .as_ref()
+                .map_or(&saved_value, |already_saved| &already_saved.value);
+            if !is_key_writable_offline(key, is_put && value_in_store.is_empty()) {
                 return Ok(None);
             }
-            if noted.is_none() {
-                notes.push(Op::put(place, text));
+            if already_saved.is_none() {
+                save_ops.push(Op::put(saved_key, saved_value));
             }
         }
-        Ok(Some(notes))
+        Ok(Some(save_ops))
     }
 }
 
-/// Whether a key may be changed without the store; `is_new` if the store does not have it as this
-/// host's. Only the store knows whether an address is free, and whether other hosts use a network. New
-/// attachments are allowed, because engines recreate them at each start with recorded addresses. New
-/// addresses of the host are allowed too, because a port may get another one by DHCP after a reboot.
+/// Returns whether a key may be changed without the shared store. `is_new` means that the store
+/// does not have the key for this host.
+///
+/// Only the store knows whether an address is free, and whether other hosts use a network. New
+/// attachments are allowed, because engines recreate them at each start with recorded addresses.
+/// New host addresses are allowed too, because a port may get a different one by DHCP after a
+/// reboot.
 fn is_key_writable_offline(key: &[u8], is_new: bool) -> bool {
     if is_new {
         keys::is_index_key(key)
@@ -79,14 +86,15 @@ fn is_key_writable_offline(key: &[u8], is_new: bool) -> bool {
     }
 }
 
-/// The values that the changed keys with a prefix have in the shared store.
+/// Returns the pre-outage values, which the shared store still has, of the changed keys under
+/// `prefix`.
 pub fn read_pre_outage_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValueMap> {
-    let notes = copy
+    let entries = copy
         .get_prefix(&[PRE_OUTAGE_VALUE_PREFIX, prefix].concat())?
         .into_iter();
-    let pairs = notes.filter_map(|note| {
-        let value = note.value.strip_prefix(b"=")?.to_vec();
-        Some((note.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec(), value))
+    let pairs = entries.filter_map(|entry| {
+        let value = entry.value.strip_prefix(b"=")?.to_vec();
+        Some((entry.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec(), value))
     });
     Ok(pairs.collect())
 }
@@ -97,27 +105,31 @@ impl Kv for OfflineStore {
     }
 
     fn txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
-        // Other containers may start concurrently and save their changes too.
+        // Lock the copy, because other containers may start concurrently and save their changes
+        // too.
         let _lock = lock_local_copy(&self.state_dir).map_err(KvError::from_storage_error)?;
-        let Some(notes) = self.build_pre_outage_value_ops(txn)? else {
-            // If the comparisons fail locally, the caller can name the holder on this host.
-            let tried = Txn::when(txn.compares.clone());
-            let answer = self.copy.txn(&tried)?;
-            return if answer.succeeded {
+        let Some(save_ops) = self.build_pre_outage_value_ops(txn)? else {
+            // Evaluate the comparisons anyway: if they fail locally, the caller can name the
+            // conflicting owner on this host.
+            let compare_only = Txn::when(txn.compares.clone());
+            let response = self.copy.txn(&compare_only)?;
+            return if response.succeeded {
                 Err(self.unavailable_error())
             } else {
-                Ok(answer)
+                Ok(response)
             };
         };
-        let mut noted = txn.clone();
-        noted.success.extend(notes);
-        // No sync: a power failure also removes the links, and the shared store has their earlier
-        // records.
-        let mut answer = self.copy.txn_unsynced(&noted)?;
-        if answer.succeeded {
-            answer.responses.truncate(txn.success.len());
+
+        let mut extended = txn.clone();
+        extended.success.extend(save_ops);
+
+        // Skip the sync to disk: a power failure also removes the links, and the shared store has
+        // their earlier records.
+        let mut response = self.copy.txn_unsynced(&extended)?;
+        if response.succeeded {
+            response.responses.truncate(txn.success.len());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
@@ -125,7 +137,7 @@ impl Kv for OfflineStore {
     }
 }
 
-/// Locks the copy against other processes.
+/// Locks the local copy against other processes.
 pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     lock::acquire_exclusive(
         state_dir,
@@ -135,8 +147,9 @@ pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     )
 }
 
-/// The key and value that save a record's previous value.
-pub fn build_pre_outage_value_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
-    let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
-    ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), text)
+/// Builds the key and value that save a record's pre-outage value. The value is empty if the record
+/// did not exist.
+pub fn build_pre_outage_value_entry(key: &[u8], previous: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+    let saved_value = previous.map_or_else(Vec::new, |value| [b"=", value].concat());
+    ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), saved_value)
 }

@@ -14,12 +14,13 @@ use netpipe_sys::signal::Interrupt;
 
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How soon a signal ends the wait.
+/// How often the wait checks for a signal.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RecordStore {
-    /// The shared store, for keys that are no records. The host's own mark must not move, because the journal lacks
-    /// such changes.
+    /// Opens the shared store without the journal, for keys that are not records. These writes use
+    /// the agent's marker key: the host's own marker must not advance for changes that the journal
+    /// lacks.
     pub fn open_unjournaled_store(&self) -> Result<Box<dyn Kv>> {
         let remote = self
             .shared_store_config()
@@ -31,7 +32,8 @@ impl RecordStore {
         Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
     }
 
-    /// Returns those of these hosts that lack the networks of a revision, after a short wait for those with an agent.
+    /// Returns those of `hosts` that have not applied the networks of `revision`, after waiting
+    /// briefly for the hosts that run an agent.
     pub fn wait_for_hosts_to_apply(
         &self,
         mut hosts: BTreeSet<String>,
@@ -41,6 +43,7 @@ impl RecordStore {
         let Some(remote) = self.shared_store_config().filter(|_| !hosts.is_empty()) else {
             return Ok(hosts);
         };
+
         let location = remote.to_store_location(keys::agent_last_write_key(&self.config.host));
         let cache = KvCache::start(
             location,
@@ -50,11 +53,13 @@ impl RecordStore {
             ]
             .map(KeyRange::from_prefix),
         )?;
-        let (tell, changes) = mpsc::channel();
-        let end = Instant::now() + PROPAGATION_TIMEOUT;
-        cache.subscribe(move |_, _| tell.send(()).unwrap_or_default());
-        while Instant::now() < end && interrupt.fail_if_interrupted().is_ok() {
-            let _ = changes.recv_timeout(INTERRUPT_POLL_INTERVAL);
+
+        let (changes_tx, changes_rx) = mpsc::channel();
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        cache.subscribe(move |_, _| changes_tx.send(()).unwrap_or_default());
+
+        while Instant::now() < deadline && interrupt.fail_if_interrupted().is_ok() {
+            let _ = changes_rx.recv_timeout(INTERRUPT_POLL_INTERVAL);
             if cache.has_initial_list() {
                 let progress = AppliedRevisionsByHost::read(&cache)?;
                 hosts.retain(|host| progress.revisions_of_host(host).networks < revision);

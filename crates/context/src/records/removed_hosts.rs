@@ -1,5 +1,6 @@
-//! What this host knows of removed hosts without the store, and the fence that keeps it from writing to an external
-//! etcd once it is one of them. The fabric's own store refuses a removed host by itself.
+//! This host's local list of hosts removed from the fabric, and the fence that stops it from
+//! writing to an external etcd once it is removed itself. The fabric's own store rejects a removed
+//! host without this fence.
 
 use std::path::{Path, PathBuf};
 
@@ -22,41 +23,45 @@ pub fn host_removed_error() -> Error {
     Error::not_found(HOST_REMOVED_MESSAGE).with_hint(REJOIN_HINT)
 }
 
-/// The removals that this host has learned of.
+/// Reads the host removals that this host has learned of.
 pub fn read_removed_hosts_file(state_dir: &Path) -> Result<RemovedHosts> {
     Ok(FabricFileName::Removed
         .read_json(state_dir)?
         .unwrap_or_default())
 }
 
-/// Adds removals. None is taken back, because a restored store may have lost it.
-pub fn add_to_removed_hosts_file(state_dir: &Path, news: &RemovedHosts) -> Result<()> {
-    if news.0.is_empty() {
+/// Adds removals to the local file. An entry is never dropped for being absent from the store,
+/// because a restored store may have lost it.
+pub fn add_to_removed_hosts_file(state_dir: &Path, removals: &RemovedHosts) -> Result<()> {
+    if removals.0.is_empty() {
         return Ok(());
     }
+
     let _lock = lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())?;
-    // A damaged file is replaced.
+    // Treat a damaged file as empty, so that it gets replaced.
     let before = read_removed_hosts_file(state_dir).unwrap_or_default();
     let mut after = before.clone();
-    after.0.extend(news.0.clone());
+    after.0.extend(removals.0.clone());
     after.evict_oldest();
+
     if after == before || !FabricFileName::Membership.path(state_dir).exists() {
         return Ok(());
     }
     FabricFileName::Removed.write(state_dir, encode(&after)?)
 }
 
-/// Whether this host has learned of its own removal.
+/// Returns whether this host has learned of its own removal.
 pub fn is_this_host_removed(state_dir: &Path) -> bool {
     let Ok(Some(text)) = FabricFileName::Removed.read_if_exists(state_dir) else {
         return false;
     };
-    // Every command asks this, and digests are the only text of that length in the file.
+    // Search the text instead of parsing it, because every command calls this. Key digests are the
+    // only strings of that length in the file.
     read_own_public_key_digest(state_dir).is_some_and(|key| text.contains(&format!("\"{key}\":")))
 }
 
-/// The digest of this host's public key. That key is the last 65 bytes of the private key's PKCS #8 encoding
-/// (RFC 5915, section 3).
+/// Returns the digest of this host's public key, which is the last 65 bytes of the private key's
+/// PKCS #8 encoding (RFC 5915, section 3).
 #[cfg(feature = "etcd")]
 pub fn read_own_public_key_digest(state_dir: &Path) -> Option<HexBytes32> {
     use base64::Engine as _;
@@ -69,25 +74,25 @@ pub fn read_own_public_key_digest(state_dir: &Path) -> Option<HexBytes32> {
         .map(|point| HexBytes32::sha256(point))
 }
 
-/// A build without the client of etcd is in no fabric.
+/// Returns `None`, because a build without the etcd client cannot be in a fabric.
 #[cfg(not(feature = "etcd"))]
 pub fn read_own_public_key_digest(_state_dir: &Path) -> Option<HexBytes32> {
     None
 }
 
-/// Makes each change depend on this host not being removed.
+/// Makes each store write conditional on this host not having been removed from the fabric.
 pub struct RemovalFence {
     state_dir: PathBuf,
     key: HexBytes32,
 }
 
 impl RecordStore {
-    /// Whether this host knows that it was removed from its fabric.
+    /// Returns whether this host knows that it was removed from its fabric.
     pub fn is_host_removed(&self) -> bool {
         self.config.fabric.is_some() && is_this_host_removed(&self.config.state_dir)
     }
 
-    /// The fence of a host in a fabric.
+    /// Returns this host's removal fence, or `None` if it is in no fabric.
     pub fn removal_fence(&self) -> Option<RemovalFence> {
         let state_dir = self.config.fabric.map(|_| self.config.state_dir.clone())?;
         read_own_public_key_digest(&state_dir).map(|key| RemovalFence { state_dir, key })
@@ -95,7 +100,8 @@ impl RecordStore {
 }
 
 impl RemovalFence {
-    /// `prefix` is what netpipe's keys begin with in `kv`.
+    /// Wraps `kv` with the fence, if there is one. `prefix` is the prefix of netpipe's keys in
+    /// `kv`.
     pub fn wrap_store(fence: Option<Self>, kv: Box<dyn Kv>, prefix: &str) -> Box<dyn Kv> {
         let Some(fence) = fence else {
             return kv;
@@ -108,7 +114,7 @@ impl RemovalFence {
 struct FencedStore {
     kv: Box<dyn Kv>,
     fence: RemovalFence,
-    /// The key of this host's removal.
+    /// The store key of this host's removal record.
     removal: Vec<u8>,
 }
 
@@ -119,12 +125,14 @@ impl FencedStore {
         let Some(pair) = self.kv.get(&self.removal)? else {
             return Ok(());
         };
+
         let record = decode(&pair.key, &pair.value).map(|record| (self.fence.key, record));
-        // The next attempt meets the fence again if this fails.
+        // Ignore a failure to save the removal: the next write hits the fence again.
         let _ = add_to_removed_hosts_file(
             &self.fence.state_dir,
             &RemovedHosts(record.into_iter().collect()),
         );
+
         Err(KvError::from_storage_error(
             host_removed_error().into_generic_failure(),
         ))
@@ -141,21 +149,24 @@ impl Kv for FencedStore {
         if only_reads(&txn.success) && only_reads(&txn.failure) {
             return self.kv.txn(txn);
         }
-        // The client adds a condition of its own.
+
+        // Check with a separate read if the condition cannot be added: the failure branch writes,
+        // or there is no room beside the condition that the client adds.
         if txn.compares.len() + 2 > MAX_TXN_OPS || !only_reads(&txn.failure) {
             return self
                 .fail_and_save_if_removed()
                 .and_then(|()| self.kv.txn(txn));
         }
+
         let mut fenced = txn.clone();
         fenced
             .compares
             .push(Compare::key_missing(self.removal.clone()));
-        let answer = self.kv.txn(&fenced)?;
-        if !answer.succeeded {
+        let response = self.kv.txn(&fenced)?;
+        if !response.succeeded {
             self.fail_and_save_if_removed()?;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
