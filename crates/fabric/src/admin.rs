@@ -1,4 +1,5 @@
-//! A manager's operations on the store: the hosts' users, and members.
+//! A manager's administrative operations on the fabric's store: the hosts' users and roles, and the
+//! Raft members.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,18 +19,20 @@ use netpipe_store::proto::authpb::{Permission, UserAddOptions};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{Compare, Kv as _, Op, Txn, prefix_range_end};
 
-/// The role with the permissions that every host has.
+/// The store role with the permissions that every host has.
 const HOSTS_ROLE: &str = "hosts";
 
-/// The request timeout for one member. A refused membership change is retried for three times as long.
+/// The request timeout for one store member. A rejected membership change is retried for three
+/// times as long.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The number of attempts at a compare-and-swap.
+/// The maximum number of attempts at a compare-and-swap.
 pub(super) const MAX_CAS_ATTEMPTS: usize = 16;
 
 pub struct FabricAdminClient {
     pub(super) kv: EtcdKv,
-    /// Whether the fabric runs the store. In an external etcd, netpipe manages no users or members.
+    /// Whether the fabric runs its own store. In an external etcd, netpipe manages no users or
+    /// members.
     pub(super) has_members: bool,
 }
 
@@ -37,24 +40,26 @@ pub struct FabricAdminClient {
 macro_rules! call_store_rpc {
     ($admin:expr, $service:ident.$method:ident($request:expr)) => {{
         let request = $request;
-        let done = $admin.kv.blocking_call_with_retries(|to| {
+        let result = $admin.kv.blocking_call_with_retries(|client| {
             let request = request.clone();
-            async move { to.$service().$method(request).await }
+            async move { client.$service().$method(request).await }
         });
-        done.map_err(Error::from)
+        result.map_err(Error::from)
     }};
 }
 
-/// Ignores etcd's errors for creating what exists and deleting what does not.
-fn ignore_exists_or_not_found<T>(done: Result<T>) -> Result<()> {
+/// Ignores etcd's errors for creating something that already exists, or deleting something that
+/// does not.
+fn ignore_exists_or_not_found<T>(result: Result<T>) -> Result<()> {
     let harmless = ["already exists", "name not found"];
-    match done {
-        Err(error) if !harmless.iter().any(|it| error.to_string().contains(it)) => Err(error),
+    match result {
+        Err(error) if !harmless.iter().any(|text| error.to_string().contains(text)) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The connection settings for the store, with a manager's permissions. `etcd` comes from the host's settings.
+/// Returns the store connection settings with a manager's permissions. `etcd` is the external store
+/// from the host's settings, if any.
 pub(super) fn store_client_config_as_manager(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -71,17 +76,19 @@ impl FabricAdminClient {
         let mut access = remote.access.clone();
         access.request_timeout = access.request_timeout.min(REQUEST_TIMEOUT);
         let kv = EtcdKv::open(&access)?.with_key_prefix(remote.prefix.as_str());
-        // No host has this name, so these writes move no host's mark.
+        // Use a marker key that belongs to no host, so that these writes advance no host's
+        // last-write marker.
         let kv = kv.with_marker_key(keys::host_last_write_key("@managers"));
         Ok(Self { kv, has_members })
     }
 
-    /// Opens the store for a command. `what` names the action in the error on a host that is no manager.
-    pub fn open_for_command(ctx: &Context, what: &str) -> Result<Self> {
-        let own = ctx
+    /// Opens the store for a command. `action` is named in the error if this host is not a manager.
+    pub fn open_for_command(ctx: &Context, action: &str) -> Result<Self> {
+        let membership = ctx
             .membership
             .as_ref()
             .ok_or_else(crate::not_in_fabric_error)?;
+
         if ctx.records.is_host_removed() {
             return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
@@ -92,14 +99,21 @@ impl FabricAdminClient {
             let hosts = FabricHosts::read(ctx.records.kv()?)?;
             let managers = Vec::from_iter(hosts.managers());
             return Err(Error::failed(format!(
-                "only a manager may {what}, and this host is not a manager"
+                "only a manager may {action}, and this host is not a manager"
             ))
             .with_hint(format!("run this on: {}", join_with_commas(&managers))));
         }
-        let remote =
-            store_client_config_as_manager(&ctx.state_dir, own, ctx.records.shared_store_config())?;
-        let admin = Self::open(&remote, own.etcd.is_none()).map_err(add_fabric_status_hint)?;
-        // A manager's credentials still open the store after its removal.
+
+        let remote = store_client_config_as_manager(
+            &ctx.state_dir,
+            membership,
+            ctx.records.shared_store_config(),
+        )?;
+        let admin =
+            Self::open(&remote, membership.etcd.is_none()).map_err(add_fabric_status_hint)?;
+
+        // Check for this host's removal explicitly, because a removed manager's credentials still
+        // open the store.
         let removal = removed_hosts::read_own_public_key_digest(&ctx.state_dir)
             .map(|key| admin.kv.get(&keys::removed_host_key(key)));
         match removal.transpose()?.flatten() {
@@ -117,7 +131,7 @@ impl FabricAdminClient {
         FabricHosts::read(&self.kv)
     }
 
-    /// Changes a record by compare-and-swap, if it is there.
+    /// Changes a record by compare-and-swap. Does nothing if the record does not exist.
     pub(super) fn update_record<T>(&self, key: &[u8], change: impl Fn(&mut T)) -> Result<()>
     where
         T: serde::Serialize + serde::de::DeserializeOwned,
@@ -125,10 +139,11 @@ impl FabricAdminClient {
         update_record_with_cas(&self.kv, key, change)
     }
 
-    /// Adds a role with these permissions, each for a single key or a prefix.
+    /// Adds a role. Each permission is its type, a key, and whether that key is a prefix.
     fn add_role(&self, name: &str, permissions: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
+
         for (kind, key, is_prefix) in permissions {
             let range_end = if is_prefix {
                 prefix_range_end(&key)
@@ -155,6 +170,7 @@ impl FabricAdminClient {
             ..Default::default()
         };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.user_add(user)))?;
+
         for role in roles {
             let user = name.into();
             let role = (*role).into();
@@ -173,24 +189,28 @@ impl FabricAdminClient {
         ];
         let mut permissions = vec![(Type::Read, keys::root_prefix(), true)];
         permissions.extend(shared.map(|prefix| (Type::Readwrite, prefix, true)));
+
         self.add_role(HOSTS_ROLE, permissions)?;
         self.add_role(STORE_ROOT_USER, Vec::new())?;
         self.add_user(STORE_ROOT_USER, &[STORE_ROOT_USER])?;
         call_store_rpc!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
     }
 
-    /// Lets the host with that key write its own records.
+    /// Lets the host with public key digest `key` write its own records.
     pub(super) fn grant_host_access(&self, host: &str, key: HexBytes32) -> Result<()> {
         if !self.has_members {
             return Ok(());
         }
+
         let user = pki::store_user_name(key);
         let (singles, prefixes) = keys::keys_writable_by_host(host);
         let singles = singles.map(|key| (Type::Write, key, false));
         let prefixes = prefixes.into_iter().map(|key| (Type::Write, key, true));
         self.add_role(&user, prefixes.chain(singles).collect())?;
         self.add_user(&user, &[HOSTS_ROLE, &user])?;
-        // A removal deletes the node and then the user, so one of the two sides sees the other's work.
+
+        // Recheck the node record to catch a concurrent removal. A removal deletes the node and
+        // then the user, so one of the two sides always sees the other's work.
         let node: Option<fabric::NodeRecord> =
             fabric::get_and_decode_by_key(&self.kv, &keys::node_enrolment_key(host))?;
         if node.is_some_and(|node| node.key == key) {
@@ -200,11 +220,13 @@ impl FabricAdminClient {
             .and(Err(removed_hosts::host_removed_error()))
     }
 
-    /// Deletes the user of the host with that key. The members then close the host's connections.
+    /// Deletes the store user of the host with public key digest `key`. The store members then
+    /// close that host's connections.
     pub(super) fn revoke_host_access(&self, key: HexBytes32) -> Result<()> {
         if !self.has_members {
             return Ok(());
         }
+
         let name = pki::store_user_name(key);
         let role = pb::AuthRoleDeleteRequest { role: name.clone() };
         let user = pb::AuthUserDeleteRequest { name };
@@ -212,34 +234,35 @@ impl FabricAdminClient {
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_delete(role)))
     }
 
-    /// Has the members refuse those of these removed hosts that may have a manager's certificate.
+    /// Makes the store members reject each removed host that may hold a manager's certificate.
     pub(super) fn revoke_removed_managers(&self, removed: &RemovedHosts) -> Result<()> {
         let holders = self.read_ca_record()?.holders;
-        let mut keys = removed
-            .0
-            .keys()
-            .filter(|key| self.has_members && holders.contains(key));
-        keys.try_for_each(|key| {
-            self.add_role(
-                &netpipe_store::local_member::revoked_key_marker_role_name(&key.to_string()),
-                Vec::new(),
-            )
-        })
+        if !self.has_members {
+            return Ok(());
+        }
+
+        for key in removed.0.keys().filter(|key| holders.contains(key)) {
+            let role = netpipe_store::local_member::revoked_key_marker_role_name(&key.to_string());
+            self.add_role(&role, Vec::new())?;
+        }
+        Ok(())
     }
 
-    /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.
+    /// Deletes all records of a host. Retries on conflicts, because the host's agent may still be
+    /// shutting down.
     pub(super) fn delete_host_records(&self, registry: &Registry<'_>, host: &str) -> Result<()> {
-        let retire = || {
+        let delete_once = || {
             self.kv.delete(&keys::running_agent_key(host))?;
             registry.delete_host_records(host, &registry.records_of_stopped_host(host)?)
         };
+
         for _ in 0..MAX_CAS_ATTEMPTS {
-            match retire() {
+            match delete_once() {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
-                done => return done,
+                result => return result,
             }
         }
-        retire()
+        delete_once()
     }
 
     pub(super) fn list_members(&self) -> Result<Vec<pb::Member>> {
@@ -247,7 +270,7 @@ impl FabricAdminClient {
         Ok(call_store_rpc!(self, cluster.member_list(request))?.members)
     }
 
-    /// Adds a learner, and returns its id.
+    /// Adds a non-voting Raft member at the peer URL `url`, and returns its member ID.
     pub(super) fn add_learner(&self, url: String) -> Result<Option<u64>> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![url],
@@ -273,7 +296,7 @@ impl FabricAdminClient {
     }
 }
 
-/// Changes a record by compare-and-swap, if it is there.
+/// Changes a record by compare-and-swap. Does nothing if the record does not exist.
 pub(super) fn update_record_with_cas<T>(
     kv: &dyn netpipe_store::Kv,
     key: &[u8],
@@ -286,11 +309,13 @@ where
         let Some(pair) = kv.get(key)? else {
             return Ok(());
         };
+
         let mut record = decode(key, &pair.value)?;
         change(&mut record);
         let value = encode(&record)?;
-        let same = Txn::when([Compare::mod_revision_equals(key, pair.mod_revision)]);
-        if value == pair.value || kv.txn(&same.then([Op::put(key, value)]))?.succeeded {
+
+        let if_unchanged = Txn::when([Compare::mod_revision_equals(key, pair.mod_revision)]);
+        if value == pair.value || kv.txn(&if_unchanged.then([Op::put(key, value)]))?.succeeded {
             return Ok(());
         }
     }

@@ -19,21 +19,21 @@ use netpipe_registry::{Registry, keys, prefix_unchanged_since_guard, restore_rec
 use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
 
-/// How conflicts name the store.
+/// The name for the fabric's store in conflict errors.
 const STORE_LABEL_IN_ERRORS: &str = "the fabric";
 
 /// The allowed clock skew between two hosts, in seconds.
 pub const MAX_CLOCK_SKEW_SECS: u64 = 5 * 60;
 
-/// A host that asks to join.
+/// A host that is requesting to join the fabric.
 pub struct JoiningHost<'a> {
     pub name: &'a str,
     pub key: HexBytes32,
-    /// The key of its token; none for the first host.
+    /// The store key of the host's join token, or `None` for the fabric's first host.
     pub token: Option<Vec<u8>>,
 }
 
-/// What an admission has changed.
+/// What admitting a host changed, so that it can be rolled back.
 pub struct AdmissionUndoLog {
     pub number: u16,
     is_new: bool,
@@ -42,27 +42,35 @@ pub struct AdmissionUndoLog {
 
 fn check_join_token_usable(
     token: Option<&JoinTokenRecord>,
-    claimed_end: u64,
+    claimed_expiry: u64,
     now: u64,
 ) -> Result<()> {
-    let why = match token {
-        _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
+    let message = match token {
+        _ if token.map_or(claimed_expiry, |token| token.expires) < now => "the token has expired",
         None => "the token does not belong to this fabric, or was revoked",
         Some(token) if token.uses == Some(0) => "the token has no uses left",
         Some(_) => return Ok(()),
     };
-    Err(Error::failed(why).with_hint("get a new one on a manager: netpipe fabric token"))
+    Err(Error::failed(message).with_hint("get a new one on a manager: netpipe fabric token"))
 }
 
-fn check_clock_skew(theirs: u64, now: u64) -> Result<()> {
-    let how = if theirs < now { "behind" } else { "ahead of" };
-    match theirs.abs_diff(now) {
+fn check_clock_skew(host_clock: u64, now: u64) -> Result<()> {
+    let direction = if host_clock < now {
+        "behind"
+    } else {
+        "ahead of"
+    };
+    match host_clock.abs_diff(now) {
         ..=MAX_CLOCK_SKEW_SECS => Ok(()),
-        seconds => Err(clock_skew_error(&format!("{} minutes {how}", seconds / 60))),
+        seconds => Err(clock_skew_error(&format!(
+            "{} minutes {direction}",
+            seconds / 60
+        ))),
     }
 }
 
-/// The host's number if it has joined before, or `None` if its name and key are both unused.
+/// Returns the host's number if it has joined before, or `None` if its name and key are both
+/// unused.
 fn find_rejoining_host_number(
     hosts: &FabricHosts,
     name: &str,
@@ -75,6 +83,7 @@ fn find_rejoining_host_number(
         ))
         .with_hint("pass --host-name, with letters, digits, '.', '-' and '_'"));
     }
+
     match (hosts.0.get(name), hosts.find_by_key_digest(key)) {
         (Some((node, _)), _) if node.key == key => Ok(Some(node.number)),
         (Some((_, vtep)), _) => Err(Error::conflict(format!(
@@ -96,16 +105,16 @@ fn find_rejoining_host_number(
 pub(super) fn reject_duplicate_address(
     hosts: &FabricHosts,
     name: &str,
-    own: &VtepRecord,
+    vtep: &VtepRecord,
 ) -> Result<()> {
     let mut others = hosts.0.iter().filter(|(other, _)| *other != name);
-    let clashes = |theirs: &VtepRecord| {
-        theirs.address == own.address && !own.behind_nat && !theirs.behind_nat
+    let clashes = |other_vtep: &VtepRecord| {
+        other_vtep.address == vtep.address && !vtep.behind_nat && !other_vtep.behind_nat
     };
-    match others.find(|(_, (_, theirs))| clashes(theirs)) {
+    match others.find(|(_, (_, other_vtep))| clashes(other_vtep)) {
         Some((other, _)) => Err(Error::conflict(format!(
             "host `{other}` has the address {} too",
-            own.address
+            vtep.address
         ))
         .with_hint(format!(
             "pass another --advertise; if that host no longer exists, run this on a manager: \
@@ -115,8 +124,9 @@ pub(super) fn reject_duplicate_address(
     }
 }
 
-/// The number for a new host. A restored store may lack hosts that joined after its backup, and those return with
-/// their numbers. So each restore continues in a range that follows from its time.
+/// Picks the number for a new host. A restored store may lack hosts that joined after its backup,
+/// and these will return with their numbers. So after a restore, numbering continues in a range
+/// derived from the restore time.
 pub(super) fn pick_free_host_number(
     used: &std::collections::BTreeSet<u16>,
     restored_at: u64,
@@ -131,7 +141,8 @@ pub(super) fn pick_free_host_number(
 }
 
 impl FabricAdminClient {
-    /// Checks the first message of a join. A host that resumes an interrupted join needs no valid token.
+    /// Validates the first message of a join. A host that resumes an interrupted join needs no
+    /// valid token.
     pub(super) fn validate_join_hello(
         &self,
         hello: &JoinHello,
@@ -147,6 +158,7 @@ impl FabricAdminClient {
         if node.is_none_or(|node| node.key != key) {
             check_join_token_usable(token.as_ref(), hello.expires, now)?;
         }
+
         if self.kv.get(&keys::removed_host_key(key))?.is_some() {
             return Err(netpipe_context::records::removed_hosts::host_removed_error());
         }
@@ -157,60 +169,70 @@ impl FabricAdminClient {
 
     pub(super) fn add_joining_host(
         &self,
-        applicant: &JoiningHost<'_>,
-        application: &JoinRequest,
+        joining_host: &JoiningHost<'_>,
+        request: &JoinRequest,
     ) -> Result<AdmissionUndoLog> {
-        let own = application.records.iter();
-        let own: KeyValueMap = own
+        let host_records: KeyValueMap = request
+            .records
+            .iter()
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
+
         // Report conflicts before anything changes.
-        let stored = read_destination_records(&self.kv, &own)?;
-        plan_merge(applicant.name, &own, &stored, STORE_LABEL_IN_ERRORS)?;
-        if let Some(network) = find_network_with_acl_or_exit(&stored)
-            .filter(|_| !application.vtep.supports_access_lists())
+        let stored = read_destination_records(&self.kv, &host_records)?;
+        plan_merge(
+            joining_host.name,
+            &host_records,
+            &stored,
+            STORE_LABEL_IN_ERRORS,
+        )?;
+        if let Some(network) =
+            find_network_with_acl_or_exit(&stored).filter(|_| !request.vtep.supports_access_lists())
         {
-            FabricHosts::require_access_list_support(&[applicant.name.to_owned()], &network)?;
+            FabricHosts::require_access_list_support(&[joining_host.name.to_owned()], &network)?;
         }
-        if let Some(network) = find_network_with_acl_or_exit(&own) {
+        if let Some(network) = find_network_with_acl_or_exit(&host_records) {
             FabricHosts::require_access_list_support(
                 &self.read_hosts()?.hosts_on_old_release(),
                 &network,
             )?;
         }
-        self.require_service_support(applicant, &application.vtep, &own)?;
-        let mut admitted = self.register_host(applicant, &application.vtep)?;
-        let done = self
-            .grant_host_access(applicant.name, applicant.key)
+        self.require_service_support(joining_host, &request.vtep, &host_records)?;
+
+        let mut undo_log = self.register_host(joining_host, &request.vtep)?;
+        let result = self
+            .grant_host_access(joining_host.name, joining_host.key)
             .and_then(|()| {
                 import_records(
                     &self.kv,
-                    applicant.name,
-                    &own,
+                    joining_host.name,
+                    &host_records,
                     STORE_LABEL_IN_ERRORS,
-                    &mut admitted.imported,
+                    &mut undo_log.imported,
                 )
             });
-        let Err(error) = done else {
-            return Ok(admitted);
+
+        let Err(error) = result else {
+            return Ok(undo_log);
         };
-        Err(match self.roll_back_admission(applicant, &admitted) {
+        Err(match self.roll_back_admission(joining_host, &undo_log) {
             Ok(()) => error,
-            Err(why) => error.with_hint(format!(
-                "not all was taken back ({why}); on a manager: netpipe host del {}",
-                applicant.name
+            Err(rollback_error) => error.with_hint(format!(
+                "not all was taken back ({rollback_error}); on a manager: netpipe host del {}",
+                joining_host.name
             )),
         })
     }
 
-    /// Refuses a join after which the fabric would have both services and a host that does not know them.
+    /// Fails if, after this join, the fabric would have both services and a host whose release does
+    /// not support them.
     fn require_service_support(
         &self,
-        applicant: &JoiningHost<'_>,
+        joining_host: &JoiningHost<'_>,
         vtep: &VtepRecord,
-        own: &KeyValueMap,
+        host_records: &KeyValueMap,
     ) -> Result<()> {
-        if let Some(service) = services::find_first_service_name(own.keys()) {
+        if let Some(service) = services::find_first_service_name(host_records.keys()) {
             FabricHosts::require_service_support(
                 &self.read_hosts()?.hosts_on_old_release(),
                 &service,
@@ -219,74 +241,84 @@ impl FabricAdminClient {
         if vtep.supports_access_lists() {
             return Ok(());
         }
+
         let stored = self
             .kv
             .get_prefix(&keys::services_ports_and_drains_prefix())?;
-        let all = stored.iter().map(|pair| &pair.key).chain(own.keys());
-        let older = [applicant.name.to_owned()];
-        services::find_first_service_name(all).map_or(Ok(()), |service| {
-            FabricHosts::require_service_support(&older, &service)
+        let all_keys = stored
+            .iter()
+            .map(|pair| &pair.key)
+            .chain(host_records.keys());
+        let old_hosts = [joining_host.name.to_owned()];
+        services::find_first_service_name(all_keys).map_or(Ok(()), |service| {
+            FabricHosts::require_service_support(&old_hosts, &service)
         })
     }
 
-    /// Gives the host a number, and counts the use of its token, in one transaction.
+    /// Assigns the host a number and counts the use of its token, in one transaction.
     fn register_host(
         &self,
-        applicant: &JoiningHost<'_>,
+        joining_host: &JoiningHost<'_>,
         vtep: &VtepRecord,
     ) -> Result<AdmissionUndoLog> {
-        // Only one of several concurrent transactions would succeed, so serialize this manager's.
+        // Serialize this manager's registrations, because only one of several concurrent
+        // transactions would succeed.
         static REGISTRATION_LOCK: Mutex<()> = Mutex::new(());
         let _guard = REGISTRATION_LOCK.lock();
+
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let read = self
+            let snapshot = self
                 .kv
                 .range(&RangeRequest::for_prefix(keys::fabric_prefix()))?;
             let hosts = FabricHosts::from_key_values(
-                read.kvs.iter().map(|pair| (&pair.key[..], &pair.value)),
+                snapshot.kvs.iter().map(|pair| (&pair.key[..], &pair.value)),
             );
-            let known = find_rejoining_host_number(&hosts, applicant.name, applicant.key)?;
-            reject_duplicate_address(&hosts, applicant.name, vtep)?;
+            let existing_number =
+                find_rejoining_host_number(&hosts, joining_host.name, joining_host.key)?;
+            reject_duplicate_address(&hosts, joining_host.name, vtep)?;
+
             let used: std::collections::BTreeSet<_> =
                 hosts.0.values().map(|(node, _)| node.number).collect();
-            let restored = read
+            let restored = snapshot
                 .kvs
                 .iter()
                 .find(|pair| pair.key == keys::last_restore_key());
             let restored_at = restore_record::decode_restore_time(restored.map(|pair| &pair.value));
-            let number = known.or_else(|| pick_free_host_number(&used, restored_at));
-            let full = || {
+            let number = existing_number.or_else(|| pick_free_host_number(&used, restored_at));
+            let fabric_full_error = || {
                 Error::conflict(format!(
                     "the fabric has {MAX_HOSTS} hosts, which is the maximum"
                 ))
             };
-            let number = number.ok_or_else(full)?;
+            let number = number.ok_or_else(fabric_full_error)?;
+
             let mut txn = Txn::when([prefix_unchanged_since_guard(
                 keys::node_enrolments_prefix(),
-                read.revision,
+                snapshot.revision,
             )]);
             txn.success
-                .push(Op::put(keys::vtep_key(applicant.name), encode(vtep)?));
-            if known.is_none() {
+                .push(Op::put(keys::vtep_key(joining_host.name), encode(vtep)?));
+            if existing_number.is_none() {
                 let node = NodeRecord {
                     version: RECORD_VERSION,
                     number,
-                    key: applicant.key,
-                    manager: applicant.token.is_none(),
+                    key: joining_host.key,
+                    manager: joining_host.token.is_none(),
                     member: None,
                 };
                 txn.success.push(Op::put(
-                    keys::node_enrolment_key(applicant.name),
+                    keys::node_enrolment_key(joining_host.name),
                     encode(&node)?,
                 ));
-                if let Some(key) = &applicant.token {
+                if let Some(key) = &joining_host.token {
                     self.add_token_use_to_txn(key, &mut txn)?;
                 }
             }
+
             if self.kv.txn(&txn)?.succeeded {
                 return Ok(AdmissionUndoLog {
                     number,
-                    is_new: known.is_none(),
+                    is_new: existing_number.is_none(),
                     imported: ImportUndoLog::default(),
                 });
             }
@@ -299,33 +331,37 @@ impl FabricAdminClient {
         let Some(pair) = self.kv.get(key)? else {
             return check_join_token_usable(None, u64::MAX, now());
         };
+
         let mut token: JoinTokenRecord = decode(key, &pair.value)?;
         check_join_token_usable(Some(&token), u64::MAX, now())?;
-        token.uses = token.uses.map(|left| left - 1);
+        token.uses = token.uses.map(|uses_left| uses_left - 1);
         txn.compares
             .push(Compare::mod_revision_equals(key, pair.mod_revision));
         txn.success.push(Op::put(key, encode(&token)?));
         Ok(())
     }
 
-    /// Rolls an admission back. Records that the host already had in an external etcd stay.
+    /// Rolls back a host's admission. Records that the host already had in an external etcd are
+    /// kept.
     pub(super) fn roll_back_admission(
         &self,
-        applicant: &JoiningHost<'_>,
-        admitted: &AdmissionUndoLog,
+        joining_host: &JoiningHost<'_>,
+        undo_log: &AdmissionUndoLog,
     ) -> Result<()> {
-        let free = |registry: &Registry<'_>| {
-            if self.has_members || admitted.imported.has_only_new_keys() {
-                self.delete_host_records(registry, applicant.name)?;
+        let delete_records = |registry: &Registry<'_>| {
+            if self.has_members || undo_log.imported.has_only_new_keys() {
+                self.delete_host_records(registry, joining_host.name)?;
             }
-            admitted.imported.undo(&self.kv)
+            undo_log.imported.undo(&self.kv)
         };
-        // The host may try again with the same key.
-        self.deregister_host(applicant.name, free)?;
-        let token = applicant.token.as_ref().filter(|_| admitted.is_new);
+
+        // Deregister the host without revoking its key, so that it can try again.
+        self.deregister_host(joining_host.name, delete_records)?;
+
+        let token = joining_host.token.as_ref().filter(|_| undo_log.is_new);
         token.map_or(Ok(()), |key| {
             self.update_record(key, |token: &mut JoinTokenRecord| {
-                token.uses = token.uses.map(|left| left + 1);
+                token.uses = token.uses.map(|uses_left| uses_left + 1);
             })
         })
     }
@@ -359,6 +395,7 @@ mod tests {
             check_join_token_usable(token.as_ref(), claimed, 1000)
                 .map_err(|error| error.to_string())
         };
+
         assert_eq!(check(token(1000, None), 0), Ok(()));
         assert_eq!(check(token(2000, Some(1)), 0), Ok(()));
         assert_eq!(
@@ -374,6 +411,7 @@ mod tests {
             check(token(2000, Some(0)), 2000),
             Err("the token has no uses left".into())
         );
+
         assert!(check_clock_skew(700, 1000).is_ok() && check_clock_skew(1300, 1000).is_ok());
         let late = check_clock_skew(100, 1000).unwrap_err().to_string();
         assert_eq!(late, "this host's clock is 15 minutes behind the manager's");

@@ -1,7 +1,8 @@
-//! The fabric's CA as a host keeps it in its state directory.
+//! The fabric's certificate authority (CA), as each host stores it in its state directory.
 //!
-//! A host trusts one CA. Each CA signs the key of the next, and every host presents these signatures in its TLS
-//! chain, so a host that still trusts an earlier CA can verify it. The reverse does not hold.
+//! A host trusts exactly one CA. Each CA signs the key of its successor, and every host presents
+//! these cross-signatures in its TLS chain. So a host that still trusts an earlier CA can verify a
+//! host with a later one, but not the reverse.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,49 +18,52 @@ use netpipe_spec::HexBytes32;
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::signal::Interrupt;
 
-/// The most replacements that a host may miss: webpki follows no more intermediate certificates.
+/// How many CA rotations a host may miss. webpki follows no longer chain of intermediate
+/// certificates.
 const MAX_MISSED_ROTATIONS: usize = 6;
 
-/// All that a host has of the CA.
+/// A host's copy of the fabric's CA.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct FabricCa {
     pub certificate: String,
-    /// Only managers have it.
+    /// The CA's private key as PEM. Only managers have it.
     pub key: Option<String>,
     #[serde(default)]
     pub history: CaRotationHistory,
 }
 
-/// How a CA came to replace the earlier ones. It is empty for the first CA, and not secret.
+/// The chain of rotations that led to the current CA. It is empty for the first CA, and not secret.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct CaRotationHistory {
-    /// The earlier CAs, the latest first.
+    /// The earlier CAs, most recent first.
     earlier: Vec<PreviousCa>,
-    /// The keys of the managers at the replacement. They get the CA's key without a look into the store, which has
-    /// no majority until most of them have it.
+    /// The key digests of the managers at the time of the rotation. They get the CA's key without a
+    /// store lookup, because the store has no quorum until most of them have that key.
     managers: BTreeSet<HexBytes32>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 struct PreviousCa {
     certificate: String,
-    /// The certificate that it signed for the key of the next CA.
+    /// The certificate that this CA signed for the next CA's key.
     successor: String,
 }
 
-/// An installation that has begun, with the certificate for a host that cannot sign its own.
+/// A CA installation in progress: the new CA, and the new host certificate if the host cannot sign
+/// its own.
 type PendingCaInstall = (FabricCa, Option<String>);
 
 fn certificate_digest(certificate: &str) -> Result<HexBytes32> {
     Ok(HexBytes32::sha256(&pki::pem_to_der(certificate)?))
 }
 
-/// The digest of the CA that this host trusts. The fabric's id is that of its first CA.
+/// Returns the digest of the CA that this host trusts. The digest of a fabric's first CA is the
+/// fabric's ID.
 pub fn read_trusted_digest(state_dir: &Path) -> Result<HexBytes32> {
     certificate_digest(&FabricFileName::Ca.read(state_dir)?)
 }
 
-/// The certificates that follow a host's own in its TLS chain.
+/// Returns the CA certificates that follow a host's own certificate in its TLS chain.
 pub fn read_current_and_past_ca_chain(state_dir: &Path) -> Result<CertificateChain> {
     let history: CaRotationHistory = FabricFileName::CaHistory
         .read_json(state_dir)?
@@ -71,8 +75,10 @@ fn build_current_and_past_ca_chain(
     certificate: &str,
     history: &CaRotationHistory,
 ) -> Result<CertificateChain> {
-    let earlier = history.earlier.iter();
-    let earlier = earlier.flat_map(|one| [one.successor.as_str(), one.certificate.as_str()]);
+    let earlier = history
+        .earlier
+        .iter()
+        .flat_map(|previous| [previous.successor.as_str(), previous.certificate.as_str()]);
     [certificate]
         .into_iter()
         .chain(earlier)
@@ -91,7 +97,7 @@ impl CaRotationHistory {
 }
 
 impl FabricCa {
-    /// The CA of a new fabric.
+    /// Builds the first CA of a new fabric.
     pub fn from_initial_signer(authority: &CaSigner) -> Self {
         Self {
             certificate: authority.certificate.clone(),
@@ -104,7 +110,8 @@ impl FabricCa {
         LockedCaFiles::lock_and_recover(state_dir)?.read()
     }
 
-    /// Makes this the host's CA. A host of the fabric also signs its certificates anew, if it gets the key.
+    /// Installs this CA on the host. A fabric member that gets the CA's key also reissues its own
+    /// certificates.
     pub fn install(&self, state_dir: &Path) -> Result<()> {
         LockedCaFiles::lock_and_recover(state_dir)?.install(self, None)
     }
@@ -113,32 +120,34 @@ impl FabricCa {
         certificate_digest(&self.certificate)
     }
 
-    /// The signer, on a manager.
+    /// Returns the CA's signer, or `None` on a host without the CA's key.
     pub fn signer(&self) -> Result<Option<CaSigner>> {
         let open = |key: &String| CaSigner::from_pem(self.certificate.clone(), key);
         self.key.as_ref().map(open).transpose()
     }
 
-    /// Whether this CA has replaced that one, directly or not.
+    /// Returns whether this CA replaced the CA with digest `other`, directly or indirectly.
     pub fn is_successor_of(&self, other: HexBytes32) -> bool {
-        let mut all = self.history.earlier.iter();
-        all.any(|one| certificate_digest(&one.certificate).is_ok_and(|digest| digest == other))
+        self.history.earlier.iter().any(|previous| {
+            certificate_digest(&previous.certificate).is_ok_and(|digest| digest == other)
+        })
     }
 
     pub(super) fn was_manager_at_rotation(&self, manager: HexBytes32) -> bool {
         self.history.managers.contains(&manager)
     }
 
-    /// Makes the next CA, for the managers with these keys.
+    /// Generates the next CA. `managers` are the key digests of the hosts that will get its key.
     pub(super) fn generate_successor(&self, managers: BTreeSet<HexBytes32>) -> Result<Self> {
-        let no_key = || Error::failed("this host does not have the CA's key");
-        let own = self.signer()?.ok_or_else(no_key)?;
+        let no_key_error = || Error::failed("this host does not have the CA's key");
+        let signer = self.signer()?.ok_or_else(no_key_error)?;
         let next = CaSigner::generate()?;
-        let last = PreviousCa {
+
+        let previous = PreviousCa {
             certificate: self.certificate.clone(),
-            successor: own.cross_sign_successor(&next)?,
+            successor: signer.cross_sign_successor(&next)?,
         };
-        let earlier = [last].into_iter().chain(self.history.earlier.clone());
+        let earlier = [previous].into_iter().chain(self.history.earlier.clone());
         Ok(Self {
             key: Some(next.private_key_pem()),
             certificate: next.certificate,
@@ -150,17 +159,19 @@ impl FabricCa {
     }
 }
 
-/// The files of the CA and of the host's certificates, locked so that they belong together.
+/// The files of the CA and of the host's certificates, locked so that they stay consistent with
+/// each other.
 pub(super) struct LockedCaFiles<'d> {
     state_dir: &'d Path,
     _lock: FileLock,
 }
 
 impl<'d> LockedCaFiles<'d> {
-    /// Also finishes an installation that was interrupted.
+    /// Locks the CA files, and finishes any installation that was interrupted.
     pub fn lock_and_recover(state_dir: &'d Path) -> Result<Self> {
         let _lock = lock::acquire_exclusive(state_dir, "ca", "", &Interrupt::default())?;
         let files = Self { state_dir, _lock };
+
         if let Some((ca, certificate)) =
             FabricFileName::CaPending.read_json::<PendingCaInstall>(state_dir)?
         {
@@ -179,55 +190,67 @@ impl<'d> LockedCaFiles<'d> {
         })
     }
 
-    /// Replaces all files or, after a crash, has the next [`LockedCaFiles::lock_and_recover`] do so.
+    /// Replaces all CA and certificate files. After a crash, the next
+    /// [`LockedCaFiles::lock_and_recover`] finishes the job.
     pub fn install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
-        ca.digest().and_then(|_| ca.signer())?;
+        // Validate the certificate and the key before anything is written.
+        ca.digest()?;
+        ca.signer()?;
+
         FabricFileName::CaPending.write(self.state_dir, encode(&(ca, &certificate))?)?;
         self.finish_install(ca, certificate)
     }
 
-    /// The host's certificate comes last, because the agent and the controller reconnect when it changes.
+    /// Writes the files of a pending installation. The host's certificate comes last, because the
+    /// agent and the controller reconnect when it changes.
     fn finish_install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
         let state_dir = self.state_dir;
         ca.history.write(state_dir)?;
         FabricFileName::Ca.write(state_dir, &ca.certificate)?;
+
         if let Some(authority) = ca.signer()? {
             FabricFileName::CaKey.write(state_dir, authority.private_key_pem())?;
-            let own = FabricMembership::read(state_dir)?;
-            own.map_or(Ok(()), |own| self.renew_due_certificates(&authority, &own))?;
+            if let Some(membership) = FabricMembership::read(state_dir)? {
+                self.renew_due_certificates(&authority, &membership)?;
+            }
         } else {
             FabricFileName::ManagerCertificate.remove(state_dir)?;
             FabricFileName::CaKey.remove(state_dir)?;
-            certificate.map_or(Ok(()), |pem| {
-                FabricFileName::Certificate.write(state_dir, pem)
-            })?;
+            if let Some(pem) = certificate {
+                FabricFileName::Certificate.write(state_dir, pem)?;
+            }
         }
+
         FabricFileName::CaPending.remove(state_dir)
     }
 
-    /// Renews those of a manager's own certificates that are due.
+    /// Reissues each of a manager's own certificates that is due for renewal.
     pub fn renew_due_certificates(
         &self,
         authority: &CaSigner,
         membership: &FabricMembership,
     ) -> Result<()> {
         let state_dir = self.state_dir;
-        let key = || {
+        let read_public_key = || {
             pki::read_private_key_file(FabricFileName::Key, state_dir)
-                .map(|key| PublicKey::from_pair(&key))
+                .map(|key_pair| PublicKey::from_pair(&key_pair))
         };
+
         let address = membership.address.to_string();
         if pki::certificate_needs_renewal(
             FabricFileName::ManagerCertificate,
             state_dir,
             Some(&address),
         ) {
-            let certificate = authority.issue_manager_certificate(&key()?, membership.address)?;
+            let certificate =
+                authority.issue_manager_certificate(&read_public_key()?, membership.address)?;
             FabricFileName::ManagerCertificate.write(state_dir, certificate)?;
         }
         if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
-            FabricFileName::Certificate
-                .write(state_dir, authority.issue_host_certificate(&key()?)?)?;
+            FabricFileName::Certificate.write(
+                state_dir,
+                authority.issue_host_certificate(&read_public_key()?)?,
+            )?;
         }
         Ok(())
     }
@@ -247,29 +270,35 @@ mod tests {
         ca.generate_successor(BTreeSet::new()).unwrap()
     }
 
-    /// Whether a host that trusts `trusting` accepts a manager whose certificate is from `signer`, and who presents
-    /// the chain of `shown`.
+    /// Returns whether a host that trusts `trusting` accepts a manager whose certificate was issued
+    /// by `signer`, and who presents the chain of `shown`.
     fn is_manager_accepted(trusting: &FabricCa, signer: &FabricCa, shown: &FabricCa) -> bool {
         let key = PublicKey::from_pair(&pki::generate_key().unwrap());
         let signer = signer.signer().unwrap().unwrap();
-        let own = signer
+        let certificate = signer
             .issue_manager_certificate(&key, [192, 0, 2, 1].into())
             .unwrap();
+
         let mut chain =
             build_current_and_past_ca_chain(&shown.certificate, &shown.history).unwrap();
-        chain.insert(0, pki::pem_to_der(&own).unwrap());
+        chain.insert(0, pki::pem_to_der(&certificate).unwrap());
         verify_manager_chain(&chain, trusting.digest().unwrap(), unix_now_secs()).is_ok()
     }
 
     #[test]
     fn trust_leads_from_an_earlier_ca_to_a_later_one_and_never_back() {
-        let all = std::iter::successors(Some(generate_first_ca()), |ca| Some(generate_next_ca(ca)));
-        let all: Vec<_> = all.take(MAX_MISSED_ROTATIONS + 2).collect();
-        let (last, before) = all.split_last().unwrap();
+        let cas = std::iter::successors(Some(generate_first_ca()), |ca| Some(generate_next_ca(ca)));
+        let cas: Vec<_> = cas.take(MAX_MISSED_ROTATIONS + 2).collect();
+        let (last, predecessors) = cas.split_last().unwrap();
+
         assert!(is_manager_accepted(last, last, last));
-        for (nth, earlier) in before.iter().enumerate() {
-            assert_eq!(is_manager_accepted(earlier, last, last), nth > 0, "{nth}");
-            assert_eq!(last.is_successor_of(earlier.digest().unwrap()), nth > 0);
+        for (index, earlier) in predecessors.iter().enumerate() {
+            assert_eq!(
+                is_manager_accepted(earlier, last, last),
+                index > 0,
+                "{index}"
+            );
+            assert_eq!(last.is_successor_of(earlier.digest().unwrap()), index > 0);
             assert!(
                 !is_manager_accepted(last, earlier, earlier)
                     && !is_manager_accepted(last, earlier, last)
@@ -289,6 +318,7 @@ mod tests {
         let new = generate_next_ca(&old);
         let state_dir = directory.path();
         old.install(state_dir).unwrap();
+
         let mixed = FabricCa {
             key: old.key.clone(),
             ..new.clone()
@@ -298,6 +328,7 @@ mod tests {
             FabricCa::recover_and_read(state_dir).unwrap().certificate,
             old.certificate
         );
+
         let pending: PendingCaInstall = (new.clone(), None);
         FabricFileName::CaPending
             .write(state_dir, encode(&pending).unwrap())

@@ -1,5 +1,6 @@
-//! Replaces the fabric's CA. A command only marks the CA as due. The acting manager makes the new one between two
-//! changes of the voters, and the other hosts fetch it (see `membership_check`).
+//! Rotates the fabric's CA. A command only marks the rotation as due. The acting manager creates
+//! the new CA between two changes of the voters, and the other hosts fetch it (see
+//! `membership_check`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,49 +18,55 @@ use netpipe_registry::{host, keys};
 use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::{Compare, CompareOp, CompareTarget, Kv as _, Op, Revision, Txn};
 
-/// How long a command waits for the running hosts to follow, and how often it looks. It cannot watch, because the
-/// replacement ends its connection.
+/// How long a command waits for the running hosts to get the new CA, and how often it polls. It
+/// cannot use a watch, because the rotation closes its connection.
 const ROLLOUT_TIMEOUT_AND_INTERVAL: (Duration, Duration) =
     (Duration::from_mins(1), Duration::from_millis(150));
 
-/// The outcome of a replacement.
+/// The outcome of a CA rotation.
 pub struct CaRotationOutcome {
     /// The digest of the new CA's certificate.
     pub ca: HexBytes32,
-    /// The hosts that do not have it yet.
+    /// The hosts that do not have the new CA yet.
     pub behind: Vec<String>,
 }
 
 fn manager_key_digests(hosts: &FabricHosts) -> BTreeSet<HexBytes32> {
-    let all = hosts.0.values().filter(|(node, _)| node.manager);
-    all.map(|(node, _)| node.key).collect()
+    hosts
+        .0
+        .values()
+        .filter(|(node, _)| node.manager)
+        .map(|(node, _)| node.key)
+        .collect()
 }
 
-/// Whether the acting manager `name`, which has the CA `own`, makes a new CA now.
+/// Returns whether the acting manager `name`, which has `local_ca`, should create a new CA now.
 fn should_rotate_now(
     record: &CaRecord,
     name: &str,
-    own: &FabricCa,
+    local_ca: &FabricCa,
     hosts: &FabricHosts,
 ) -> Result<bool> {
-    if record.digest == own.digest()? {
+    if record.digest == local_ca.digest()? {
         return Ok(record.due && hosts.hosts_on_old_release().is_empty());
     }
-    // The record's CA is out of date, or lost with its maker. Otherwise this manager is about to get it.
+
+    // The recorded CA differs from the local one. Rotate if it is outdated, or was lost together
+    // with the manager that created it; otherwise this manager is about to receive it.
     let mut others = hosts.managers().filter(|other| *other != name);
-    Ok(own.is_successor_of(record.digest)
+    Ok(local_ca.is_successor_of(record.digest)
         || others.all(|other| Some(other) != record.maker.as_deref()))
 }
 
-/// The error for a fabric in which some hosts could not follow a replacement.
+/// Fails if any host runs a release that cannot follow a CA rotation.
 fn require_rotation_support(hosts: &FabricHosts) -> Result<()> {
-    let older = hosts.hosts_on_old_release();
-    if older.is_empty() {
+    let old_hosts = hosts.hosts_on_old_release();
+    if old_hosts.is_empty() {
         return Ok(());
     }
     Err(Error::conflict(format!(
         "a new CA would cut off the hosts that run an older release of netpipe: {}",
-        join_with_commas(&older)
+        join_with_commas(&old_hosts)
     ))
     .with_hint(
         "upgrade netpipe there and restart its agent, or remove such a host: netpipe host del HOST",
@@ -79,12 +86,13 @@ impl FabricAdminClient {
             .map(|(record, _)| record)
     }
 
-    /// Writes the record and does `more`, unless the record has changed since `revision` or the fabric has ended.
+    /// Writes the CA record together with `extra_op`. Returns false if the record has changed since
+    /// `revision`, or the fabric no longer exists.
     fn compare_and_swap_ca_record(
         &self,
         revision: Revision,
         record: &CaRecord,
-        more: Option<Op>,
+        extra_op: Option<Op>,
     ) -> Result<bool> {
         let txn = Txn::when([
             Compare::mod_revision_equals(keys::ca_record_key(), revision),
@@ -96,11 +104,11 @@ impl FabricAdminClient {
         ]);
         let ops = [Op::put(keys::ca_record_key(), encode(record)?)]
             .into_iter()
-            .chain(more);
+            .chain(extra_op);
         Ok(self.kv.txn(&txn.then(ops))?.succeeded)
     }
 
-    /// Changes the record by compare-and-swap, and returns it as it is afterwards.
+    /// Changes the CA record by compare-and-swap, and returns the new record.
     pub(super) fn update_ca_record(&self, change: impl Fn(&mut CaRecord)) -> Result<CaRecord> {
         for _ in 0..MAX_CAS_ATTEMPTS {
             let (before, revision) = self.read_ca_record_with_revision()?;
@@ -113,10 +121,11 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
-    /// The acting manager's part: notes who gets the CA's key, and replaces the CA if that is due. Returns whether
-    /// it has written anything.
+    /// On the acting manager, records which hosts hold the CA's key, and rotates the CA if that is
+    /// due. Returns whether it attempted a write.
     ///
-    /// `may_replace` is false while a member has to be removed, whose host would not get the new key.
+    /// `may_replace` is false while a store member awaits removal, because its host would not get
+    /// the new key.
     pub(super) fn reconcile_ca(
         &self,
         state_dir: &Path,
@@ -126,11 +135,13 @@ impl FabricAdminClient {
     ) -> Result<bool> {
         let (mut record, revision) = self.read_ca_record_with_revision()?;
         let managers = manager_key_digests(hosts);
-        // The other managers ask for the new CA as soon as they see its record, and wait for this lock.
+
+        // Lock the CA files before writing the record: the other managers request the new CA as
+        // soon as they see the record, and must wait until it is installed.
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
-        let own = files.read()?;
-        if may_replace && should_rotate_now(&record, name, &own, hosts)? {
-            let next = own.generate_successor(managers.clone())?;
+        let local_ca = files.read()?;
+        if may_replace && should_rotate_now(&record, name, &local_ca, hosts)? {
+            let next = local_ca.generate_successor(managers.clone())?;
             let record = CaRecord {
                 version: RECORD_VERSION,
                 digest: next.digest()?,
@@ -149,6 +160,7 @@ impl FabricAdminClient {
             return Ok(true);
         }
         drop(files);
+
         if managers.is_subset(&record.holders) {
             return Ok(false);
         }
@@ -157,69 +169,85 @@ impl FabricAdminClient {
             .map(|_| true)
     }
 
-    /// Has the CA replaced, and waits until the running hosts have the new one.
+    /// Requests a CA rotation, and waits until the running hosts have the new CA.
     pub fn rotate_ca(&self, ctx: &Context) -> Result<CaRotationOutcome> {
         require_rotation_support(&self.read_hosts()?)
             .map_err(|error| error.with_hint("nothing has changed"))?;
         self.request_ca_rotation_and_wait(ctx)
     }
 
-    /// The same, but the CA stays due if some hosts have to be upgraded first.
+    /// Like `rotate_ca`, but if some hosts must be upgraded first, the rotation stays due.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
-        let (hosts, live, before) = self.retry_while_unreachable(ctx, |admin| {
+        let (hosts, running_hosts, old_record) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;
             let agents = host::list_running_agents(&admin.kv)?;
-            let live: BTreeSet<_> = agents.into_keys().chain([ctx.host.clone()]).collect();
+            let running_hosts: BTreeSet<_> = agents.into_keys().chain([ctx.host.clone()]).collect();
             Ok((
                 hosts,
-                live,
+                running_hosts,
                 admin.update_ca_record(|record| record.due = true)?,
             ))
         })?;
-        let later = "the managers replace the CA as soon as they can; `netpipe fabric status` has a fault until then";
-        require_rotation_support(&hosts).map_err(|error| error.with_hint(later))?;
-        let deadline = ctx.interrupt.retry_timer(
+
+        let retry_hint = "the managers replace the CA as soon as they can; `netpipe fabric status` has a fault until then";
+        require_rotation_support(&hosts).map_err(|error| error.with_hint(retry_hint))?;
+
+        let retry_timer = ctx.interrupt.retry_timer(
             ROLLOUT_TIMEOUT_AND_INTERVAL.0,
             ROLLOUT_TIMEOUT_AND_INTERVAL.1,
         );
-        let mut last = None;
-        while deadline.sleep_before_retry()? {
+        let mut outcome = None;
+        while retry_timer.sleep_before_retry()? {
             let Ok((rotated, agents)) = read_rotation_progress(ctx) else {
                 continue;
             };
-            let is_back = |name| !live.contains(name) || agents.contains(name) || *name == ctx.host;
-            last = Some(rotated).filter(|rotated| rotated.ca != before.digest);
-            let have_followed =
-                |it: &CaRotationOutcome| it.behind.iter().all(|name| !live.contains(name));
-            if last.as_ref().is_some_and(have_followed) && hosts.0.keys().all(is_back) {
+            let has_reconnected =
+                |name| !running_hosts.contains(name) || agents.contains(name) || *name == ctx.host;
+            outcome = Some(rotated).filter(|rotated| rotated.ca != old_record.digest);
+            let running_hosts_updated = |outcome: &CaRotationOutcome| {
+                outcome
+                    .behind
+                    .iter()
+                    .all(|name| !running_hosts.contains(name))
+            };
+            if outcome.as_ref().is_some_and(running_hosts_updated)
+                && hosts.0.keys().all(has_reconnected)
+            {
                 break;
             }
         }
-        let done = last.filter(|rotated| !rotated.behind.contains(&ctx.host));
-        done.ok_or_else(|| {
+
+        let finished = outcome.filter(|rotated| !rotated.behind.contains(&ctx.host));
+        finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
                 .with_hint("see `netpipe fabric status`: start the managers' agents, or remove the managers that no longer exist")
-                .with_hint(later)
+                .with_hint(retry_hint)
         })
     }
 }
 
-/// Reads the progress and the running agents, with the certificates that this host has now.
+/// Reads the rotation's progress and the running agents, connecting with this host's current
+/// certificates.
 fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<String>)> {
-    let own = FabricMembership::read(&ctx.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    let membership =
+        FabricMembership::read(&ctx.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
     let remote = match ctx
         .records
         .shared_store_config()
-        .filter(|_| own.etcd.is_some())
+        .filter(|_| membership.etcd.is_some())
     {
         Some(etcd) => etcd.clone(),
-        None => own.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
+        None => membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
     };
-    let kv = remote.connect(&own.name, Some(Duration::from_secs(1)))?;
-    let ca = CaRecord::read(&*kv, &own.fabric)?.digest;
-    let hosts = FabricHosts::read(&*kv)?.0.into_iter();
-    let behind = hosts.filter(|(_, (_, vtep))| vtep.ca != Some(ca));
-    let behind = behind.map(|(name, _)| name).collect();
+    let kv = remote.connect(&membership.name, Some(Duration::from_secs(1)))?;
+
+    let ca = CaRecord::read(&*kv, &membership.fabric)?.digest;
+    let behind = FabricHosts::read(&*kv)?
+        .0
+        .into_iter()
+        .filter(|(_, (_, vtep))| vtep.ca != Some(ca))
+        .map(|(name, _)| name)
+        .collect();
     let agents = host::list_running_agents(&*kv)?.into_keys().collect();
     Ok((CaRotationOutcome { ca, behind }, agents))
 }

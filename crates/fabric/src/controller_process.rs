@@ -24,14 +24,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay before a controller that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// A larger log file is deleted when the controller starts.
+/// The controller's log file is deleted at its start if it is larger than this.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
     lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
 }
 
-/// The process id of the running controller.
+/// Returns the PID of the running controller.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
     lock::read_pid_lock_holder(state_dir, LOCK_CLASS, "")?
         .trim()
@@ -39,18 +39,21 @@ pub fn running_pid(state_dir: &Path) -> Option<u32> {
         .ok()
 }
 
-/// The log of the controller and the member: the journal if this process logs there, and otherwise a file.
+/// Opens the log for the controller and the store member: the journal if this process logs there,
+/// otherwise a file.
 pub(super) fn open_log(state_dir: &Path) -> Result<Stdio> {
     if std::env::var_os("JOURNAL_STREAM").is_some() {
         return Ok(Stdio::inherit());
     }
+
     let path = FabricFileName::Log.path(state_dir);
     if path
         .metadata()
-        .is_ok_and(|about| about.len() > MAX_LOG_BYTES)
+        .is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES)
     {
         FabricFileName::Log.remove(state_dir)?;
     }
+
     let file = std::fs::File::options()
         .append(true)
         .create(true)
@@ -64,41 +67,45 @@ pub fn start(state_dir: &Path) -> Result<u32> {
     if let Some(pid) = running_pid(state_dir) {
         return Ok(pid);
     }
-    let cannot = || "cannot start the fabric's controller".to_owned();
-    let state_dir = std::path::absolute(state_dir).or_fail_with(cannot)?;
+
+    let context = || "cannot start the fabric's controller".to_owned();
+    let state_dir = std::path::absolute(state_dir).or_fail_with(context)?;
     let mut command = process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)
-        .or_fail_with(cannot)?;
+        .or_fail_with(context)?;
     command
         .args(["fabric", "controller", "--state-dir"])
         .arg(&state_dir);
     command
         .stdout(open_log(&state_dir)?)
         .stderr(open_log(&state_dir)?);
-    Ok(command.spawn().or_fail_with(cannot)?.id())
+    Ok(command.spawn().or_fail_with(context)?.id())
 }
 
-/// Waits for the process to exit, and reaps it if it is a child of this one.
-fn wait_and_reap_with_timeout(pid: u32, ended: &OwnedFd, timeout: Duration) -> bool {
+/// Waits for a process to exit, and reaps it if it is a child of this process. Returns whether it
+/// exited in time.
+fn wait_and_reap_with_timeout(pid: u32, pidfd: &OwnedFd, timeout: Duration) -> bool {
     let has_ended = Interrupt::default()
-        .wait_readable(ended, timeout)
+        .wait_readable(pidfd, timeout)
         .unwrap_or(false);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
     has_ended
 }
 
-/// Stops the controller, and with it the member.
+/// Stops the controller, which also stops the local store member.
 pub fn stop(state_dir: &Path) -> Result<()> {
-    let Some((pid, ended)) =
+    let Some((pid, pidfd)) =
         running_pid(state_dir).and_then(|pid| Some((pid, watch::open_pidfd(pid).ok()?)))
     else {
         return Ok(());
     };
+
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        // While the controller holds the lock, its process id has not been reused.
+        // Check the lock before signalling: while the controller holds it, its PID cannot have been
+        // reused.
         if running_pid(state_dir) == Some(pid) {
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
-        if wait_and_reap_with_timeout(pid, &ended, STOP_TIMEOUT) {
+        if wait_and_reap_with_timeout(pid, &pidfd, STOP_TIMEOUT) {
             return Ok(());
         }
     }
@@ -115,15 +122,16 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
         {
             let started = Instant::now();
             match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {
-                Ok((pid, Ok(ended))) => {
-                    watchdog::watch_process_and_kill_if_hung(pid, &ended);
-                    wait_and_reap_with_timeout(pid, &ended, Duration::ZERO);
+                Ok((pid, Ok(pidfd))) => {
+                    watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
+                    wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);
                 }
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),
             }
-            let rest = RESTART_DELAY.saturating_sub(started.elapsed());
-            std::thread::sleep(rest.max(RESTART_DELAY / 10));
+
+            let remaining = RESTART_DELAY.saturating_sub(started.elapsed());
+            std::thread::sleep(remaining.max(RESTART_DELAY / 10));
         }
     });
 }

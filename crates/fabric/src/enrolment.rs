@@ -31,7 +31,7 @@ use netpipe_tenants::{ConvergeComponentId, ConvergeScope, lookup, mesh};
 /// How long to wait for a store that was just started.
 const STORE_START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The options `--advertise` and `--mtu`, and `--port` for this host alone.
+/// The `--advertise` and `--mtu` options, and the `--port` option that applies only to this host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UnderlayOptions {
     pub advertise: Option<IpAddr>,
@@ -46,21 +46,21 @@ pub struct EnrolmentOutcome {
     pub is_new: bool,
     /// The number of attachments and networks that were imported from the host.
     pub brought: usize,
-    /// Whether systemd keeps its agent running.
+    /// Whether systemd keeps the host's agent running.
     pub has_units: bool,
 }
 
 /// A host that is entering or leaving a fabric. Its lock excludes any other `init`, `join` or `leave`.
 pub(super) struct LockedLocalHost<'o> {
     pub options: &'o HostGlobalOptions,
-    /// A context that ignores the fabric.
+    /// A context that uses the host's own store, ignoring any fabric.
     pub alone: Context,
     pub membership: Option<FabricMembership>,
     _lock: FileLock,
 }
 
 impl<'o> LockedLocalHost<'o> {
-    /// Opens a host that is to enter a fabric, after finishing a `leave` that was killed.
+    /// Locks a host that is about to enter a fabric, after finishing any `leave` that was killed.
     pub fn open_with_recovery(
         options: &'o HostGlobalOptions,
         interrupt: &Interrupt,
@@ -82,15 +82,17 @@ impl<'o> LockedLocalHost<'o> {
                     .with_hint("run as root"),
             );
         }
+
         let mut settings = options
             .with_settings_file_defaults()?
             .to_settings_without_fabric()?;
         settings.state_dir = std::path::absolute(&settings.state_dir)
             .or_fail_with(|| "cannot find the state directory".into())?;
+
         let _lock = lock::acquire_exclusive(&settings.state_dir, "fabric", "", interrupt)?;
         let membership = FabricMembership::read(&settings.state_dir)?;
-        if let Some(own) = &membership {
-            settings.host_name = Some(own.name.clone());
+        if let Some(existing) = &membership {
+            settings.host_name = Some(existing.name.clone());
         } else if settings.remote.is_none() && is_taken_over_by_member(&settings.state_dir) {
             return Err(
                 Error::conflict("a member of `netpipe kv serve` has this host's records")
@@ -100,6 +102,7 @@ impl<'o> LockedLocalHost<'o> {
                     ),
             );
         }
+
         let alone = settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         Ok(Self {
             options,
@@ -113,13 +116,15 @@ impl<'o> LockedLocalHost<'o> {
         &self.alone.state_dir
     }
 
-    /// A new context that, unlike `alone`, uses the fabric's store if the host is a member.
-    pub fn open_context(&self, purpose: StoreAccessMode) -> Result<Context> {
+    /// Opens a new context that, unlike `standalone_ctx`, uses the fabric's store if the host is a
+    /// member.
+    pub fn open_context(&self, access_mode: StoreAccessMode) -> Result<Context> {
         self.options
-            .build_context(purpose, self.alone.interrupt.clone())
+            .build_context(access_mode, self.alone.interrupt.clone())
     }
 
-    /// The records in the host's local store; none if the host has moved to a shared store.
+    /// Returns the records in the host's local store, or none if the host has moved to a shared
+    /// store.
     pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
         self.alone.records.check_embedded_store_allowed()?;
         if is_taken_over_by_member(self.state_dir())
@@ -127,6 +132,7 @@ impl<'o> LockedLocalHost<'o> {
         {
             return Ok(Vec::new());
         }
+
         let kv = LocalKv::open_read_only(self.state_dir());
         let name = &self.alone.host;
         if let Some(other) = host::list_host_names(&kv)?
@@ -141,47 +147,51 @@ impl<'o> LockedLocalHost<'o> {
                 "pass --host-name {other}, or remove those records: netpipe host del {other}"
             )));
         }
-        let all = kv
+
+        let pairs = kv
             .get_prefix(&keys::root_prefix())?
             .into_iter()
             .filter(|pair| is_transferable_key(name, &pair.key));
-        let text = |bytes| {
+        let to_text = |bytes| {
             String::from_utf8(bytes)
                 .or_fail_with(|| "a record is not valid text: see `netpipe check`".into())
         };
-        all.map(|pair| Ok((text(pair.key)?, text(pair.value)?)))
+        pairs
+            .map(|pair| Ok((to_text(pair.key)?, to_text(pair.value)?)))
             .collect()
     }
 
-    /// The host's key from an interrupted join, or a new one.
+    /// Returns the host's key from an interrupted join, or generates a new key.
     pub fn load_or_generate_key(&self) -> Result<rcgen::KeyPair> {
         pki::read_private_key_file(FabricFileName::Key, self.state_dir())
             .or_else(|_| pki::generate_key())
     }
 
-    /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
+    /// Plans what `netpipe setup` would do. Returns `None` if the host's settings name another
+    /// state directory.
     pub fn plan_setup(&self) -> Result<Option<SetupPlan>> {
         let root = settings_file::resolve_setup_root(self.options.custom_state_dir());
-        let places = SetupPaths::under_root(&root);
+        let paths = SetupPaths::under_root(&root);
         let configured = settings_file::SettingsFile::load_from_root(&root)?
             .options
             .state_dir_or_default();
-        if places.is_host
+        if paths.is_host
             && self
                 .options
                 .state_dir
                 .as_ref()
-                .is_some_and(|given| *given != configured)
+                .is_some_and(|state_dir| *state_dir != configured)
         {
             return Ok(None);
         }
-        // The store's address comes from the fabric's files, not from the settings.
+
+        // Leave the store options out, because the store's address comes from the fabric's files.
         let options = HostGlobalOptions {
             remote: Default::default(),
             ..self.options.clone()
         };
 
-        SetupPlan::new(&options, None, false, places, self.alone.interrupt.clone()).map(Some)
+        SetupPlan::new(&options, None, false, paths, self.alone.interrupt.clone()).map(Some)
     }
 
     /// Switches this host to the fabric's store. After a failure, [`LockedLocalHost::delete_membership`] undoes that.
@@ -189,7 +199,7 @@ impl<'o> LockedLocalHost<'o> {
         &self,
         membership: &FabricMembership,
         setup: Option<SetupPlan>,
-        brought: usize,
+        imported_count: usize,
     ) -> Result<EnrolmentOutcome> {
         let state_dir = self.state_dir();
         self.alone.interrupt.fail_if_interrupted()?;
@@ -197,14 +207,16 @@ impl<'o> LockedLocalHost<'o> {
             membership.write(state_dir)?;
         }
         fault_injection::inject_if_due("the membership")?;
+
         let ctx = self.open_context(StoreAccessMode::Claim)?;
         let has_units =
-            setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::is_init_system();
+            setup.as_ref().is_some_and(|plan| plan.places.is_host) && systemd::is_init_system();
         if agent::running_pid(state_dir).is_none() || !has_units {
             controller_process::start(state_dir)?;
         }
         let ctx = wait_for_store(&ctx)?;
         netpipe_tenants::converge(&ctx, ConvergeScope::Part(&ConvergeComponentId::Hub))?;
+
         if let Some(plan) = setup {
             let was_running = agent::running_pid(state_dir).is_some();
             plan.run(has_units)?;
@@ -217,20 +229,26 @@ impl<'o> LockedLocalHost<'o> {
                 wait_for_store(&ctx)?;
             }
         }
+
         converge_host_or_warn(&ctx);
         underlay::warn_if_old_hosts_ignore_custom_port(&ctx, membership);
         firewall_check::warn_of_blocking_rules(&ctx, |survey| {
             survey.check_fabric(mesh::read_fabric_hosts(&ctx)?)?;
-            let served = lookup::read_managed_networks(&ctx)?;
-            let mut names = served.networks.keys();
-            names.try_for_each(|name| {
-                netpipe_tenants::firewall_check::check_outbound_access(survey, &served, name)
-            })
+            let managed_networks = lookup::read_managed_networks(&ctx)?;
+            for name in managed_networks.networks.keys() {
+                netpipe_tenants::firewall_check::check_outbound_access(
+                    survey,
+                    &managed_networks,
+                    name,
+                )?;
+            }
+            Ok(())
         });
+
         Ok(EnrolmentOutcome {
             ctx,
             is_new: self.membership.is_none(),
-            brought,
+            brought: imported_count,
             has_units,
         })
     }
@@ -243,31 +261,36 @@ impl<'o> LockedLocalHost<'o> {
         if had_membership {
             self.alone.records.delete_fabric_membership()?;
         }
+
         controller_process::stop(state_dir)?;
         membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
-        // A command that was killed may have left the hub.
+
+        // Also converge without a membership if a killed command has left the hub behind.
         if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.alone)? {
             let ctx = self.alone.to_uninterruptible();
             converge_host_or_warn(&ctx);
-            ctx.take_warnings()
-                .into_iter()
-                .for_each(|text| self.alone.warn(text));
+            for warning in ctx.take_warnings() {
+                self.alone.warn(warning);
+            }
         }
         Ok(())
     }
 
-    /// Undoes the local changes, and adds a hint on whether that and the remote rollback succeeded.
+    /// Undoes the local changes after `error`, and adds a hint on whether the local and the remote
+    /// rollback succeeded.
     pub fn roll_back_after_error(&self, error: Error, remote_rollback: Result<()>) -> Error {
         match remote_rollback.and(self.delete_membership()) {
             Ok(()) if error.hints().iter().any(|hint| hint.starts_with("nothing")) => error,
             Ok(()) => error.with_hint("nothing has changed"),
-            Err(why) => error.with_hint(format!("not all was taken back: {why}")),
+            Err(rollback_error) => {
+                error.with_hint(format!("not all was taken back: {rollback_error}"))
+            }
         }
     }
 }
 
-/// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
-/// WireGuard key.
+/// Checks that the fabric's ports are free and that the kernel supports its transport. Returns the
+/// host's VTEP record, and its private WireGuard key if the transport uses one.
 pub(super) fn probe_ports_and_kernel_and_build_vtep(
     ctx: &Context,
     membership: &FabricMembership,
@@ -281,7 +304,8 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
     for port in control_port..=last_port {
         listener::bind_control_port(membership.local, port)?;
     }
-    let private = wireguard_sync::generate_private_key()?;
+
+    let private_key = wireguard_sync::generate_private_key()?;
     let mut vtep = VtepRecord {
         version: RECORD_VERSION,
         address: membership.address,
@@ -292,16 +316,17 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         member_fails: false,
         subnets: underlay::subnets_to_publish()?,
         addresses: underlay::addresses_to_publish()?,
-        // The controller corrects this if the CA has been replaced.
+        // Assume the fabric's first CA; the controller corrects this if the CA has been rotated.
         ca: Some(membership.fabric.id),
         port: underlay::wireguard_port(membership),
         local: underlay::local_address_behind_nat(membership),
         hears: BTreeSet::new(),
     };
+
     let dummy_peer = NodeRecord {
         version: RECORD_VERSION,
         number: membership.number + 1,
-        key: private,
+        key: private_key,
         manager: false,
         member: None,
     };
@@ -311,52 +336,63 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         netpipe_spec::StoreId::random(),
     );
     for tunnel in &hub.tunnels {
-        vtep.wireguard = overlay::try_tunnel_in_scratch_netns(tunnel, private)?.or(vtep.wireguard);
+        vtep.wireguard =
+            overlay::try_tunnel_in_scratch_netns(tunnel, private_key)?.or(vtep.wireguard);
     }
-    let private = vtep.wireguard.map(|_| private);
-    Ok((vtep, private))
+
+    let private_key = vtep.wireguard.map(|_| private_key);
+    Ok((vtep, private_key))
 }
 
 /// Waits until the store responds, and returns a context for it.
-pub(super) fn wait_for_store(like: &Context) -> Result<Context> {
-    // A voter's own member may still be starting. Other hosts only wait for an election or a busy manager.
-    let votes = like.membership.as_ref().is_some_and(|own| own.votes);
-    let timeout = STORE_START_TIMEOUT / if votes { 1 } else { 4 };
-    let deadline = like
+pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
+    // Wait longer on a voter, whose own store member may still be starting. Other hosts only wait
+    // for an election or a busy manager.
+    let is_voter = base_ctx
+        .membership
+        .as_ref()
+        .is_some_and(|membership| membership.votes);
+    let timeout = STORE_START_TIMEOUT / if is_voter { 1 } else { 4 };
+    let retry_timer = base_ctx
         .interrupt
         .retry_timer(timeout, Duration::from_millis(20));
+
     loop {
-        let ctx = like.with_new_store_connection(like.interrupt.clone());
+        let ctx = base_ctx.with_new_store_connection(base_ctx.interrupt.clone());
         // A starting member refuses connections at once, so a short timeout is enough.
-        let asked = match &ctx.records.config().remote {
+        let connected = match &ctx.records.config().remote {
             Some(remote) => remote
                 .connect(&ctx.host, Some(STORE_START_TIMEOUT / 10))
                 .map(drop),
             None => Ok(()),
         };
-        match asked.and_then(|()| FabricHosts::read(ctx.records.kv()?)) {
+        match connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) {
             Ok(_) => return Ok(ctx),
             Err(error)
-                if error.kind() == ErrorKind::Unreachable && deadline.sleep_before_retry()? => {}
+                if error.kind() == ErrorKind::Unreachable
+                    && retry_timer.sleep_before_retry()? => {}
             Err(error) => return Err(add_open_store_ports_hint(&ctx, error)),
         }
     }
 }
 
 fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
-    let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
-    match own.filter(|_| error.kind() == ErrorKind::Unreachable) {
-        Some(own) if !own.votes => error.replace_hints(format!(
+    let membership = ctx
+        .membership
+        .as_ref()
+        .filter(|membership| membership.etcd.is_none());
+    match membership.filter(|_| error.kind() == ErrorKind::Unreachable) {
+        Some(membership) if !membership.votes => error.replace_hints(format!(
             "open TCP ports {} and {} on the managers",
-            own.fabric.client_port(),
-            own.fabric.peer_port()
+            membership.fabric.client_port(),
+            membership.fabric.peer_port()
         )),
         _ => error,
     }
 }
 
-/// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
-/// what fails here.
+/// Converges the host's routers and devices with its current store. Failures are only warnings,
+/// because the agent or `check --repair` fixes them later.
 pub(super) fn converge_host_or_warn(ctx: &Context) {
     if let Err(error) = netpipe_tenants::converge(ctx, ConvergeScope::Host) {
         ctx.warn(format!(
@@ -367,17 +403,20 @@ pub(super) fn converge_host_or_warn(ctx: &Context) {
     ctx.records.refresh_local_copy(&Ok(()));
 }
 
-/// The number of attachments and networks among records.
+/// Counts the attachments and networks among `records`.
 pub(super) fn count_attachments_and_networks(records: &[(String, String)]) -> usize {
-    let keys = records.iter().map(|(key, _)| key.as_bytes());
-    keys.filter(|key| {
-        keys::parse_attachment_id(key).is_some() || keys::parse_network_name(key).is_some()
-    })
-    .count()
+    records
+        .iter()
+        .map(|(key, _)| key.as_bytes())
+        .filter(|key| {
+            keys::parse_attachment_id(key).is_some() || keys::parse_network_name(key).is_some()
+        })
+        .count()
 }
 
 impl UnderlayOptions {
-    /// Returns the local source address and the advertised address. `source` gives the kernel's choice.
+    /// Returns the local source address and the advertised address. `source` returns the source
+    /// address that the kernel would choose.
     pub(super) fn local_and_advertised_addresses(
         &self,
         source: impl FnOnce() -> Result<IpAddr>,
@@ -389,6 +428,7 @@ impl UnderlayOptions {
             return Err(Error::usage(format!("other hosts cannot reach {address}"))
                 .with_hint("pass an address that they can reach to --advertise"));
         }
+
         let local = if underlay::is_local_address(address)? {
             address
         } else {
@@ -403,7 +443,7 @@ impl UnderlayOptions {
         }
     }
 
-    /// What a new host with the source address `local` keeps to.
+    /// Chooses the underlay settings that a new host with source address `local` keeps fixed.
     pub(super) fn choose_pinned_underlay(
         &self,
         host: &LockedLocalHost<'_>,
@@ -417,32 +457,33 @@ impl UnderlayOptions {
         })
     }
 
-    /// Applies the options of a repeated `init` or `join`.
+    /// Saves the options of a repeated `init` or `join` to the membership file.
     pub(super) fn save_to_membership(
         &self,
         state_dir: &Path,
         membership: &FabricMembership,
     ) -> Result<()> {
-        let given = self
+        let new_addresses = self
             .advertise
             .map(|_| self.local_and_advertised_addresses(|| Ok(membership.local)))
             .transpose()?;
-        if given.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
+        if new_addresses.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
             return Err(Error::usage(format!(
                 "the fabric uses addresses of the same IP version as {}",
                 membership.address
             )));
         }
-        let changed = FabricMembership::update_file(state_dir, |own| {
-            if let Some((local, address)) = given {
-                (own.local, own.chosen.0, own.address) = (local, local, address);
-                own.behind_nat = false;
-                (own.fixed.is_given, own.fixed.link) = (local == address, None);
+
+        let result = FabricMembership::update_file(state_dir, |stored| {
+            if let Some((local, address)) = new_addresses {
+                (stored.local, stored.chosen.0, stored.address) = (local, local, address);
+                stored.behind_nat = false;
+                (stored.fixed.is_given, stored.fixed.link) = (local == address, None);
             }
             if let Some(mtu) = self.mtu {
-                (own.mtu, own.chosen.1) = (mtu, mtu);
+                (stored.mtu, stored.chosen.1) = (mtu, mtu);
             }
         });
-        changed.map(drop)
+        result.map(drop)
     }
 }

@@ -1,4 +1,5 @@
-//! The credentials for an external etcd. The first host has them, and each joining host gets a copy.
+//! The credentials for an external etcd. They come from the fabric's first host, and each joining
+//! host gets a copy.
 
 use std::path::{Path, PathBuf};
 
@@ -35,10 +36,12 @@ impl EtcdCredentials {
                     .with_hint("pass addresses that all hosts can reach to --kv"),
             );
         }
-        let read = |path: &Option<PathBuf>| {
+
+        let read_optional = |path: &Option<PathBuf>| {
             let read = |path: &PathBuf| std::fs::read_to_string(path).or_file_error("read", path);
             path.as_ref().map(read).transpose()
         };
+
         Ok(Self {
             etcd: ExternalEtcdConfig {
                 urls: urls.join(","),
@@ -46,24 +49,26 @@ impl EtcdCredentials {
                 server_name: tls.server_name.clone(),
                 user: access.user.as_ref().map(|user| user.name.clone()),
                 sources: OriginalTlsFilePaths {
-                    ca: find_original_tls_path(tls.ca.as_deref(), FabricFileName::EtcdCa, |it| {
-                        it.ca
-                    }),
+                    ca: find_original_tls_path(
+                        tls.ca.as_deref(),
+                        FabricFileName::EtcdCa,
+                        |paths| paths.ca,
+                    ),
                     certificate: find_original_tls_path(
                         tls.cert.as_deref(),
                         FabricFileName::EtcdCertificate,
-                        |it| it.certificate,
+                        |paths| paths.certificate,
                     ),
                     key: find_original_tls_path(
                         tls.key.as_deref(),
                         FabricFileName::EtcdKey,
-                        |it| it.key,
+                        |paths| paths.key,
                     ),
                 },
             },
-            ca: read(&tls.ca)?,
-            certificate: read(&tls.cert)?,
-            key: read(&tls.key)?,
+            ca: read_optional(&tls.ca)?,
+            certificate: read_optional(&tls.cert)?,
+            key: read_optional(&tls.key)?,
             password: remote.password().map(Into::into),
         })
     }
@@ -75,26 +80,27 @@ impl EtcdCredentials {
             (FabricFileName::EtcdKey, self.key),
             (FabricFileName::EtcdPassword, self.password),
         ] {
-            text.map_or_else(
-                || file.remove(state_dir),
-                |text| file.write(state_dir, text),
-            )?;
+            match text {
+                Some(text) => file.write(state_dir, text)?,
+                None => file.remove(state_dir)?,
+            }
         }
         Ok(self.etcd)
     }
 }
 
-/// The administrator's file behind a path, which may be a fabric's `copy` of that file.
+/// Returns the administrator's original TLS file for `path`, which may be the fabric's `copy` of
+/// that file.
 fn find_original_tls_path(
     path: Option<&Path>,
     copy: FabricFileName,
     select: fn(OriginalTlsFilePaths) -> Option<PathBuf>,
 ) -> Option<PathBuf> {
     let path = std::path::absolute(path?).ok()?;
-    let state_dir = path.ancestors().nth(2).filter(|it| copy.path(it) == path);
-    match state_dir.and_then(|it| FabricMembership::read(it).ok()?) {
-        Some(own) => select(own.etcd?.sources),
-        // JSON has no other paths than those in UTF-8.
+    let state_dir = path.ancestors().nth(2).filter(|dir| copy.path(dir) == path);
+    match state_dir.and_then(|dir| FabricMembership::read(dir).ok()?) {
+        Some(membership) => select(membership.etcd?.sources),
+        // Drop a path that is not UTF-8, because JSON cannot store it.
         None => path.to_str().map(PathBuf::from),
     }
 }

@@ -25,7 +25,7 @@ use netpipe_sys::signal::Interrupt;
 
 const DEFAULT_CONTROL_PORT: u16 = 7471;
 
-/// How long to wait for a new member to respond.
+/// How long to wait for a newly started store member to respond.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The options that are fixed when a fabric is created.
@@ -34,7 +34,8 @@ pub struct FabricInitOptions {
     pub transport: Option<FabricTransport>,
     pub port: Option<u16>,
     pub control_port: Option<u16>,
-    /// Whether this host's member continues alone, because the other voters are permanently lost.
+    /// Whether this host's store member continues alone, because the other voters are permanently
+    /// lost.
     pub recover: bool,
 }
 
@@ -42,7 +43,7 @@ impl FabricInitOptions {
     pub(super) fn build_fabric_record(
         &self,
         id: HexBytes32,
-        first: IpAddr,
+        first_manager: IpAddr,
     ) -> Result<FabricRecord> {
         let transport = self.transport.unwrap_or(FabricTransport::Vxlan);
         if self.port.is_some() && transport.default_udp_port().is_none() {
@@ -54,16 +55,19 @@ impl FabricInitOptions {
             transport,
             port: self.port.or(transport.default_udp_port()),
             control_port: self.control_port.unwrap_or(DEFAULT_CONTROL_PORT),
-            managers: vec![first],
+            managers: vec![first_manager],
             generation: 1,
         })
     }
 
-    /// A WireGuard port that was given is also this host's, and no free one replaces it.
-    fn underlay_with_wireguard_port(&self, asked: UnderlayOptions) -> UnderlayOptions {
-        let is_own = self.transport == Some(FabricTransport::Wireguard);
-        let port = self.port.filter(|_| is_own);
-        UnderlayOptions { port, ..asked }
+    /// Applies a WireGuard `--port` to this host too, so that no free port is chosen in its place.
+    fn underlay_with_wireguard_port(&self, underlay_options: UnderlayOptions) -> UnderlayOptions {
+        let is_wireguard = self.transport == Some(FabricTransport::Wireguard);
+        let port = self.port.filter(|_| is_wireguard);
+        UnderlayOptions {
+            port,
+            ..underlay_options
+        }
     }
 
     fn require_match_with_fabric(&self, fabric: &FabricRecord) -> Result<()> {
@@ -85,100 +89,122 @@ impl FabricInitOptions {
 
 pub fn init(
     options: &HostGlobalOptions,
-    fixed: FabricInitOptions,
-    asked: UnderlayOptions,
+    init_options: FabricInitOptions,
+    underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
-    if let Some(own) = &host.membership {
-        fixed.require_match_with_fabric(&own.fabric)?;
-        if fixed.recover {
-            crate::recover::recover_as_sole_voter(&host, own)?;
+    if let Some(membership) = &host.membership {
+        init_options.require_match_with_fabric(&membership.fabric)?;
+        if init_options.recover {
+            crate::recover::recover_as_sole_voter(&host, membership)?;
         }
-        return crate::join::apply_options_and_finish_enrolment(&host, own, asked);
+        return crate::join::apply_options_and_finish_enrolment(
+            &host,
+            membership,
+            underlay_options,
+        );
     }
-    if fixed.recover {
+    if init_options.recover {
         return Err(crate::not_in_fabric_error());
     }
+
     let authority = CaSigner::generate()?;
     let records = host.read_local_records()?;
     let (local, address) =
-        asked.local_and_advertised_addresses(underlay::choose_default_address)?;
+        underlay_options.local_and_advertised_addresses(underlay::choose_default_address)?;
     let remote = host.alone.records.shared_store_config();
     let etcd = remote.map(EtcdCredentials::from_store_config).transpose()?;
-    let mtu = asked
+
+    let mtu = underlay_options
         .mtu
         .map_or_else(|| underlay::link_mtu_or_default(local), Ok)?;
-    let fabric = fixed.build_fabric_record(authority.certificate_digest()?, address)?;
-    let own = FabricMembership {
-        fixed: fixed
-            .underlay_with_wireguard_port(asked)
+    let fabric = init_options.build_fabric_record(authority.certificate_digest()?, address)?;
+    let membership = FabricMembership {
+        fixed: init_options
+            .underlay_with_wireguard_port(underlay_options)
             .choose_pinned_underlay(&host, &fabric, local)?,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
         address,
         votes: etcd.is_none(),
         ..FabricMembership::new(fabric, &host.alone.host, local, mtu)
     };
-    let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?;
+
+    let (vtep, wireguard) =
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &membership)?;
     let setup = host.plan_setup()?;
-    let brought = enrolment::count_attachments_and_networks(&records);
+    let imported_count = enrolment::count_attachments_and_networks(&records);
     let key = host.load_or_generate_key()?;
-    let public = PublicKey::from_pair(&key);
-    let applicant = JoiningHost {
-        name: &own.name,
-        key: public.digest(),
+    let public_key = PublicKey::from_pair(&key);
+    let joining_host = JoiningHost {
+        name: &membership.name,
+        key: public_key.digest(),
         token: None,
     };
+
     let mut created = None;
-    let work = || {
+    let create_fabric = || {
         let state_dir = host.state_dir();
-        // An earlier attempt that was killed may have left a member's data.
+        // Move aside any member data that an earlier, killed attempt has left.
         crate::member_process::archive_data_dir(state_dir)?;
         FabricFileName::Key.write(state_dir, key.serialize_pem())?;
         FabricCa::from_initial_signer(&authority).install(state_dir)?;
-        FabricFileName::Certificate.write(state_dir, authority.issue_host_certificate(&public)?)?;
+        FabricFileName::Certificate
+            .write(state_dir, authority.issue_host_certificate(&public_key)?)?;
         FabricFileName::ManagerCertificate.write(
             state_dir,
-            authority.issue_manager_certificate(&public, address)?,
+            authority.issue_manager_certificate(&public_key, address)?,
         )?;
-        wireguard
-            .iter()
-            .try_for_each(|key| FabricFileName::WireguardKey.write(state_dir, key.to_string()))?;
-        etcd.map(|credentials| credentials.save(state_dir))
-            .transpose()?;
-        let application = JoinRequest { vtep, records };
-        bootstrap_store_with_first_host(&host, &own, &applicant, &application, &mut created)?;
-        host.switch_to_fabric_store(&own, setup, brought)
+        if let Some(key) = &wireguard {
+            FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+        }
+        if let Some(credentials) = etcd {
+            credentials.save(state_dir)?;
+        }
+
+        let join_request = JoinRequest { vtep, records };
+        bootstrap_store_with_first_host(
+            &host,
+            &membership,
+            &joining_host,
+            &join_request,
+            &mut created,
+        )?;
+        host.switch_to_fabric_store(&membership, setup, imported_count)
     };
-    work().map_err(|error| {
-        // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
-        let in_etcd = created.filter(|_| own.etcd.is_some());
-        let undone = in_etcd.map_or(
+
+    create_fabric().map_err(|error| {
+        // Only an external etcd needs a rollback; the fabric's own store is deleted with the
+        // member's files.
+        let created_in_etcd = created.filter(|_| membership.etcd.is_some());
+        let undone = created_in_etcd.map_or(
             Ok(()),
-            |(admin, admitted): (FabricAdminClient, Option<AdmissionUndoLog>)| {
-                admitted
-                    .iter()
-                    .try_for_each(|admitted| admin.roll_back_admission(&applicant, admitted))?;
+            |(admin, undo_log): (FabricAdminClient, Option<AdmissionUndoLog>)| {
+                if let Some(undo_log) = &undo_log {
+                    admin.roll_back_admission(&joining_host, undo_log)?;
+                }
                 Ok(admin.kv.delete(&keys::fabric_settings_key()).map(drop)?)
             },
         );
-        roll_back_init(&host, &own, error, undone)
+        roll_back_init(&host, &membership, error, undone)
     })
 }
 
-/// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
+/// Rolls back a failed `init` on this host. Also deletes the first daily backup, which the
+/// controller may already have made.
 fn roll_back_init(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
     error: Error,
-    in_etcd: Result<()>,
+    etcd_rollback: Result<()>,
 ) -> Error {
-    let error = host.roll_back_after_error(error, in_etcd);
+    let error = host.roll_back_after_error(error, etcd_rollback);
     let _ = crate::backup::daily::remove_all(host.state_dir(), membership);
     error
 }
 
-/// Opens the external etcd, or starts a first member in `state_dir` and waits until it answers.
+/// Opens the external etcd, or starts the first store member in `state_dir` and waits until it
+/// responds.
 pub(super) fn start_or_open_store(
     host: &LockedLocalHost<'_>,
     state_dir: &Path,
@@ -189,7 +215,7 @@ pub(super) fn start_or_open_store(
         membership,
         host.alone.records.shared_store_config(),
     )?;
-    let start = || {
+    let start_member = || {
         MemberProcess::start(
             state_dir,
             membership,
@@ -197,32 +223,33 @@ pub(super) fn start_or_open_store(
             controller_process::open_log(state_dir)?,
         )
     };
-    let mut member = membership.etcd.is_none().then(start).transpose()?;
-    let deadline =
+    let mut member = membership.etcd.is_none().then(start_member).transpose()?;
+
+    let retry_timer =
         (host.alone.interrupt).retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
-        let asked = remote.connect(
+        let connection = remote.connect(
             &membership.name,
             member.as_ref().map(|_| MEMBER_START_TIMEOUT / 30),
         );
         let is_starting = member
             .as_mut()
-            .is_some_and(|member| member.0.try_wait().is_ok_and(|ended| ended.is_none()));
-        match asked {
+            .is_some_and(|member| member.0.try_wait().is_ok_and(|status| status.is_none()));
+        match connection {
             Ok(_) => break FabricAdminClient::open(&remote, member.is_some())?,
             Err(error)
                 if error.kind() == ErrorKind::Unreachable
                     && is_starting
-                    && deadline.sleep_before_retry()? => {}
+                    && retry_timer.sleep_before_retry()? => {}
             Err(error) if member.is_none() => return Err(error),
             Err(error) => {
                 let log = FabricFileName::Log
                     .read_if_exists(state_dir)?
                     .unwrap_or_default();
-                let why = log.lines().find_map(|line| line.strip_prefix("error: "));
+                let logged_error = log.lines().find_map(|line| line.strip_prefix("error: "));
                 return Err(Error::failed(format!(
                     "the member of the store does not start: {}",
-                    why.unwrap_or(&error.to_string())
+                    logged_error.unwrap_or(&error.to_string())
                 )));
             }
         }
@@ -230,27 +257,30 @@ pub(super) fn start_or_open_store(
     Ok((admin, member))
 }
 
-/// Writes the fabric's first records. The member runs only during this call; the controller starts it again.
+/// Writes the fabric's first records. The store member runs only during this call; the controller
+/// starts it again.
 fn bootstrap_store_with_first_host(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
-    applicant: &JoiningHost<'_>,
-    application: &JoinRequest,
+    joining_host: &JoiningHost<'_>,
+    join_request: &JoinRequest,
     created: &mut Option<(FabricAdminClient, Option<AdmissionUndoLog>)>,
 ) -> Result<()> {
     let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
-    let first = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
+    let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
     let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);
-    if !admin.kv.txn(&first.then([put]))?.succeeded {
+    if !admin.kv.txn(&if_no_fabric.then([put]))?.succeeded {
         return Err(Error::conflict("this store has a fabric already")
             .with_hint("join it with a token from one of its managers, or pass another --kv-prefix")
             .with_hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
-    let (admin, admitted) = created.insert((admin, None));
+
+    let (admin, undo_log) = created.insert((admin, None));
     if admin.has_members {
         admin.enable_auth()?;
     }
-    *admitted = Some(admin.add_joining_host(applicant, application)?);
+    *undo_log = Some(admin.add_joining_host(joining_host, join_request)?);
+
     if admin.has_members {
         let id = admin.list_members()?.first().map(|member| member.id);
         admin.update_record(

@@ -20,9 +20,10 @@ use netpipe_spec::FabricTransport;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
 
-/// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
+/// Fails if `records` include anything that a manager of release 0.2.0 and its hosts would not
+/// understand.
 fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
-    let what = if let Some(network) =
+    let feature = if let Some(network) =
         netpipe_host::record_transfer::merge::find_network_with_acl_or_exit(records)
     {
         format!("network `{network}` has default access lists or an exit")
@@ -33,28 +34,30 @@ fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
     } else {
         return Ok(());
     };
-    let why = format!("{what}, and the fabric's manager runs an earlier release");
-    Err(Error::conflict(why).with_hint("upgrade netpipe on all hosts of the fabric first"))
+    let message = format!("{feature}, and the fabric's manager runs an earlier release");
+    Err(Error::conflict(message).with_hint("upgrade netpipe on all hosts of the fabric first"))
 }
 
 pub fn join(
     options: &HostGlobalOptions,
     token: &JoinToken,
-    asked: UnderlayOptions,
+    underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<EnrolmentOutcome> {
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
     let state_dir = host.state_dir();
-    if let Some(own) = &host.membership {
-        update_managers_from_token(state_dir, own, token)?;
-        return apply_options_and_finish_enrolment(&host, own, asked);
+    if let Some(membership) = &host.membership {
+        update_managers_from_token(state_dir, membership, token)?;
+        return apply_options_and_finish_enrolment(&host, membership, underlay_options);
     }
+
     let key = host.load_or_generate_key()?;
     let records = host.read_local_records()?;
     let identity = HostTlsIdentity {
         chain: vec![pki::self_signed_cert_for_joining_host(&key)?],
         key,
     };
+
     let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
@@ -68,40 +71,52 @@ pub fn join(
         &hello,
     )?;
     offer.check_ca(&channel.peer_certificate_chain())?;
-    let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
-    let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
-    check_older_manager_can_import(&pairs.collect())?;
-    let mut own = build_membership_from_offer(&host, &offer, channel.local, asked)?;
-    let (vtep, wireguard) = enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &own)?;
+    if !offer.knows_lists {
+        let pairs = records
+            .iter()
+            .cloned()
+            .map(|(key, value)| (key.into(), value.into()));
+        check_older_manager_can_import(&pairs.collect())?;
+    }
+
+    let mut membership =
+        build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
+    let (vtep, wireguard) =
+        enrolment::probe_ports_and_kernel_and_build_vtep(&host.alone, &membership)?;
     let setup = host.plan_setup()?;
-    let brought = enrolment::count_attachments_and_networks(&records);
+    let imported_count = enrolment::count_attachments_and_networks(&records);
+
     let mut is_admitted = false;
-    let work = || {
+    let enrol = || {
         interrupt.fail_if_interrupted()?;
         FabricFileName::Key.write(state_dir, identity.key.serialize_pem())?;
-        let welcome: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
+        let response: JoinResponse = channel.send_and_receive(&JoinRequest { vtep, records })?;
         is_admitted = true;
+
         FabricFileName::Ca.write(state_dir, &offer.ca)?;
         offer.ca_history.write(state_dir)?;
-        FabricFileName::Certificate.write(state_dir, &welcome.certificate)?;
-        wireguard
-            .iter()
-            .try_for_each(|key| FabricFileName::WireguardKey.write(state_dir, key.to_string()))?;
-        own.etcd = welcome
+        FabricFileName::Certificate.write(state_dir, &response.certificate)?;
+        if let Some(key) = &wireguard {
+            FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+        }
+        membership.etcd = response
             .etcd
             .map(|credentials| credentials.save(state_dir))
             .transpose()?;
-        own.number = welcome.number;
-        require_same_store(&host, &own)?;
-        host.switch_to_fabric_store(&own, setup, brought)
+        membership.number = response.number;
+
+        require_same_store(&host, &membership)?;
+        host.switch_to_fabric_store(&membership, setup, imported_count)
     };
-    match work() {
-        Ok(entered) => {
-            // The manager also keeps the host if this message is lost.
+
+    match enrol() {
+        Ok(outcome) => {
+            // Ignore a send error: the manager keeps the host even if this message is lost.
             let _ = channel.send(&JoinCommitOrRollback::Done);
-            Ok(entered)
+            Ok(outcome)
         }
-        // The manager may have admitted this key, so keep it for the next attempt.
+        // Do not roll back: the manager may have admitted this key, so it is needed for the next
+        // attempt.
         Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
             Err(error.with_hint("run the same command again"))
         }
@@ -111,7 +126,7 @@ pub fn join(
     }
 }
 
-/// Lets a host of the fabric learn from a token where the managers are now.
+/// Updates a fabric host's list of managers from a join token.
 fn update_managers_from_token(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -121,12 +136,18 @@ fn update_managers_from_token(
         return Err(Error::conflict("this host is in another fabric")
             .with_hint("leave that fabric first: netpipe fabric leave"));
     }
+
     // The token may list managers that this host does not know.
-    let known = membership
+    let known_managers = membership
         .manager_addresses()
         .into_iter()
         .map(|ip| (ip, token.port).into());
-    let managers: Vec<_> = token.manager_addresses().into_iter().chain(known).collect();
+    let managers: Vec<_> = token
+        .manager_addresses()
+        .into_iter()
+        .chain(known_managers)
+        .collect();
+
     let renew = || {
         protocol::call_managers_as_host::<CertRenewalResponse>(
             state_dir,
@@ -144,30 +165,32 @@ fn update_managers_from_token(
         }
         renewed => renewed?,
     };
+
     if pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
         FabricFileName::Certificate.write(state_dir, &renewal.certificate)?;
     }
-    FabricMembership::update_file(state_dir, |own| {
-        own.adopt_newer_fabric_record(renewal.fabric);
+    FabricMembership::update_file(state_dir, |stored| {
+        stored.adopt_newer_fabric_record(renewal.fabric);
     })?;
     Ok(())
 }
 
-/// Builds the membership from a manager's offer. The host's number is assigned later.
+/// Builds this host's membership from a manager's offer. The host's number is assigned later.
 fn build_membership_from_offer(
     host: &LockedLocalHost<'_>,
     offer: &JoinOffer,
     source: IpAddr,
-    asked: UnderlayOptions,
+    underlay_options: UnderlayOptions,
 ) -> Result<FabricMembership> {
-    let (local, mut address) = asked.local_and_advertised_addresses(|| Ok(source))?;
+    let (local, mut address) = underlay_options.local_and_advertised_addresses(|| Ok(source))?;
     if local.is_ipv6() != source.is_ipv6() {
         return Err(Error::usage(format!(
             "the fabric uses addresses of the same IP version as {source}"
         ))
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
-    let behind_nat = asked.advertise.is_none() && offer.seen != source;
+
+    let behind_nat = underlay_options.advertise.is_none() && offer.seen != source;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
         let seen = offer.seen;
         return Err(Error::failed(format!(
@@ -183,19 +206,21 @@ fn build_membership_from_offer(
     if behind_nat {
         address = offer.seen;
     }
+
     if let Some(remote) = host.alone.records.shared_store_config() {
         let stored = fabric::read_fabric_record(&*remote.connect(&host.alone.host, None)?)?;
         if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
             return Err(other_store_configured_error());
         }
     }
-    let mtu = asked
+
+    let mtu = underlay_options
         .mtu
         .map_or_else(|| underlay::probe_path_mtu(local, &offer.peers), Ok)?;
     Ok(FabricMembership {
         address,
         behind_nat,
-        fixed: asked.choose_pinned_underlay(host, &offer.fabric, local)?,
+        fixed: underlay_options.choose_pinned_underlay(host, &offer.fabric, local)?,
         ..FabricMembership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
     })
 }
@@ -206,7 +231,8 @@ fn other_store_configured_error() -> Error {
     )
 }
 
-/// The host's settings override the fabric's files, so both must name the same store.
+/// Fails if the host's settings name a different store than the fabric's files, because the
+/// settings would take precedence.
 pub(super) fn require_same_store(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
@@ -214,16 +240,19 @@ pub(super) fn require_same_store(
     let fabric_store =
         membership.shared_store_config(host.state_dir(), FabricFileName::Certificate)?;
     match host.alone.records.shared_store_config() {
-        Some(given) if !given.is_same_store(&fabric_store) => Err(other_store_configured_error()),
+        Some(configured) if !configured.is_same_store(&fabric_store) => {
+            Err(other_store_configured_error())
+        }
         _ => Ok(()),
     }
 }
 
-/// The checks that a manager makes of a new host, for the options of a host that is in the fabric already.
+/// Validates new options for a host that is already in the fabric, with the checks that a manager
+/// makes of a new host.
 fn reject_new_name_or_taken_address(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
-    asked: UnderlayOptions,
+    underlay_options: UnderlayOptions,
 ) -> Result<()> {
     let name = host.options.host_name.as_ref();
     if name.is_some_and(|name| *name != membership.name) {
@@ -233,46 +262,55 @@ fn reject_new_name_or_taken_address(
         ))
         .with_hint("omit --host-name; for another name, first run: netpipe fabric leave"));
     }
-    let Some(address) = asked
+
+    let Some(address) = underlay_options
         .advertise
         .filter(|address| *address != membership.address)
     else {
         return Ok(());
     };
-    // A host may need the new address to reach the store, so the hosts that it last knew will do.
+
+    // Fall back to the last saved list of hosts, because the host may need its new address to reach
+    // the store.
     let ctx = host.open_context(StoreAccessMode::Report)?;
-    let saved = |_| {
+    let read_saved_hosts = |_| {
         mesh::read_saved_mesh(host.state_dir())
             .unwrap_or_default()
             .hosts
     };
-    let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(saved);
+    let hosts = mesh::read_fabric_hosts(&ctx).unwrap_or_else(read_saved_hosts);
     let Some((_, vtep)) = hosts.0.get(&membership.name) else {
         return Ok(());
     };
-    let wanted = fabric::VtepRecord {
+
+    let new_vtep = fabric::VtepRecord {
         address,
         behind_nat: false,
         ..vtep.clone()
     };
-    crate::admission::reject_duplicate_address(&hosts, &membership.name, &wanted)
+    crate::admission::reject_duplicate_address(&hosts, &membership.name, &new_vtep)
 }
 
-/// A repeated `init` or `join` applies the given options, and finishes an interrupted run.
+/// Handles a repeated `init` or `join`: applies the given options, and finishes an interrupted run.
 pub(super) fn apply_options_and_finish_enrolment(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
-    asked: UnderlayOptions,
+    underlay_options: UnderlayOptions,
 ) -> Result<EnrolmentOutcome> {
     require_same_store(host, membership)?;
-    reject_new_name_or_taken_address(host, membership, asked)?;
+    reject_new_name_or_taken_address(host, membership, underlay_options)?;
+
     let mut port = membership.fixed.port;
-    if asked.port.is_some() && asked.port != underlay::wireguard_port(membership) {
+    if underlay_options.port.is_some()
+        && underlay_options.port != underlay::wireguard_port(membership)
+    {
         let ctx = host.open_context(StoreAccessMode::Report)?;
-        port = underlay::choose_wireguard_port(&ctx, &membership.fabric, asked.port)?;
+        port = underlay::choose_wireguard_port(&ctx, &membership.fabric, underlay_options.port)?;
     }
-    asked.save_to_membership(host.state_dir(), membership)?;
-    FabricMembership::update_file(host.state_dir(), |own| own.fixed.port = port)?;
-    let own = FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
-    host.switch_to_fabric_store(&own, host.plan_setup()?, 0)
+    underlay_options.save_to_membership(host.state_dir(), membership)?;
+    FabricMembership::update_file(host.state_dir(), |stored| stored.fixed.port = port)?;
+
+    let updated =
+        FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
+    host.switch_to_fabric_store(&updated, host.plan_setup()?, 0)
 }

@@ -1,7 +1,8 @@
 //! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and their records move
 //! to the local store.
 //!
-//! The membership ends before the fabric removes the host. In between, a file tells the next command what is left to do.
+//! The local membership ends before the fabric removes the host. In between, a file records what
+//! remains to be done, in case the command is interrupted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,25 +33,27 @@ use netpipe_tenants::{drain, mesh};
 /// How long to wait for another host to replace a leaving manager.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// How long to wait for the agent to change to the local store.
+/// How long to wait for the agent to switch to the local store.
 const AGENT_STORE_SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of this host's containers that a fabric connects to other hosts.
+/// Counts this host's containers that the fabric connects to other hosts.
 pub fn count_connected_containers(options: &HostGlobalOptions) -> Result<usize> {
     let ctx = options.build_context(StoreAccessMode::Report, Interrupt::default())?;
     if ctx.membership.is_none() || mesh::read_fabric_hosts(&ctx)?.0.len() < 2 {
         return Ok(0);
     }
-    let all = ctx.registry()?.attachments()?.records;
-    let boot = ctx.boot_id()?;
-    let all = all
+    let records = ctx.registry()?.attachments()?.records;
+    let boot_id = ctx.boot_id()?;
+    let targets: BTreeSet<_> = records
         .iter()
-        .filter(|it| it.tenant.is_some() && it.boot_id == boot);
-    Ok(BTreeSet::from_iter(all.map(|record| &record.owner.target)).len())
+        .filter(|record| record.tenant.is_some() && record.boot_id == boot_id)
+        .map(|record| &record.owner.target)
+        .collect();
+    Ok(targets.len())
 }
 
-/// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted, and so the
-/// host is not drained.
+/// Leaves the fabric. Returns whether the host was in one, and the warnings. With `force`, no
+/// manager is contacted, so the host is not drained.
 pub fn leave(
     options: &HostGlobalOptions,
     force: bool,
@@ -59,20 +62,25 @@ pub fn leave(
 ) -> Result<(bool, Vec<String>)> {
     let host = LockedLocalHost::open_without_recovery(options, interrupt)?;
     let state_dir = host.state_dir();
-    let was_in = host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
+    let was_in_fabric =
+        host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
+
     let is_removed = match &host.membership {
-        Some(own) => {
+        Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-            let consent = || drain_and_leave(&host, own, &ctx, wait);
-            if force || !consent().map_err(|it| add_force_hint(it, own.votes))? {
+            let leave_with_consent = || drain_and_leave(&host, membership, &ctx, wait);
+            if force
+                || !leave_with_consent().map_err(|error| add_force_hint(error, membership.votes))?
+            {
                 switch_to_embedded_store(&host, || save_local_copy_to_embedded_store(&host, &ctx))?;
             }
             !force
         }
-        None if was_in && !force => finish_interrupted_leave(&host)?,
-        // An interrupted join has left its key, with which a manager may have admitted the host.
+        None if was_in_fabric && !force => finish_interrupted_leave(&host)?,
+        // A key left by an interrupted join means that a manager may have admitted the host.
         None => !FabricFileName::Key.path(state_dir).exists(),
     };
+
     if !is_removed {
         host.alone.warn(format!(
             "if the fabric still exists, it still lists this host; run this on a manager: netpipe \
@@ -80,8 +88,10 @@ pub fn leave(
             host.alone.host
         ));
     }
+
     if force {
-        // Nobody has confirmed that the store lives on elsewhere, so its data and the backups stay.
+        // Keep the store's data and backups, because nothing has confirmed that the store survives
+        // elsewhere.
         controller_process::stop(state_dir)?;
         if let Some(path) = member_process::archive_data_dir(state_dir)? {
             host.alone.warn(format!(
@@ -90,16 +100,17 @@ pub fn leave(
             ));
         }
     }
+
     host.delete_membership()?;
-    if let Some(own) = host.membership.as_ref().filter(|_| !force) {
-        daily::remove_all(state_dir, own)?;
+    if !force && let Some(membership) = &host.membership {
+        daily::remove_all(state_dir, membership)?;
     }
-    Ok((was_in, host.alone.take_warnings()))
+    Ok((was_in_fabric, host.alone.take_warnings()))
 }
 
-fn add_force_hint(error: Error, votes: bool) -> Error {
+fn add_force_hint(error: Error, is_voter: bool) -> Error {
     match error.kind() {
-        ErrorKind::Unreachable if votes => error
+        ErrorKind::Unreachable if is_voter => error
             .with_hint("if the other managers are permanently lost, first run: netpipe fabric init \
                 --recover")
             .with_hint("to leave without contacting the fabric, and set this copy of its store aside: netpipe fabric leave --force"),
@@ -110,7 +121,8 @@ fn add_force_hint(error: Error, votes: bool) -> Error {
     }
 }
 
-/// Saves the records of the store's copy. A `leave` that has failed may have saved them and removed the copy.
+/// Moves the records of the local copy into the embedded store. An earlier, failed `leave` may
+/// already have done so and deleted the copy.
 fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<()> {
     let pairs = match ctx.records.open_local_copy() {
         Some(kv) => kv.get_prefix(&keys::root_prefix())?,
@@ -121,7 +133,8 @@ fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) 
     replace_embedded_store_records(host, pairs.collect(), false)
 }
 
-/// Ends the membership once `save` has put the records into the local store. No call of Docker's comes in between.
+/// Ends the membership after `save` has put the records into the local store. A lock keeps Docker's
+/// calls out in between.
 fn switch_to_embedded_store(
     host: &LockedLocalHost<'_>,
     save: impl FnOnce() -> Result<()>,
@@ -132,18 +145,21 @@ fn switch_to_embedded_store(
     save()?;
     host.alone.records.delete_fabric_membership()?;
     drop(lock);
-    // An agent that still follows the fabric would see its records deleted, and make the hub again.
-    let deadline =
+
+    // Wait for the agent to switch stores. An agent still using the fabric would see its records
+    // deleted, and recreate the hub.
+    let retry_timer =
         Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
     let has_agent = !host.alone.records.is_shared() && agent::running_pid(state_dir).is_some();
-    let has_followed = || {
+    let has_switched = || {
         agent::query_status(state_dir).is_ok_and(|status| status.store == EMBEDDED_STORE_KEYWORD)
     };
-    while has_agent && !has_followed() && deadline.sleep_before_retry()? {}
+    while has_agent && !has_switched() && retry_timer.sleep_before_retry()? {}
     Ok(())
 }
 
-/// Leaves with the managers' consent. Returns false if they have already removed this host.
+/// Drains this host and leaves with the managers' consent. Returns false if the managers have
+/// already removed this host.
 fn drain_and_leave(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,
@@ -151,44 +167,51 @@ fn drain_and_leave(
     wait: DrainWaitOptions<'_>,
 ) -> Result<bool> {
     let state_dir = host.state_dir();
-    // The member of a removed voter may still answer with what it knew.
+    // Ask the managers on a voter: a removed voter's own store member may still respond with stale
+    // data.
     if ctx.records.is_host_removed()
         || membership.votes
             && crate::sync_ca_and_detect_own_removal(state_dir, membership).is_some()
     {
         return Ok(false);
     }
+
     controller_process::start(state_dir)?;
-    let known =
+    let hosts_and_ctx =
         wait_for_store(ctx).and_then(|ctx| Ok((FabricHosts::read(ctx.records.kv()?)?, ctx)));
-    let (hosts, ctx) = match known {
+    let (hosts, ctx) = match hosts_and_ctx {
         Ok((hosts, _)) if !hosts.0.contains_key(&membership.name) => return Ok(false),
-        Ok(both) => both,
+        Ok(hosts_and_ctx) => hosts_and_ctx,
         Err(error) => {
             return crate::query_removal_via_cert_renewal(state_dir, membership)
                 .map_or(Err(error), |_| Ok(false));
         }
     };
+
     if hosts.0.len() == 1 {
         return switch_store_and_deregister(host, &ctx, membership, true).map(|()| true);
     }
+
     let impact = HostDrainImpactOnServices::read(&ctx, &membership.name)?;
     let has_drained =
         !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &membership.name, None)?;
     let ready = wait_for_connection_drain(host, &ctx, &impact, wait)
         .and_then(|()| hand_over_manager_role(host, &ctx));
-    let left = ready.and_then(|(ctx, own)| {
-        // Ending the membership removes the tunnels, so first check that a manager is reachable.
+    let result = ready.and_then(|(ctx, current)| {
+        // Check that a manager is reachable first, because ending the membership removes the
+        // tunnels.
         protocol::call_known_managers::<protocol::CertRenewalResponse>(
             state_dir,
-            &own,
+            &current,
             &ControlRequest::Renew,
         )?;
-        switch_store_and_deregister(host, &ctx, &own, false)
+        switch_store_and_deregister(host, &ctx, &current, false)
     });
-    let Err(error) = left else {
+    let Err(error) = result else {
         return Ok(true);
     };
+
+    // Leaving has failed, so clear the leaving flag and undo the drain.
     let reopen = || {
         host.options
             .build_context(StoreAccessMode::Claim, Interrupt::default())
@@ -201,7 +224,8 @@ fn drain_and_leave(
     Err(error)
 }
 
-/// An idle connection must not keep a host in the fabric, so a timeout is only a warning.
+/// Waits for this host's backend connections to drain. A timeout is only a warning, because an idle
+/// connection must not keep a host in the fabric.
 fn wait_for_connection_drain(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
@@ -211,10 +235,12 @@ fn wait_for_connection_drain(
     for text in impact.warnings() {
         (wait.progress)(&format!("warning: {text}"));
     }
-    let left = wait.wait_until_drained(ctx, &ctx.host, &impact.awaited)?;
-    if left.count() != Some(0) {
-        let left = left.describe();
-        host.alone.warn(format!("the drain has timed out: {left}"));
+
+    let remaining = wait.wait_until_drained(ctx, &ctx.host, &impact.awaited)?;
+    if remaining.count() != Some(0) {
+        let remaining = remaining.describe();
+        host.alone
+            .warn(format!("the drain has timed out: {remaining}"));
     }
     Ok(())
 }
@@ -224,11 +250,11 @@ fn wait_for_connection_drain(
 struct PendingLeave {
     version: u32,
     own: FabricMembership,
-    /// Whether the fabric ends with this host.
+    /// Whether this is the last host, so that the fabric ends with it.
     is_last: bool,
 }
 
-/// Changes to the local store, and then has the fabric remove this host.
+/// Switches to the local store, and then has the fabric remove this host.
 fn switch_store_and_deregister(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
@@ -241,18 +267,21 @@ fn switch_store_and_deregister(
         own: membership.clone(),
         is_last,
     };
+
     switch_to_embedded_store(host, || {
         let pairs =
             host_republish::read_records_to_republish(ctx.records.kv()?, &membership.name, None)?;
         replace_embedded_store_records(host, pairs, is_last)?;
         FabricFileName::Leaving.write(state_dir, encode(&leaving)?)
     })?;
+
     let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
     removed.inspect_err(|_| drop(membership.write(state_dir)))
 }
 
-/// Has the fabric remove a host whose `leave` was killed. Returns whether there was such a one.
+/// Finishes a `leave` that was killed, by having the fabric remove this host. Returns whether there
+/// was such a `leave`.
 pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<bool> {
     let Some(text) = FabricFileName::Leaving.read_if_exists(host.state_dir())? else {
         return Ok(false);
@@ -260,6 +289,7 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
     if !FabricFileName::Key.path(host.state_dir()).exists() {
         return Ok(true);
     }
+
     let leaving = decode(b"leaving.json", text.as_bytes());
     let removed = leaving.and_then(|leaving| deregister_and_delete_key(host, &leaving));
     let explain = |error: Error| {
@@ -270,104 +300,116 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
     removed.map(|()| true).map_err(explain)
 }
 
-/// Removes this host from the fabric's store, and then its key.
+/// Removes this host from the fabric's store, and then deletes its key.
 fn deregister_and_delete_key(
     host: &LockedLocalHost<'_>,
-    PendingLeave { own, is_last, .. }: &PendingLeave,
+    PendingLeave {
+        own: membership,
+        is_last,
+        ..
+    }: &PendingLeave,
 ) -> Result<()> {
     let state_dir = host.state_dir();
     let keeps_records = host.alone.records.is_shared();
     if !is_last {
         match protocol::call_known_managers::<()>(
             state_dir,
-            own,
+            membership,
             &ControlRequest::Leave { keeps_records },
         ) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            asked => asked?,
+            result => result?,
         }
-    } else if own.etcd.is_some() {
+    } else if membership.etcd.is_some() {
         let remote = admin::store_client_config_as_manager(
             state_dir,
-            own,
+            membership,
             host.alone.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
-        admin.remove_host(&own.name, |all| {
+        admin.remove_host(&membership.name, |registry| {
             if keeps_records {
                 Ok(())
             } else {
-                admin.delete_host_records(all, &own.name)
+                admin.delete_host_records(registry, &membership.name)
             }
         })?;
-        let all = [keys::fabric_prefix(), keys::join_tokens_prefix()].map(Op::delete_prefix);
+
+        let fabric_ops = [keys::fabric_prefix(), keys::join_tokens_prefix()].map(Op::delete_prefix);
         admin.kv.txn(&Txn::unconditional(
-            all.into_iter()
+            fabric_ops
+                .into_iter()
                 .chain([Op::delete(keys::tenant_numbers_key())]),
         ))?;
     }
-    // The fabric never admits this key again, so no later join may find it.
+
+    // Delete the key, so that no later join reuses it: the fabric never admits it again.
     FabricFileName::Key.remove(state_dir)
 }
 
-fn write_leaving_flag(ctx: &Context, is: bool) -> Result<()> {
-    let change = |vtep: &mut VtepRecord| vtep.leaving = is;
+fn write_leaving_flag(ctx: &Context, is_leaving: bool) -> Result<()> {
+    let change = |vtep: &mut VtepRecord| vtep.leaving = is_leaving;
     update_record_with_cas(ctx.records.kv()?, &keys::vtep_key(&ctx.host), change)
 }
 
-/// Waits until this host is no manager and has no member. Returns its context and membership after that.
+/// Waits until this host is no longer a manager and has no store member. Returns its new context
+/// and membership.
 fn hand_over_manager_role(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
 ) -> Result<(Context, FabricMembership)> {
     write_leaving_flag(ctx, true)?;
-    let deadline = (ctx.interrupt).retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
+    let retry_timer = (ctx.interrupt).retry_timer(HAND_OVER_TIMEOUT, Duration::from_millis(50));
     loop {
         let ctx = host
             .options
             .build_context(StoreAccessMode::Claim, ctx.interrupt.clone())?;
-        let own =
+        let membership =
             FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
-        let is_free = |(node, _): &(netpipe_registry::fabric::NodeRecord, _)| {
+        let has_no_role = |(node, _): &(netpipe_registry::fabric::NodeRecord, _)| {
             !node.manager && node.member.is_none()
         };
         if !FabricFileName::CaKey.path(host.state_dir()).exists()
-            && !own.fabric.managers.contains(&own.address)
+            && !membership.fabric.managers.contains(&membership.address)
             && FabricHosts::read(ctx.records.kv()?)?
                 .0
-                .get(&own.name)
-                .is_none_or(is_free)
+                .get(&membership.name)
+                .is_none_or(has_no_role)
         {
-            return Ok((ctx, own));
+            return Ok((ctx, membership));
         }
-        if !deadline.sleep_before_retry()? {
+
+        if !retry_timer.sleep_before_retry()? {
             return Err(Error::unreachable("no other host takes this manager's place")
                 .with_hint("see `netpipe fabric status`: start the other managers' agents and open their ports, or remove lost hosts with `netpipe host del`"));
         }
     }
 }
 
-/// Replaces the local store's contents with this host's part of `pairs`: its records, the services of its backends, and
-/// the networks that it uses or had before it joined.
+/// Replaces the local store's contents with this host's part of `pairs`: its own records, the
+/// services of its backends, and the networks that it uses or had before it joined.
 fn replace_embedded_store_records(
     host: &LockedLocalHost<'_>,
     mut pairs: KeyValueMap,
     all_networks: bool,
 ) -> Result<()> {
-    // The host's settings name the external etcd, so its records stay there.
+    // If the host's settings name the external etcd, its records stay there.
     if host.alone.records.is_shared() {
         return Ok(());
     }
+
     let kv = LocalKv::open(host.state_dir())?;
     let name = &host.alone.host;
-    let before = kv.get_prefix(&keys::root_prefix())?;
-    let before = BTreeSet::from_iter(before.into_iter().map(|pair| pair.key));
-    retain_records_of_leaving_host(&mut pairs, name, all_networks, &before)?;
-    let gone = before.iter().filter(|key| !pairs.contains_key(*key));
-    let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
+    let old_keys = kv.get_prefix(&keys::root_prefix())?;
+    let old_keys = BTreeSet::from_iter(old_keys.into_iter().map(|pair| pair.key));
+    retain_records_of_leaving_host(&mut pairs, name, all_networks, &old_keys)?;
+
+    let stale_keys = old_keys.iter().filter(|key| !pairs.contains_key(*key));
+    let mut ops = Vec::from_iter(stale_keys.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));
-    for part in netpipe_store::split_into_txn_batches(&ops, MAX_TXN_OPS, Op::put_value_len) {
-        kv.txn(&Txn::unconditional(part.to_vec()))?;
+    for batch in netpipe_store::split_into_txn_batches(&ops, MAX_TXN_OPS, Op::put_value_len) {
+        kv.txn(&Txn::unconditional(batch.to_vec()))?;
     }
+
     netpipe_sys::saved_hostname::write_if_absent(host.state_dir(), name).or_else(|_| Ok(()))
 }

@@ -1,8 +1,11 @@
 //! The control plane of a fabric: its hosts, its certificates, and the members of its store. It must not know container
 //! engines or the agent.
 //!
-//! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
-//! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.
+//! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds
+//! and removes the store's voters. Container traffic does not depend on the control plane. See
+//! docs/design/fabric.md.
+//!
+//! Start reading at `init::init` and `join::join`.
 
 mod admin;
 mod admission;
@@ -46,7 +49,8 @@ use netpipe_base::{Error, ErrorKind};
 use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 
-/// Asks the managers whether this host was removed, and returns their error if it was.
+/// Asks the managers whether this host was removed, by requesting a certificate renewal. Returns
+/// their error if it was.
 pub fn query_removal_via_cert_renewal(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -54,12 +58,13 @@ pub fn query_removal_via_cert_renewal(
     if removed_hosts::is_this_host_removed(state_dir) {
         return Some(removed_hosts::host_removed_error());
     }
-    let asked = protocol::call_known_managers::<protocol::CertRenewalResponse>(
+
+    let response = protocol::call_known_managers::<protocol::CertRenewalResponse>(
         state_dir,
         membership,
         &protocol::ControlRequest::Renew,
     );
-    asked
+    response
         .err()
         .filter(|error| error.kind() == ErrorKind::NotFound)
 }
@@ -79,7 +84,7 @@ pub fn sync_ca_and_detect_own_removal(
     removed_hosts::is_this_host_removed(state_dir).then(removed_hosts::host_removed_error)
 }
 
-/// The error of a command that needs a fabric.
+/// Builds the error for a command that needs a fabric, on a host that is in none.
 pub fn not_in_fabric_error() -> Error {
     Error::not_found("this host is in no fabric").with_hint(
         "create one with `netpipe fabric add HOST` or `netpipe fabric init`, or join one \

@@ -1,4 +1,5 @@
-//! The controller's TCP listener. Anybody can reach it, so connections are rate-limited before the handshake.
+//! The controller's TCP listener. Anyone can reach it, so connections are rate-limited before the
+//! TLS handshake.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -17,8 +18,8 @@ const TOTAL_LIMIT: ConnectionLimit = ConnectionLimit {
     rate: 200,
 };
 
-/// The maximum TCP segment size of controllers and members. It fits IPv6's minimum MTU, so they work on paths that
-/// silently drop larger packets.
+/// The maximum TCP segment size of controllers and store members. It fits IPv6's minimum MTU, so
+/// that they work on paths that silently drop larger packets.
 pub const TCP_MSS_BYTES: u32 = 1200;
 
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -34,11 +35,12 @@ struct ConnectionLimit {
 struct ConnectionLimiter {
     open: HashMap<IpAddr, usize>,
     recent: HashMap<IpAddr, usize>,
-    /// The start of the second that `recent` counts.
+    /// The start of the one-second window that `recent` counts.
     since: Option<Instant>,
 }
 
-/// The address by which a client is counted. An IPv6 client controls its whole /64.
+/// Returns the address under which a client is counted: its /64 for IPv6, because a client controls
+/// that whole prefix.
 fn rate_limit_key(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -47,36 +49,37 @@ fn rate_limit_key(ip: IpAddr) -> IpAddr {
 }
 
 impl ConnectionLimiter {
-    fn try_acquire(&mut self, from: IpAddr, now: Instant) -> bool {
+    fn try_acquire(&mut self, client: IpAddr, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= RATE_WINDOW) {
             self.recent.clear();
             self.since = Some(now);
         }
-        let has_room = |all: &HashMap<IpAddr, usize>, limit, total| {
-            all.get(&from).is_none_or(|own| *own < limit) && all.values().sum::<usize>() < total
+
+        let has_room = |counts: &HashMap<IpAddr, usize>, limit, total| {
+            counts.get(&client).is_none_or(|count| *count < limit)
+                && counts.values().sum::<usize>() < total
         };
         let is_allowed = has_room(&self.open, PER_CLIENT_LIMIT.open, TOTAL_LIMIT.open)
             && has_room(&self.recent, PER_CLIENT_LIMIT.rate, TOTAL_LIMIT.rate);
-        for all in [&mut self.open, &mut self.recent]
-            .into_iter()
-            .filter(|_| is_allowed)
-        {
-            *all.entry(from).or_default() += 1;
+        if is_allowed {
+            for counts in [&mut self.open, &mut self.recent] {
+                *counts.entry(client).or_default() += 1;
+            }
         }
         is_allowed
     }
 
-    fn release(&mut self, from: IpAddr) {
-        self.open.entry(from).and_modify(|count| *count -= 1);
+    fn release(&mut self, client: IpAddr) {
+        self.open.entry(client).and_modify(|count| *count -= 1);
         self.open.retain(|_, count| *count > 0);
     }
 }
 
-/// Listens on the wildcard address of the same family, because the host's address may change.
-pub fn bind_control_port(like: IpAddr, port: u16) -> Result<TcpListener> {
-    let bound = TcpListener::bind(SocketAddr::new(default_route_prefix(like).ip(), port));
-    let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &TCP_MSS_BYTES));
-    bound.or_fail_with(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
+/// Listens on the wildcard address of `local`'s family, because the host's address may change.
+pub fn bind_control_port(local: IpAddr, port: u16) -> Result<TcpListener> {
+    let listener = TcpListener::bind(SocketAddr::new(default_route_prefix(local).ip(), port));
+    let listener = listener.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &TCP_MSS_BYTES));
+    listener.or_fail_with(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
         error.with_hint("stop the program that uses it (`ss -ltnp`), or pass another --control-port to `fabric init`")
     })
 }
@@ -84,31 +87,33 @@ pub fn bind_control_port(like: IpAddr, port: u16) -> Result<TcpListener> {
 /// Accepts connections within the limits, one thread each, until the process exits.
 pub fn spawn_rate_limited_accept_loop(
     listener: TcpListener,
-    answer: impl Fn(TcpStream) + Send + Sync + 'static,
+    handle_connection: impl Fn(TcpStream) + Send + Sync + 'static,
 ) {
     let limiter = Arc::new(Mutex::new(ConnectionLimiter::default()));
-    let answer = Arc::new(answer);
+    let handle_connection = Arc::new(handle_connection);
     let accept = move || loop {
-        let Ok((stream, from)) = listener.accept() else {
-            // The process may be out of file descriptors.
+        let Ok((stream, client)) = listener.accept() else {
+            // Pause instead of spinning: the process may be out of file descriptors.
             std::thread::sleep(RATE_WINDOW / 10);
             continue;
         };
-        let from = rate_limit_key(from.ip());
-        let counted = limiter.clone();
-        let answer = answer.clone();
-        let leave = move || lock_ignoring_poison(&counted).release(from);
-        if !lock_ignoring_poison(&limiter).try_acquire(from, Instant::now()) {
+
+        let client = rate_limit_key(client.ip());
+        let thread_limiter = limiter.clone();
+        let handle_connection = handle_connection.clone();
+        let release = move || lock_ignoring_poison(&thread_limiter).release(client);
+        if !lock_ignoring_poison(&limiter).try_acquire(client, Instant::now()) {
             continue;
         }
-        let at_end = leave.clone();
+
+        let release_at_end = release.clone();
         let builder = std::thread::Builder::new();
         let work = move || {
-            answer(stream);
-            at_end();
+            handle_connection(stream);
+            release_at_end();
         };
         if builder.spawn(work).is_err() {
-            leave();
+            release();
         }
     };
     std::thread::spawn(accept);
@@ -127,24 +132,29 @@ mod tests {
         let [flood, other] =
             ["2001:db8::1", "192.0.2.1"].map(|ip| rate_limit_key(ip.parse().unwrap()));
         assert_eq!(rate_limit_key("2001:db8::2:3".parse().unwrap()), flood);
+
         assert_eq!(
             (0..999).filter(|_| limiter.try_acquire(flood, now)).count(),
             PER_CLIENT_LIMIT.open
         );
         assert!(limiter.try_acquire(other, now));
-        (0..PER_CLIENT_LIMIT.open).for_each(|_| limiter.release(flood));
-        let mut quick = |at| {
+        for _ in 0..PER_CLIENT_LIMIT.open {
+            limiter.release(flood);
+        }
+        let mut connect_briefly = |at| {
             limiter
                 .try_acquire(flood, at)
                 .then(|| limiter.release(flood))
                 .is_some()
         };
         assert_eq!(
-            (0..999).filter(|_| quick(now)).count(),
+            (0..999).filter(|_| connect_briefly(now)).count(),
             PER_CLIENT_LIMIT.rate - PER_CLIENT_LIMIT.open
         );
         assert_eq!(
-            (0..999).filter(|_| quick(now + RATE_WINDOW)).count(),
+            (0..999)
+                .filter(|_| connect_briefly(now + RATE_WINDOW))
+                .count(),
             PER_CLIENT_LIMIT.rate
         );
     }
@@ -153,9 +163,12 @@ mod tests {
     fn many_callers_are_bounded_together() {
         let mut limiter = ConnectionLimiter::default();
         let now = Instant::now();
-        let all = (0..100_000).map(|nth| IpAddr::from(Ipv4Addr::from_bits(nth)));
+        let clients = (0..100_000).map(|index| IpAddr::from(Ipv4Addr::from_bits(index)));
+
         assert_eq!(
-            all.filter(|from| limiter.try_acquire(*from, now)).count(),
+            clients
+                .filter(|client| limiter.try_acquire(*client, now))
+                .count(),
             TOTAL_LIMIT.open
         );
         assert_eq!(

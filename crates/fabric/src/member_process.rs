@@ -1,4 +1,4 @@
-//! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
+//! A voter's store member: `netpipe kv serve`, run as a child process that exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use netpipe_spec::default_route_prefix;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
-/// How long a member may take to exit. A leader first transfers its leadership.
+/// How long a store member may take to exit. A Raft leader first transfers its leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn https_url(ip: IpAddr, port: u16) -> String {
@@ -28,7 +28,8 @@ pub fn raft_peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
     https_url(address, fabric.peer_port())
 }
 
-/// Whether this host has a member's data, and so must run the member until it is removed.
+/// Returns whether this host has a store member's data, and so must run the member until it is
+/// removed.
 pub fn has_raft_member_data(state_dir: &Path) -> bool {
     FabricFileName::Member
         .path(state_dir)
@@ -36,20 +37,21 @@ pub fn has_raft_member_data(state_dir: &Path) -> bool {
         .exists()
 }
 
-/// The member id in the data directory.
+/// Reads the Raft member ID from the member's data directory.
 pub fn read_member_id(state_dir: &Path) -> Option<u64> {
     let text = std::fs::read(FabricFileName::Member.path(state_dir).join("member.json")).ok()?;
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
 }
 
-/// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
-/// the store, so only the administrator deletes it.
+/// Moves the store member's data out of the fabric's directory, and returns its new path. The data
+/// may be the last copy of the store, so only the administrator deletes it.
 pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
     let from = FabricFileName::Member.path(state_dir);
     if !has_raft_member_data(state_dir) {
-        // A member that never got its identity has never stored anything.
+        // Just delete the directory: a member without `member.json` has never stored anything.
         return FabricFileName::Member.remove(state_dir).map(|()| None);
     }
+
     let directory = membership::backup_dir_path(state_dir);
     let to = directory.join(format!(
         "member-{}-{:x}",
@@ -62,7 +64,8 @@ pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
     Ok(Some(to))
 }
 
-/// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
+/// Moves the data that `fabric restore` has prepared, if any, into the store member's data
+/// directory.
 pub fn install_restored_data(state_dir: &Path) -> Result<()> {
     let from = FabricFileName::RestoredMember.path(state_dir);
     let to = FabricFileName::Member.path(state_dir);
@@ -72,41 +75,42 @@ pub fn install_restored_data(state_dir: &Path) -> Result<()> {
     std::fs::rename(&from, to).or_file_error("move", &from)
 }
 
-/// The member's process. Dropping it stops the process.
+/// The store member's child process. Dropping this value stops the process.
 pub struct MemberProcess(pub Child);
 
 impl MemberProcess {
-    /// Starts the member. On its first start it joins the members at `others`, or creates a new store if there are
-    /// none.
+    /// Starts the store member. On its first start, it joins the members at `peer_urls`, or creates
+    /// a new store if that is empty.
     pub fn start(
         state_dir: &Path,
         membership: &FabricMembership,
-        others: &[String],
+        peer_urls: &[String],
         log: Stdio,
     ) -> Result<Self> {
         let path = |file: FabricFileName| file.path(state_dir).display().to_string();
         let fabric = &membership.fabric;
-        let any = default_route_prefix(membership.local).ip();
+        let wildcard = default_route_prefix(membership.local).ip();
         let own_url = raft_peer_url(fabric, membership.address);
-        let others = others
+        let peers = peer_urls
             .iter()
             .enumerate()
-            .map(|(nth, url)| format!("@{nth}={url}"));
-        let cluster: Vec<_> = others
+            .map(|(index, url)| format!("@{index}={url}"));
+        let cluster: Vec<_> = peers
             .chain([format!("{}={own_url}", membership.name)])
             .collect();
         let state = if cluster.len() > 1 { "existing" } else { "new" };
+
         let flags = [
             ("state-dir", state_dir.display().to_string()),
             ("initial-cluster-state", state.into()),
             ("name", membership.name.clone()),
             ("data-dir", path(FabricFileName::Member)),
-            ("listen-client", https_url(any, fabric.client_port())),
+            ("listen-client", https_url(wildcard, fabric.client_port())),
             (
                 "advertise-client",
                 https_url(membership.address, fabric.client_port()),
             ),
-            ("listen-peer", https_url(any, fabric.peer_port())),
+            ("listen-peer", https_url(wildcard, fabric.peer_port())),
             ("advertise-peer", own_url),
             ("initial-cluster", cluster.join(",")),
             ("initial-cluster-token", fabric.id.to_string()),
@@ -120,6 +124,7 @@ impl MemberProcess {
             ),
             ("auto-compaction-retention", "1h".into()),
         ];
+
         let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
         for side in ["", "peer-"] {
             flags.extend([
@@ -132,10 +137,11 @@ impl MemberProcess {
                 format!("--{side}client-cert-auth=true"),
             ]);
         }
-        let cannot = || "cannot start the member of the store".to_owned();
+
+        let context = || "cannot start the member of the store".to_owned();
         let mut command =
             process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::Parent)
-                .or_fail_with(cannot)?;
+                .or_fail_with(context)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);
         for (name, _) in std::env::vars_os() {
@@ -143,18 +149,19 @@ impl MemberProcess {
                 command.env_remove(name);
             }
         }
-        command.spawn().map(Self).or_fail_with(cannot)
+        command.spawn().map(Self).or_fail_with(context)
     }
 }
 
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         if let Ok(None) = self.0.try_wait() {
-            let ended = watch::open_pidfd(self.0.id());
+            let pidfd = watch::open_pidfd(self.0.id());
             let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
             let waited =
-                ended.map(|ended| Interrupt::default().wait_readable(&ended, STOP_TIMEOUT));
-            // A member that is frozen never handles the signal.
+                pidfd.map(|pidfd| Interrupt::default().wait_readable(&pidfd, STOP_TIMEOUT));
+
+            // Kill the member after the timeout, because a frozen process never handles SIGTERM.
             if matches!(waited, Ok(Ok(false))) {
                 let _ = self.0.kill();
             }

@@ -1,4 +1,5 @@
-//! Asks the managers why the store may refuse this host: the host was removed, or the CA was replaced.
+//! Asks the managers for the two reasons why the store may refuse this host: the host was removed,
+//! or the CA was rotated.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,29 +16,39 @@ use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::trust::RemovedHosts;
 
-/// The first and the longest pause between two questions. Each pause is twice as long as the one before.
+/// The minimum and maximum delay between two queries. The delay doubles each time.
 const QUERY_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(8));
 
-/// The other managers: those in the host's membership, and those at `more`.
+/// Returns the control addresses of the other managers: those in the host's membership, plus
+/// `extra`.
 pub(super) fn other_manager_addresses(
     membership: &FabricMembership,
-    more: impl Iterator<Item = IpAddr>,
+    extra: impl Iterator<Item = IpAddr>,
 ) -> Vec<SocketAddr> {
-    let all = membership.fabric.managers.iter().copied().chain(more);
-    let others: BTreeSet<_> = all.filter(|ip| *ip != membership.address).collect();
-    let at = |ip| SocketAddr::new(ip, membership.fabric.control_port);
-    others.into_iter().map(at).collect()
+    let others: BTreeSet<_> = membership
+        .fabric
+        .managers
+        .iter()
+        .copied()
+        .chain(extra)
+        .filter(|ip| *ip != membership.address)
+        .collect();
+    others
+        .into_iter()
+        .map(|ip| SocketAddr::new(ip, membership.fabric.control_port))
+        .collect()
 }
 
-/// Asks all of these managers, because some may lag themselves, and acts on the answers.
+/// Asks each of `managers` whether this host was removed or the CA was rotated, and applies the
+/// responses. All are asked, because some may be out of date themselves.
 pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[SocketAddr]) {
     std::thread::scope(|scope| {
-        for to in managers {
+        for manager in managers {
             scope.spawn(
-                move || match sync_ca_and_removal_from_one_manager(state_dir, *to) {
+                move || match sync_ca_and_removal_from_one_manager(state_dir, *manager) {
                     Err(error) if error.kind() == ErrorKind::Failed => {
-                        tracing::warn!("cannot get the membership from manager {to}: {error}");
+                        tracing::warn!("cannot get the membership from manager {manager}: {error}");
                     }
                     Err(error) => {
                         tracing::debug!(%error, "a manager does not tell this host's standing");
@@ -49,7 +60,8 @@ pub(super) fn sync_ca_and_removal_from_managers(state_dir: &Path, managers: &[So
     });
 }
 
-/// Whether a token is of this host's fabric. The host follows the token's managers first if their CA is a later one.
+/// Returns whether a join token belongs to this host's fabric. If the token names an unknown CA,
+/// first tries to fetch a newer CA from the token's managers.
 pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Result<bool> {
     let is_known = || {
         let ca = FabricCa::recover_and_read(state_dir)?;
@@ -58,6 +70,7 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
     if is_known()? {
         return Ok(true);
     }
+
     sync_ca_and_removal_from_managers(state_dir, &token.manager_addresses());
     if removed_hosts::is_this_host_removed(state_dir) {
         return Err(removed_hosts::host_removed_error());
@@ -65,22 +78,24 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
     is_known()
 }
 
-fn sync_ca_and_removal_from_one_manager(state_dir: &Path, to: SocketAddr) -> Result<()> {
+fn sync_ca_and_removal_from_one_manager(state_dir: &Path, manager: SocketAddr) -> Result<()> {
     let identity = protocol::read_tls_identity(state_dir)?;
     let trusted = ca::read_trusted_digest(state_dir)?;
     let request = ControlRequest::Standing { ca: trusted };
-    match protocol::call_first_reachable_manager(&[to], &identity, trusted, &request)?.1 {
+
+    match protocol::call_first_reachable_manager(&[manager], &identity, trusted, &request)?.1 {
         RemovalOrCaChangeReply::Unchanged => Ok(()),
         RemovalOrCaChangeReply::Removed(record) => {
-            let own = pki::PublicKey::from_pair(&identity.key).digest();
+            let key_digest = pki::PublicKey::from_pair(&identity.key).digest();
             removed_hosts::add_to_removed_hosts_file(
                 state_dir,
-                &RemovedHosts([(own, record)].into()),
+                &RemovedHosts([(key_digest, record)].into()),
             )
         }
         RemovalOrCaChangeReply::Replaced { ca, certificate } => {
             let files = LockedCaFiles::lock_and_recover(state_dir)?;
-            // Another manager may have answered first, or the host may have left.
+            // Recheck under the lock: another manager may have responded first, or the host may
+            // have left the fabric.
             if ca::read_trusted_digest(state_dir)? != trusted
                 || FabricMembership::read(state_dir)?.is_none()
             {
@@ -92,23 +107,26 @@ fn sync_ca_and_removal_from_one_manager(state_dir: &Path, to: SocketAddr) -> Res
     }
 }
 
-/// Asks again and again while there is a doubt. It has a thread of its own, because a manager may be slow.
+/// Polls the managers for a removal or a CA rotation while one is suspected. It runs on its own
+/// thread, because a manager may be slow.
 pub(super) struct RemovalAndCaPoller(Sender<Option<Vec<SocketAddr>>>);
 
 impl RemovalAndCaPoller {
     pub fn start(state_dir: PathBuf) -> Self {
-        let (tell, told) = mpsc::channel();
-        std::thread::spawn(move || run_ca_and_removal_sync_loop(&state_dir, &told));
-        Self(tell)
+        let (managers_tx, managers_rx) = mpsc::channel();
+        std::thread::spawn(move || run_ca_and_removal_sync_loop(&state_dir, &managers_rx));
+        Self(managers_tx)
     }
 
-    /// Starts to ask the [`other_manager_addresses`].
+    /// Starts polling the [`other_manager_addresses`].
     pub fn resume_polling(
         &self,
         membership: &FabricMembership,
-        more: impl Iterator<Item = IpAddr>,
+        extra: impl Iterator<Item = IpAddr>,
     ) {
-        let _ = self.0.send(Some(other_manager_addresses(membership, more)));
+        let _ = self
+            .0
+            .send(Some(other_manager_addresses(membership, extra)));
     }
 
     pub fn pause_polling(&self) {
@@ -116,25 +134,28 @@ impl RemovalAndCaPoller {
     }
 }
 
-fn run_ca_and_removal_sync_loop(state_dir: &Path, told: &Receiver<Option<Vec<SocketAddr>>>) {
+fn run_ca_and_removal_sync_loop(state_dir: &Path, managers_rx: &Receiver<Option<Vec<SocketAddr>>>) {
     let mut managers = None;
-    let mut pause = QUERY_BACKOFF_RANGE.0;
-    let mut next = Instant::now();
+    let mut delay = QUERY_BACKOFF_RANGE.0;
+    let mut next_poll = Instant::now();
+
     loop {
-        let left = managers
+        let timeout = managers
             .as_ref()
-            .map(|_| next.saturating_duration_since(Instant::now()));
-        match told.recv_timeout(left.unwrap_or(Duration::MAX)) {
-            Ok(now) if now == managers => {}
-            Ok(now) => (managers, pause, next) = (now, QUERY_BACKOFF_RANGE.0, Instant::now()),
+            .map(|_| next_poll.saturating_duration_since(Instant::now()));
+        match managers_rx.recv_timeout(timeout.unwrap_or(Duration::MAX)) {
+            Ok(new_managers) if new_managers == managers => {}
+            Ok(new_managers) => {
+                (managers, delay, next_poll) = (new_managers, QUERY_BACKOFF_RANGE.0, Instant::now())
+            }
             Err(RecvTimeoutError::Timeout) => {
                 sync_ca_and_removal_from_managers(
                     state_dir,
                     managers.as_deref().unwrap_or_default(),
                 );
-                (next, pause) = (
-                    Instant::now() + pause,
-                    (2 * pause).min(QUERY_BACKOFF_RANGE.1),
+                (next_poll, delay) = (
+                    Instant::now() + delay,
+                    (2 * delay).min(QUERY_BACKOFF_RANGE.1),
                 );
             }
             Err(RecvTimeoutError::Disconnected) => return,

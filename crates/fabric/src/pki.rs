@@ -1,4 +1,5 @@
-//! The keys and certificates of a fabric. A host is identified by its key; the private part never leaves the host.
+//! The keys and certificates of a fabric. A host is identified by its public key; the private key
+//! never leaves the host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -26,10 +27,10 @@ const CA_LIFETIME_SECS: u64 = 20 * 365 * SECONDS_PER_DAY;
 /// Certificates are backdated by this many seconds, to allow for clock skew.
 const CERT_BACKDATE_SECS: u64 = 60 * 60;
 
-/// The managers' user in the store. Members accept only peers with this common name.
+/// The managers' user in the store. Store members accept only peers with this common name.
 pub const STORE_ROOT_USER: &str = "root";
 
-/// The length of an uncompressed P-256 point, which ends the encoding of a public key.
+/// The length of an uncompressed P-256 point, which is the last part of an encoded public key.
 const P256_POINT_BYTES: usize = 65;
 
 fn certificate_creation_error(cause: rcgen::Error) -> Error {
@@ -41,7 +42,7 @@ pub fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let bytes = bytes
         .map_err(|_| Error::failed("the kernel gives no random bytes"))?
         .expose();
-    Ok(std::array::from_fn(|nth| bytes[nth]))
+    Ok(std::array::from_fn(|index| bytes[index]))
 }
 
 pub fn generate_key() -> Result<KeyPair> {
@@ -49,8 +50,8 @@ pub fn generate_key() -> Result<KeyPair> {
 }
 
 pub fn read_private_key_file(file: FabricFileName, state_dir: &Path) -> Result<KeyPair> {
-    let cannot = || format!("`{}` has no key", file.path(state_dir).display());
-    KeyPair::from_pem(&file.read(state_dir)?).or_fail_with(cannot)
+    let context = || format!("`{}` has no key", file.path(state_dir).display());
+    KeyPair::from_pem(&file.read(state_dir)?).or_fail_with(context)
 }
 
 pub fn pem_to_der(pem: &str) -> Result<CertificateDer<'static>> {
@@ -67,7 +68,7 @@ impl PublicKey {
         Self(key.der_bytes().into())
     }
 
-    /// The certificate's key, or `None` if it is not a P-256 key.
+    /// Returns the certificate's public key, or `None` if it is not a P-256 key.
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let info = EndEntityCert::try_from(certificate)
             .ok()?
@@ -91,24 +92,26 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// The store user of the host with this key. The name is never reused, so a deleted user stays revoked.
+/// Returns the store user name of the host with this key digest. The name is never reused, so a
+/// deleted user stays revoked.
 pub fn store_user_name(key: HexBytes32) -> String {
     format!("host-{:.32}", key.to_string())
 }
 
-fn certificate_params(name: &str, life: u64) -> CertificateParams {
+fn certificate_params(name: &str, lifetime_secs: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+
+    let time_at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     (params.not_before, params.not_after) = (
-        at(unix_now_secs().saturating_sub(CERT_BACKDATE_SECS)),
-        at(unix_now_secs() + life),
+        time_at(unix_now_secs().saturating_sub(CERT_BACKDATE_SECS)),
+        time_at(unix_now_secs() + lifetime_secs),
     );
     params
 }
 
-/// A self-signed certificate, with which a joining host presents its key.
+/// Creates the self-signed certificate with which a joining host presents its key.
 pub fn self_signed_cert_for_joining_host(key: &KeyPair) -> Result<CertificateDer<'static>> {
     let certificate = certificate_params("netpipe", SECONDS_PER_DAY)
         .self_signed(key)
@@ -149,7 +152,8 @@ impl CaSigner {
         Ok(Self::new(certificate.pem(), key))
     }
 
-    /// Fails unless the key is that of the certificate.
+    /// Loads a CA from its certificate and private key. Fails unless the key belongs to the
+    /// certificate.
     pub fn from_pem(certificate: String, key: &str) -> Result<Self> {
         let key = KeyPair::from_pem(key).or_fail_with(|| "the CA's key is damaged".into())?;
         if PublicKey::from_certificate(&pem_to_der(&certificate)?)
@@ -176,14 +180,15 @@ impl CaSigner {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
         params.subject_alt_names = names;
+
         Ok(params
             .signed_by(key, &self.issuer)
             .map_err(certificate_creation_error)?
             .pem())
     }
 
-    /// A certificate for the key of the CA that replaces this one. Who trusts this CA can verify the next one's
-    /// certificates with it.
+    /// Signs the key of the CA that replaces this CA. With this certificate, a host that trusts
+    /// this CA can verify the next CA's certificates.
     pub fn cross_sign_successor(&self, next: &Self) -> Result<String> {
         let mut params = Self::ca_certificate_params(next.issuer.key());
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -195,7 +200,8 @@ impl CaSigner {
         self.sign_certificate(key, &store_user_name(key.digest()), Vec::new())
     }
 
-    /// The certificate includes the IP address, because members verify each other by address.
+    /// Issues a manager's certificate. It includes the IP address, because store members verify
+    /// each other by address.
     pub fn issue_manager_certificate(&self, key: &PublicKey, address: IpAddr) -> Result<String> {
         let name = SanType::DnsName(
             MANAGER_TLS_NAME
@@ -210,65 +216,76 @@ impl CaSigner {
     }
 }
 
-/// Checks that a certificate is signed by the CA, and valid at the time `at` and for `name`. If a later CA has signed
-/// it, `between` has the certificates that lead there.
+/// Checks that a certificate is signed by `ca`, and valid at the Unix time `at` and for `name`. If
+/// a later CA signed it, `intermediates` holds the cross-signatures that lead to that CA.
 pub fn verify_certificate(
     certificate: &CertificateDer<'_>,
-    between: &[CertificateDer<'_>],
+    intermediates: &[CertificateDer<'_>],
     ca: &CertificateDer<'_>,
     at: u64,
     name: Option<&str>,
 ) -> Result<(), webpki::Error> {
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-    let own = EndEntityCert::try_from(certificate)?;
+    let end_entity = EndEntityCert::try_from(certificate)?;
     let anchors = [webpki::anchor_from_trusted_cert(ca)?];
     let at = UnixTime::since_unix_epoch(Duration::from_secs(at));
-    own.verify_for_usage(
+
+    end_entity.verify_for_usage(
         algorithms.all,
         &anchors,
-        between,
+        intermediates,
         at,
         KeyUsage::server_auth(),
         None,
         None,
     )?;
-    name.map_or(Ok(()), |name| {
-        let name = ServerName::try_from(name).map_err(|_| webpki::Error::MalformedDnsIdentifier)?;
-        own.verify_is_valid_for_subject_name(&name)
-    })
+    let Some(name) = name else { return Ok(()) };
+    let name = ServerName::try_from(name).map_err(|_| webpki::Error::MalformedDnsIdentifier)?;
+    end_entity.verify_is_valid_for_subject_name(&name)
 }
 
-/// Whether a certificate of this CA is valid now, and was issued at the time `since` or later.
-pub fn was_issued_since(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, since: u64) -> bool {
+/// Returns whether a certificate from `ca` is valid now, and was issued at the Unix time `since` or
+/// later.
+pub fn was_issued_since(
+    certificate: &CertificateDer<'_>,
+    ca: &CertificateDer<'_>,
+    since: u64,
+) -> bool {
     let earlier = verify_certificate(
-        own,
+        certificate,
         &[],
         ca,
         since.saturating_sub(CERT_BACKDATE_SECS + 1),
         None,
     );
-    verify_certificate(own, &[], ca, unix_now_secs(), None).is_ok() && earlier.is_err()
+    verify_certificate(certificate, &[], ca, unix_now_secs(), None).is_ok() && earlier.is_err()
 }
 
-/// Whether a certificate is valid now and for `name`, with at least half of its lifetime left.
+/// Returns whether a certificate is valid now and for `name`, with at least half of its lifetime
+/// left.
 fn has_half_lifetime_left(
-    own: &CertificateDer<'_>,
+    certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
     name: Option<&str>,
 ) -> bool {
     [unix_now_secs(), unix_now_secs() + CERT_LIFETIME_SECS / 2]
         .iter()
-        .all(|at| verify_certificate(own, &[], ca, *at, name).is_ok())
+        .all(|at| verify_certificate(certificate, &[], ca, *at, name).is_ok())
 }
 
-/// Refuses a certificate that was just issued and is due for renewal already, which means that a clock is wrong.
+/// Fails if a newly issued certificate is already due for renewal, which means that a clock is
+/// wrong.
 pub fn require_half_lifetime_left(certificate: &str, ca: &str) -> Result<()> {
-    let wrong = || Error::failed("a new certificate is not valid by this host's clock");
-    let is_fresh = has_half_lifetime_left(&pem_to_der(certificate)?, &pem_to_der(ca)?, None);
-    is_fresh.then_some(()).ok_or_else(wrong)
+    if !has_half_lifetime_left(&pem_to_der(certificate)?, &pem_to_der(ca)?, None) {
+        return Err(Error::failed(
+            "a new certificate is not valid by this host's clock",
+        ));
+    }
+    Ok(())
 }
 
-/// Whether one of the host's certificates is missing or not fresh.
+/// Returns whether one of the host's certificates is missing, invalid, or past half of its
+/// lifetime.
 pub fn certificate_needs_renewal(
     file: FabricFileName,
     state_dir: &Path,
@@ -277,7 +294,7 @@ pub fn certificate_needs_renewal(
     let read = |file: FabricFileName| pem_to_der(&file.read(state_dir).ok()?).ok();
     !read(file)
         .zip(read(FabricFileName::Ca))
-        .is_some_and(|(own, ca)| has_half_lifetime_left(&own, &ca, name))
+        .is_some_and(|(certificate, ca)| has_half_lifetime_left(&certificate, &ca, name))
 }
 
 #[cfg(test)]
@@ -296,6 +313,7 @@ mod tests {
         .unwrap();
         let host = pem_to_der(&ca.issue_host_certificate(&key).unwrap()).unwrap();
         let [ca, other] = [ca, other].map(|authority| pem_to_der(&authority.certificate).unwrap());
+
         assert_eq!(
             verify_certificate(&manager, &[], &ca, unix_now_secs(), Some(MANAGER_TLS_NAME)),
             Ok(())
@@ -341,9 +359,10 @@ mod tests {
         FabricFileName::Key
             .write(directory.path(), key.serialize_pem())
             .unwrap();
-        let found =
+
+        let digest =
             netpipe_context::records::removed_hosts::read_own_public_key_digest(directory.path());
-        assert_eq!(found, Some(PublicKey::from_pair(&key).digest()));
+        assert_eq!(digest, Some(PublicKey::from_pair(&key).digest()));
     }
 
     #[test]
@@ -360,12 +379,13 @@ mod tests {
             state_dir,
             None
         ));
-        for (left, due) in [
+
+        for (remaining_secs, due) in [
             (CERT_LIFETIME_SECS, false),
             (CERT_LIFETIME_SECS / 2 + SECONDS_PER_DAY, false),
             (CERT_LIFETIME_SECS / 2 - SECONDS_PER_DAY, true),
         ] {
-            let certificate = certificate_params("host", left)
+            let certificate = certificate_params("host", remaining_secs)
                 .signed_by(&key, &ca.issuer)
                 .unwrap();
             FabricFileName::Certificate
@@ -374,7 +394,7 @@ mod tests {
             assert_eq!(
                 certificate_needs_renewal(FabricFileName::Certificate, state_dir, None),
                 due,
-                "{left}"
+                "{remaining_secs}"
             );
         }
     }

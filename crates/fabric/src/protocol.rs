@@ -29,7 +29,7 @@ const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest message, in bytes. It has room for the records of some 5,000 containers of one host, and a manager
+/// The maximum message size. It fits the records of about 5,000 containers on one host; a manager
 /// needs about ten times as much memory to merge them.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
 
@@ -41,23 +41,28 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`] follow in turn.
+    /// Starts a join. [`JoinOffer`], [`JoinRequest`], [`JoinResponse`] and [`JoinCommitOrRollback`]
+    /// follow in turn.
     Join(JoinHello),
-    /// The answer is a [`CertRenewalResponse`].
+    /// Requests a new host certificate. The response is a [`CertRenewalResponse`].
     Renew,
-    /// A new manager asks for the CA's key.
+    /// Requests the CA's private key. Sent by a new manager.
     AuthorityKey,
-    /// With `keeps_records`, the host keeps using the external etcd after it has left.
+    /// Removes the sending host. With `keeps_records`, the host keeps using the external etcd
+    /// afterwards.
     Leave { keeps_records: bool },
-    /// A manager sends the managers' addresses to an unreachable host.
+    /// Pushes the managers' addresses from a manager to a host that seems unreachable.
     Managers(FabricRecord),
-    /// Any controller answers with its [`FabricRecord`], which has no secret.
+    /// Requests the [`FabricRecord`], which holds no secret. Any controller responds.
     Fabric,
-    /// A manager that restores the fabric asks what this host knows of the others.
+    /// Requests what this host knows about the other hosts. Sent by a manager that restores the
+    /// fabric.
     Knowledge,
-    /// A host that the store lacks after a restore gives its name and its records.
+    /// Requests readmission for a host that a restored store lacks, with the host's name and
+    /// records.
     Return(String, Box<(NodeRecord, VtepRecord)>),
-    /// A host that trusts the CA with this digest asks for its [`RemovalOrCaChangeReply`]. Any controller answers.
+    /// Requests a [`RemovalOrCaChangeReply`] for a host that trusts the CA with this digest. Any
+    /// controller responds.
     Standing { ca: HexBytes32 },
 }
 
@@ -65,7 +70,8 @@ pub enum ControlRequest {
 pub enum RemovalOrCaChangeReply {
     Unchanged,
     Removed(HostRemovalRecord),
-    /// The new CA, with its key for a manager, and a certificate from it.
+    /// The CA was rotated: the new CA, including its key for a manager, and a host certificate
+    /// issued by it.
     Replaced {
         ca: FabricCa,
         certificate: String,
@@ -77,7 +83,7 @@ pub struct JoinHello {
     pub secret: [u8; 16],
     pub expires: u64,
     pub name: String,
-    /// Seconds since 1970.
+    /// The joining host's current time, in seconds since the Unix epoch.
     pub clock: u64,
 }
 
@@ -87,11 +93,12 @@ pub struct JoinOffer {
     pub ca: String,
     #[serde(default)]
     pub ca_history: CaRotationHistory,
-    /// The address that the connection came from.
+    /// The joining host's address, as the manager sees it.
     pub seen: IpAddr,
     /// The addresses and MTUs of some hosts, for measuring the path MTU.
     pub peers: Vec<(IpAddr, u32)>,
-    /// Whether the manager can import networks with access lists. Release 0.2.0 would leave them out.
+    /// Whether the manager can import networks with access lists. Release 0.2.0 would drop the
+    /// lists.
     #[serde(default)]
     pub knows_lists: bool,
 }
@@ -125,7 +132,7 @@ pub struct JoinResponse {
 #[derive(Serialize, Deserialize)]
 pub enum JoinCommitOrRollback {
     Done,
-    /// The join has failed on the host, and the manager rolls it back.
+    /// The join failed on the joining host, so the manager must roll it back.
     Undo,
 }
 
@@ -156,20 +163,21 @@ impl From<&Error> for ErrorResponse {
 }
 
 impl From<ErrorResponse> for Error {
-    fn from(refusal: ErrorResponse) -> Self {
-        let plain = |text: &str| {
+    fn from(response: ErrorResponse) -> Self {
+        let sanitize = |text: &str| {
             let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
             String::from_iter(printable.take(8192))
         };
-        let error = match refusal.status {
-            _ if refusal.is_passing => Self::unreachable,
+
+        let error = match response.status {
+            _ if response.is_passing => Self::unreachable,
             2 => Self::usage,
             3 => Self::conflict,
             4 => Self::not_found,
             _ => Self::failed,
-        }(plain(&refusal.text));
-        let hints = refusal.hints.iter().take(8);
-        hints.fold(error, |error, hint| error.with_hint(plain(hint)))
+        }(sanitize(&response.text));
+        let hints = response.hints.iter().take(8);
+        hints.fold(error, |error, hint| error.with_hint(sanitize(hint)))
     }
 }
 
@@ -182,8 +190,10 @@ struct LimitedTcpStream {
 
 impl LimitedTcpStream {
     fn time_left(&self) -> io::Result<Option<Duration>> {
-        let left = self.end.checked_duration_since(Instant::now());
-        left.map(Some).ok_or_else(|| io::ErrorKind::TimedOut.into())
+        let remaining = self.end.checked_duration_since(Instant::now());
+        remaining
+            .map(Some)
+            .ok_or_else(|| io::ErrorKind::TimedOut.into())
     }
 }
 
@@ -192,9 +202,10 @@ impl Read for LimitedTcpStream {
         if self.left == 0 {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         self.tcp.set_read_timeout(self.time_left()?)?;
-        let most = buffer.len().min(self.left);
-        let read = self.tcp.read(&mut buffer[..most]);
+        let max_length = buffer.len().min(self.left);
+        let read = self.tcp.read(&mut buffer[..max_length]);
         let length = read.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
             _ => error,
@@ -233,10 +244,12 @@ impl ControlChannel {
         let local = tcp.local_addr()?.ip().to_canonical();
         let remote = tcp.peer_addr()?;
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
+
         let left = MAX_UNAUTHENTICATED_BYTES;
         let end = Instant::now() + UNAUTHENTICATED_TIMEOUT;
         let mut tls = tls.into();
         let mut socket = LimitedTcpStream { tcp, left, end };
+
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
         }
@@ -248,20 +261,21 @@ impl ControlChannel {
         })
     }
 
-    /// Connects without authenticating the server.
-    pub fn connect_unverified(to: SocketAddr, own: &HostTlsIdentity) -> Result<Self> {
+    /// Connects to a controller without authenticating it.
+    pub fn connect_unverified(address: SocketAddr, identity: &HostTlsIdentity) -> Result<Self> {
         let [jitter] = pki::random_bytes()?;
         let interval = Duration::from_millis(200 + 3 * u64::from(jitter));
-        let deadline = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
+        let retry_timer = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
+
         loop {
-            let tls = own.new_client_connection()?;
-            let opened = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
+            let tls = identity.new_client_connection()?;
+            let opened = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
                 .and_then(|tcp| Self::handshake(tcp, tls));
             match opened {
-                // The listener closes connections that exceed its limits.
+                // Retry: the listener closes connections that exceed its limits.
                 Err(error)
                     if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
-                        && deadline.sleep_before_retry()? => {}
+                        && retry_timer.sleep_before_retry()? => {}
                 opened => {
                     return opened.map_err(|error| {
                         Error::unreachable(format!("no controller answers: {error}"))
@@ -271,12 +285,12 @@ impl ControlChannel {
         }
     }
 
-    /// The peer's certificate chain.
+    /// Returns the peer's certificate chain.
     pub fn peer_certificate_chain(&self) -> CertificateChain {
         self.tls.peer_certificates().unwrap_or_default().into()
     }
 
-    /// Extends the deadline for a slow answer, but keeps the limit on bytes.
+    /// Extends the deadline to allow for a slow response, but keeps the byte limit.
     pub fn extend_deadline(&mut self) {
         self.socket.end = Instant::now() + AUTHENTICATED_TIMEOUT;
     }
@@ -291,45 +305,47 @@ impl ControlChannel {
         &mut self,
         work: impl FnOnce(&mut dyn ReadWrite) -> io::Result<T>,
     ) -> Result<T> {
-        let done = match &mut self.tls {
+        let result = match &mut self.tls {
             Connection::Client(tls) => work(&mut Stream::new(tls, &mut self.socket)),
             Connection::Server(tls) => work(&mut Stream::new(tls, &mut self.socket)),
         };
-        let broken = |error| format!("the connection to {} is broken: {error}", self.remote);
-        done.map_err(|error| Error::unreachable(broken(error)))
+        let describe_error =
+            |error| format!("the connection to {} is broken: {error}", self.remote);
+        result.map_err(|error| Error::unreachable(describe_error(error)))
     }
 
     pub fn send(&mut self, message: &impl Serialize) -> Result<()> {
         let body = encode(message)?;
         if body.len() > MAX_MESSAGE_BYTES {
-            let why = format!(
+            let text = format!(
                 "the records are too large: a message has at most {} MiB",
                 MAX_MESSAGE_BYTES >> 20
             );
-            return Err(Error::failed(why).with_hint("remove unused records first: netpipe gc"));
+            return Err(Error::failed(text).with_hint("remove unused records first: netpipe gc"));
         }
+
         let frame = [&(body.len() as u32).to_be_bytes(), &body[..]].concat();
         self.with_tls_stream(|stream| stream.write_all(&frame).and_then(|()| stream.flush()))
     }
 
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let most = MAX_MESSAGE_BYTES.min(self.socket.left + MAX_UNAUTHENTICATED_BYTES);
+        let max_length = MAX_MESSAGE_BYTES.min(self.socket.left + MAX_UNAUTHENTICATED_BYTES);
         let body = self.with_tls_stream(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;
             let length = u32::from_be_bytes(length) as usize;
-            if length > most {
+            if length > max_length {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
             let mut body = vec![0; length];
             stream.read_exact(&mut body).map(|()| body)
         })?;
-        let unreadable =
-            || "a message cannot be read: the other host may have another release".into();
-        serde_json::from_slice(&body).or_fail_with(unreadable)
+
+        let context = || "a message cannot be read: the other host may have another release".into();
+        serde_json::from_slice(&body).or_fail_with(context)
     }
 
-    /// Sends a result to the peer, and returns it.
+    /// Sends `outcome` to the peer as the response, and returns it.
     pub fn reply<T: Serialize>(&mut self, outcome: Result<T>) -> Result<T> {
         self.send(&outcome.as_ref().map_err(ErrorResponse::from))?;
         outcome
@@ -341,15 +357,16 @@ impl ControlChannel {
     }
 }
 
-/// The host's key, with its manager certificate if it has one, and otherwise its host certificate.
+/// Reads the host's TLS identity: its key, with its manager certificate if it has one, and
+/// otherwise its host certificate.
 pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
-    let own = match FabricFileName::ManagerCertificate.read_if_exists(state_dir)? {
+    let certificate = match FabricFileName::ManagerCertificate.read_if_exists(state_dir)? {
         Some(manager) => manager,
         None => FabricFileName::Certificate.read(state_dir)?,
     };
     Ok(HostTlsIdentity {
         chain: [
-            vec![pki::pem_to_der(&own)?],
+            vec![pki::pem_to_der(&certificate)?],
             ca::read_current_and_past_ca_chain(state_dir)?,
         ]
         .concat(),
@@ -360,39 +377,42 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
 /// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
 pub fn call_first_reachable_manager<T: DeserializeOwned>(
     managers: &[SocketAddr],
-    own: &HostTlsIdentity,
+    identity: &HostTlsIdentity,
     trusted: HexBytes32,
     request: &ControlRequest,
 ) -> Result<(ControlChannel, T)> {
     let mut failures = Vec::new();
-    let mut refusal = None;
-    for to in managers {
-        let verified = ControlChannel::connect_unverified(*to, own).and_then(|channel| {
+    let mut auth_error = None;
+
+    for address in managers {
+        let verified = ControlChannel::connect_unverified(*address, identity).and_then(|channel| {
             tls::verify_manager_chain(&channel.peer_certificate_chain(), trusted, unix_now_secs())
                 .map(|()| channel)
         });
         let mut channel = match verified {
             Ok(channel) => channel,
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                failures.push(format!("{to}: {error}"));
+                failures.push(format!("{address}: {error}"));
                 continue;
             }
             // Another host may have taken over this manager's address, so try the others.
             Err(error) => {
-                refusal.get_or_insert(error.with_prefix(&to.to_string()));
+                auth_error.get_or_insert(error.with_prefix(&address.to_string()));
                 continue;
             }
         };
+
         channel.use_authenticated_limits();
         match channel.send_and_receive(request) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                failures.push(format!("{to}: {error}"));
+                failures.push(format!("{address}: {error}"));
             }
-            answer => return answer.map(|answer| (channel, answer)),
+            response => return response.map(|response| (channel, response)),
         }
     }
+
     let port = managers.first().map_or(0, SocketAddr::port);
-    Err(refusal.unwrap_or_else(|| {
+    Err(auth_error.unwrap_or_else(|| {
         Error::unreachable(format!(
             "no manager of the fabric answers ({})",
             failures.join("; ")
@@ -409,18 +429,23 @@ pub fn call_managers_as_host<T: DeserializeOwned>(
     managers: &[SocketAddr],
     request: &ControlRequest,
 ) -> Result<T> {
-    let own = read_tls_identity(state_dir)?;
+    let identity = read_tls_identity(state_dir)?;
     let trusted = ca::read_trusted_digest(state_dir)?;
-    call_first_reachable_manager(managers, &own, trusted, request).map(|(_, answer)| answer)
+    call_first_reachable_manager(managers, &identity, trusted, request)
+        .map(|(_, response)| response)
 }
 
-/// Asks the managers that this host knows.
+/// Sends a request to the first reachable manager in this host's membership.
 pub fn call_known_managers<T: DeserializeOwned>(
     state_dir: &Path,
     membership: &FabricMembership,
     request: &ControlRequest,
 ) -> Result<T> {
-    let at = |ip| SocketAddr::new(ip, membership.fabric.control_port);
-    let managers: Vec<_> = membership.manager_addresses().into_iter().map(at).collect();
+    let control_address = |ip| SocketAddr::new(ip, membership.fabric.control_port);
+    let managers: Vec<_> = membership
+        .manager_addresses()
+        .into_iter()
+        .map(control_address)
+        .collect();
     call_managers_as_host(state_dir, &managers, request)
 }

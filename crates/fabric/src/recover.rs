@@ -1,4 +1,4 @@
-//! `netpipe fabric init --recover`: continues with this host's member as the only voter.
+//! `netpipe fabric init --recover`: continues with this host's store member as the only voter.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,36 +10,39 @@ use netpipe_context::records::membership::{FabricFileName, FabricMembership, for
 use netpipe_spec::join_with_commas;
 use netpipe_sys::signal::Interrupt;
 
-/// How long a store must stay silent to count as down: longer than an election. A controller that was just started
-/// gets twice as long, because its member starts too.
+/// How long a store must be unresponsive to count as down, which is longer than an election. A
+/// controller that was just started gets twice as long, because its store member must start too.
 const STORE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long the member may take to come back alone.
+/// How long the store member may take to restart as the only voter.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whether a member of the fabric's own store answers. The membership is read again each time, because the controller
-/// may find that the store has moved.
+/// Starts the controller, and returns whether any member of the fabric's own store responds. The
+/// membership is reread on each attempt, because the controller may find that the store has moved.
 pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Result<bool> {
     let state_dir = host.state_dir();
     let was_running = controller_process::running_pid(state_dir).is_some();
     controller_process::start(state_dir)?;
+
     let timeout = if was_running {
         STORE_DOWN_TIMEOUT
     } else {
         2 * STORE_DOWN_TIMEOUT
     };
-    let deadline = host.alone.interrupt.retry_timer(timeout, POLL_INTERVAL);
+
+    let retry_timer = host.alone.interrupt.retry_timer(timeout, POLL_INTERVAL);
     loop {
-        let own = FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-        let answers = own.probe_store_members(
+        let membership =
+            FabricMembership::read(state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+        let responses = membership.probe_store_members(
             state_dir,
             FabricFileName::Certificate,
-            &own.manager_addresses(),
+            &membership.manager_addresses(),
         );
-        let is_up = answers.contains(&true);
-        if is_up || !deadline.sleep_before_retry()? {
+        let is_up = responses.contains(&true);
+        if is_up || !retry_timer.sleep_before_retry()? {
             return Ok(is_up);
         }
     }
@@ -60,6 +63,7 @@ pub(super) fn recover_as_sole_voter(
                 )),
         );
     }
+
     if start_controller_and_probe_store(host)? {
         return Err(
             Error::conflict("the store has its majority, so there is nothing to recover")
@@ -74,13 +78,16 @@ pub(super) fn recover_as_sole_voter(
         });
         return Err(add_recovery_hints(error, state_dir, membership));
     }
+
     FabricFileName::Recover.write(state_dir, "")?;
-    // The member may be the only one already, so a signal cannot take the request back.
-    let deadline = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
-    // The controller removes the request when the member is the store.
+    // Ignore signals from here on: the member may already be the only voter, so the request cannot
+    // be withdrawn.
+    let retry_timer = Interrupt::default().retry_timer(RECOVERY_TIMEOUT, POLL_INTERVAL);
+    // The controller deletes the request file once the member runs as the only voter.
     while FabricFileName::Recover.path(state_dir).exists() {
-        if !deadline.sleep_before_retry()? {
-            // The request stays: a member that is merely slow must still tell the former voters to stop.
+        if !retry_timer.sleep_before_retry()? {
+            // Leave the request file in place: a member that is merely slow must still tell the
+            // former voters to stop.
             let error = Error::failed(
                 "this host's member of the store has not started yet, and the agent keeps trying",
             )
@@ -99,6 +106,7 @@ fn add_recovery_hints(error: Error, state_dir: &Path, membership: &FabricMembers
             "no other host has one, so use a backup",
         ));
     }
+
     error
         .with_hint(format!(
             "run this on a manager that still has its data: {}",

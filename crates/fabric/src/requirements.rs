@@ -17,7 +17,7 @@ use netpipe_spec::{FabricTransport, HexBytes32, join_with_commas};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::signal::Interrupt;
 
-/// The attempts to connect to a manager.
+/// The number of attempts to connect to a manager.
 const CONNECT_ATTEMPTS: usize = 3;
 
 /// The settings of a fabric that decide which ports and kernel modules its hosts need. They contain no secret.
@@ -27,12 +27,13 @@ pub struct FabricPreflightConfig {
     etcd: Option<ExternalEtcdConfig>,
 }
 
-/// The rules that a host's firewall lacks.
+/// The rules that a host's firewall lacks for fabric traffic.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct MissingFirewallRules {
-    /// The commands that add them.
+    /// The commands that add the missing rules.
     pub rules: Vec<String>,
-    /// The hosts from which no packet of the tunnel can pass. WireGuard and GRE may pass a closed firewall as answers.
+    /// The hosts whose tunnel packets are certainly blocked. Empty for WireGuard and GRE, whose
+    /// packets may pass a closed firewall as replies.
     pub blocked: Vec<IpAddr>,
 }
 
@@ -50,20 +51,25 @@ impl FabricPreflightConfig {
         Self { fabric, etcd }
     }
 
-    /// Plans a new fabric on this host, at the source address of its route to `peer`, and checks this host. The
-    /// listener stands in for the manager while other hosts check that they reach it.
+    /// Plans a new fabric on this host, at the source address of its route to `peer`, and checks
+    /// this host. The returned listener occupies the control port, so that other hosts can test
+    /// that they reach it.
     pub fn plan_fabric_and_listen(
         ctx: &Context,
         peer: Option<IpAddr>,
         transport: Option<FabricTransport>,
     ) -> Result<(Self, TcpListener)> {
         let peer = peer.map(|ip| ip.to_canonical());
-        let source = peer.map(|ip| underlay::source_address_towards(&[ip], ip.is_ipv6()));
-        let source = source.transpose()?.flatten();
+        let source = match peer {
+            Some(ip) => underlay::source_address_towards(&[ip], ip.is_ipv6())?,
+            None => None,
+        };
         let address = source.map_or_else(underlay::choose_default_address, Ok);
-        let option = String::from_iter(transport.map(|it| format!(" --transport {it}")));
+        let option =
+            String::from_iter(transport.map(|transport| format!(" --transport {transport}")));
         let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
         let address = address.map_err(|error| error.replace_hints(hint))?;
+
         let fabric =
             default_fabric_options(transport).build_fabric_record(HexBytes32([0; 32]), address)?;
         let planned = Self { fabric, etcd: None };
@@ -72,7 +78,7 @@ impl FabricPreflightConfig {
         Ok((planned, listener))
     }
 
-    /// Plans the manager at another address, which NAT leads to this host.
+    /// Changes the planned manager's address to one that NAT forwards to this host.
     pub fn set_manager_address(&mut self, address: IpAddr) {
         self.fabric.managers = vec![address];
     }
@@ -83,15 +89,17 @@ impl FabricPreflightConfig {
         options: &HostGlobalOptions,
         interrupt: &Interrupt,
     ) -> Result<EnrolmentOutcome> {
-        // A host may replace an address that it has chosen, but not one that it was given.
-        let usual = underlay::choose_default_address().ok();
+        // Pass the address only if it is not the default one: a host may later replace an address
+        // that it chose, but not one that it was given.
+        let default_address = underlay::choose_default_address().ok();
         let planned = self.fabric.managers.first().copied();
-        let asked = UnderlayOptions {
-            advertise: planned.filter(|_| planned != usual),
+        let underlay_options = UnderlayOptions {
+            advertise: planned.filter(|_| planned != default_address),
             ..UnderlayOptions::default()
         };
-        let fabric = default_fabric_options(Some(self.transport()));
-        init(options, fabric, asked, interrupt)
+
+        let init_options = default_fabric_options(Some(self.transport()));
+        init(options, init_options, underlay_options, interrupt)
     }
 
     pub fn transport(&self) -> FabricTransport {
@@ -102,7 +110,8 @@ impl FabricPreflightConfig {
         &self.fabric.managers
     }
 
-    /// Checks this host's kernel and ports, and returns the address that it would have.
+    /// Checks this host's kernel and ports, and returns the address that it would have in the
+    /// fabric.
     pub fn check_kernel_and_ports(&self, ctx: &Context) -> Result<IpAddr> {
         let local = self.source_address_to_managers()?;
         self.check_host_with_address(ctx, local).map(|()| local)
@@ -130,44 +139,51 @@ impl FabricPreflightConfig {
         .map(drop)
     }
 
-    /// Compares this host's firewall with the traffic from these hosts. A firewall that cannot be read counts as open.
-    /// The address of [`sample_external_address`] stands for one that is not known, and is `ADDRESS` in the rules.
+    /// Returns the firewall rules that this host lacks for traffic from `peers`. A firewall that
+    /// cannot be read counts as open. A peer whose address is unknown is passed as
+    /// [`sample_external_address`], and appears as `ADDRESS` in the rules.
     pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
-        let look = || {
-            let mut joined = ctx.clone();
-            if joined.membership.is_none() {
+        let check = || {
+            let mut fabric_ctx = ctx.clone();
+            if fabric_ctx.membership.is_none() {
                 let local =
                     underlay::source_address_towards(peers, peers.iter().any(IpAddr::is_ipv6))?;
                 let local = local.ok_or_else(|| self.manager_unreachable_error())?;
-                joined.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
+                fabric_ctx.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
             }
-            let mut survey = FirewallBlockerCollector::new(&joined)?;
+
+            let mut collector = FirewallBlockerCollector::new(&fabric_ctx)?;
             let mut blocked = Vec::new();
             for &peer in peers {
                 let is_vxlan = self.transport() == FabricTransport::Vxlan;
-                blocked.extend((survey.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
+                blocked
+                    .extend((collector.check_fabric_peer(peer, true)? && is_vxlan).then_some(peer));
             }
-            let unknown = sample_external_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
-            let rules = survey
+
+            let placeholder =
+                sample_external_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
+            let rules = collector
                 .found
                 .iter()
-                .map(|it| it.fix.replace(&unknown, "ADDRESS"))
+                .map(|blocker| blocker.fix.replace(&placeholder, "ADDRESS"))
                 .collect();
             Ok::<_, Error>(MissingFirewallRules { rules, blocked })
         };
-        look().unwrap_or_default()
+        check().unwrap_or_default()
     }
 
-    /// Checks that this host reaches a manager.
+    /// Checks that this host can connect to a manager's control port.
     pub fn check_manager_reachable(&self) -> Result<()> {
         let accepts = |ip: &IpAddr| {
             reachability::probe_tcp_port(SocketAddr::new(*ip, self.fabric.control_port))
                 == TcpProbeResult::Accepted
         };
+
         let is_reached = (0..CONNECT_ATTEMPTS).any(|_| self.fabric.managers.iter().any(accepts));
-        is_reached
-            .then_some(())
-            .ok_or_else(|| self.manager_unreachable_error())
+        if !is_reached {
+            return Err(self.manager_unreachable_error());
+        }
+        Ok(())
     }
 
     fn manager_unreachable_error(&self) -> Error {

@@ -1,5 +1,6 @@
-//! TLS between controllers. The handshake only proves that each side has the key of its certificate. The peer is
-//! authenticated right after it, before any message is sent, so that a refusal can name its cause.
+//! TLS between controllers. The handshake only proves that each side has the key of its
+//! certificate. The peer is authenticated right afterwards, before any message is sent, so that a
+//! rejection can name its cause.
 
 use std::sync::Arc;
 
@@ -98,37 +99,36 @@ impl HostTlsIdentity {
 
     pub fn new_client_connection(&self) -> Result<ClientConnection> {
         let (provider, key) = self.provider_and_private_key();
-        let make = || {
-            let builder = ClientConfig::builder_with_provider(provider.clone());
-            let builder = builder.with_protocol_versions(&[&TLS13])?.dangerous();
-            let builder =
-                builder.with_custom_certificate_verifier(Arc::new(AcceptAnyCertVerifier(provider)));
-            let config = builder.with_client_auth_cert(self.chain.clone(), key)?;
+        let build = || {
+            let config = ClientConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(&[&TLS13])?
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(AcceptAnyCertVerifier(provider)))
+                .with_client_auth_cert(self.chain.clone(), key)?;
             let name = ServerName::try_from(MANAGER_TLS_NAME)
                 .map_err(|_| TlsError::UnsupportedNameType)?;
             ClientConnection::new(Arc::new(config), name)
         };
-        make().or_fail_with(|| "cannot use this host's certificate".into())
+        build().or_fail_with(|| "cannot use this host's certificate".into())
     }
 
     pub fn new_server_connection(&self) -> Result<ServerConnection> {
         let (provider, key) = self.provider_and_private_key();
-        let make = || {
-            let builder = ServerConfig::builder_with_provider(provider.clone());
-            let builder = builder.with_protocol_versions(&[&TLS13])?;
-            let builder =
-                builder.with_client_cert_verifier(Arc::new(AcceptAnyCertVerifier(provider)));
-            let mut config = builder.with_single_cert(self.chain.clone(), key)?;
+        let build = || {
+            let mut config = ServerConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(Arc::new(AcceptAnyCertVerifier(provider)))
+                .with_single_cert(self.chain.clone(), key)?;
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             ServerConnection::new(Arc::new(config))
         };
-        make().or_fail_with(|| "cannot use this host's certificate".into())
+        build().or_fail_with(|| "cannot use this host's certificate".into())
     }
 }
 
-/// Fails unless `chain` belongs to a manager and is valid at the time `now`. Its CA is the one with the digest
-/// `trusted`, or has replaced that one.
+/// Fails unless `chain` belongs to a manager and is valid at the Unix time `now`. The issuing CA
+/// must have the digest `trusted`, or be a successor of that CA.
 pub fn verify_manager_chain(
     chain: &[CertificateDer<'_>],
     trusted: HexBytes32,
@@ -138,13 +138,14 @@ pub fn verify_manager_chain(
         .iter()
         .skip(1)
         .find(|certificate| HexBytes32::sha256(certificate) == trusted);
-    let Some((own, ca)) = chain.first().zip(ca) else {
+    let Some((certificate, ca)) = chain.first().zip(ca) else {
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
         )
         .with_hint("get a token from a manager of the intended fabric: netpipe fabric token"));
     };
-    match pki::verify_certificate(own, &chain[1..], ca, now, Some(MANAGER_TLS_NAME)) {
+
+    match pki::verify_certificate(certificate, &chain[1..], ca, now, Some(MANAGER_TLS_NAME)) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { .. }) => Err(clock_skew_error("far ahead of")),
         Err(webpki::Error::CertNotValidYet { .. }) => Err(clock_skew_error("far behind")),
@@ -152,8 +153,8 @@ pub fn verify_manager_chain(
     }
 }
 
-pub fn clock_skew_error(how: &str) -> Error {
-    Error::failed(format!("this host's clock is {how} the manager's"))
+pub fn clock_skew_error(direction: &str) -> Error {
+    Error::failed(format!("this host's clock is {direction} the manager's"))
         .with_hint("set both clocks, as with `timedatectl set-ntp true`, and try again")
 }
 
@@ -172,16 +173,18 @@ mod tests {
             ca.issue_manager_certificate(&key, [192, 0, 2, 1].into())
                 .unwrap()
         };
-        let check = |own: String, shown: &CaSigner, at| {
+
+        let check = |certificate: String, shown: &CaSigner, at| {
             let chain = [
-                pem_to_der(&own).unwrap(),
+                pem_to_der(&certificate).unwrap(),
                 pem_to_der(&shown.certificate).unwrap(),
             ];
             verify_manager_chain(&chain, ca.certificate_digest().unwrap(), at)
                 .map_err(|error| error.to_string())
         };
+
         assert_eq!(check(manager(&ca), &ca, unix_now_secs()), Ok(()));
-        for (own, shown, at, cause) in [
+        for (certificate, shown, at, cause) in [
             (manager(&other), &other, unix_now_secs(), "another fabric"),
             (manager(&other), &ca, unix_now_secs(), "not a manager"),
             (
@@ -204,7 +207,7 @@ mod tests {
             ),
         ] {
             assert!(
-                check(own, shown, at).unwrap_err().contains(cause),
+                check(certificate, shown, at).unwrap_err().contains(cause),
                 "{cause}"
             );
         }

@@ -13,27 +13,28 @@ use netpipe_sys::netlink::attribute::ip_to_bytes;
 
 const PREFIX: &str = "npf1-";
 
-/// The length of the checksum that ends a token.
+/// The length of the checksum at the end of a token.
 const CHECKSUM_BYTES: usize = 4;
 
 const MAX_LENGTH: usize = 512;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The digest of the CA's certificate when the token was made.
+    /// The digest of the CA's certificate at the time the token was created.
     pub fabric: HexBytes32,
     pub secret: [u8; 16],
-    /// Seconds since 1970. Only used to report "expired" after the manager has deleted the token.
+    /// The expiry time, in seconds since the Unix epoch. Only used to report "expired" after the
+    /// manager has deleted the token.
     pub expires: u64,
     pub port: u16,
     pub managers: Vec<IpAddr>,
 }
 
-/// The beginning of the digest of a token's secret. It names the token, and admits nobody.
+/// A prefix of the digest of a token's secret. It identifies the token, but cannot be used to join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenId(u64);
 
-/// The hexadecimal digits of an id.
+/// The number of hexadecimal digits in a token ID.
 const ID_DIGITS: usize = 12;
 
 impl From<HexBytes32> for TokenId {
@@ -52,11 +53,12 @@ impl fmt::Display for TokenId {
 impl FromStr for TokenId {
     type Err = Error;
 
-    /// Takes an id or a whole token. Errors never quote the text.
+    /// Parses a token ID, or a whole token. Errors never quote the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self> {
         if text.contains(PREFIX) {
             return text.parse().map(|token: JoinToken| token.id());
         }
+
         let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
         id.map(Self).ok_or_else(|| {
@@ -72,17 +74,23 @@ impl JoinToken {
     }
 
     pub fn manager_addresses(&self) -> Vec<SocketAddr> {
-        let all = self.managers.iter();
-        all.map(|ip| SocketAddr::new(*ip, self.port)).collect()
+        self.managers
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, self.port))
+            .collect()
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (body, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
-        let body = Some(body).filter(|body| HexBytes32::sha256(body).0.starts_with(sum))?;
+        let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        if !HexBytes32::sha256(body).0.starts_with(checksum) {
+            return None;
+        }
+
         let (fabric, rest) = body.split_first_chunk()?;
         let (secret, rest) = rest.split_first_chunk()?;
         let (expires, rest) = rest.split_first_chunk()?;
         let (port, mut rest) = rest.split_first_chunk()?;
+
         let mut managers = Vec::new();
         while let Some((length, after)) = rest.split_first() {
             let (address, after) = after.split_at_checked(usize::from(*length))?;
@@ -91,6 +99,7 @@ impl JoinToken {
             managers.push(v4.or(v6).ok()?);
             rest = after;
         }
+
         (!managers.is_empty()).then_some(Self {
             fabric: HexBytes32(*fabric),
             secret: *secret,
@@ -111,8 +120,9 @@ impl fmt::Display for JoinToken {
             bytes.push(address.len() as u8);
             bytes.extend(address);
         }
-        let sum = HexBytes32::sha256(&bytes);
-        bytes.extend(&sum.0[..CHECKSUM_BYTES]);
+
+        let checksum = HexBytes32::sha256(&bytes);
+        bytes.extend(&checksum.0[..CHECKSUM_BYTES]);
         write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -126,7 +136,7 @@ impl fmt::Debug for JoinToken {
 impl FromStr for JoinToken {
     type Err = Error;
 
-    /// Errors never quote the text, which may be a secret.
+    /// Parses a join token. Errors never quote the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self> {
         let text = text.trim_start_matches('\u{feff}').trim();
         let hint = "`netpipe fabric token` on a manager prints one, in a single line";
@@ -134,16 +144,17 @@ impl FromStr for JoinToken {
             .strip_prefix(PREFIX)
             .filter(|_| text.len() <= MAX_LENGTH)
         else {
-            let why =
+            let message =
                 format!("this is not a fabric token: a token is short and starts with `{PREFIX}`");
-            return Err(Error::usage(why).with_hint(hint));
+            return Err(Error::usage(message).with_hint(hint));
         };
+
         let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
-        let corrupt = || {
+        let corrupt_error = || {
             Error::usage("the token is incomplete or mistyped: its checksum is wrong")
                 .with_hint(hint)
         };
-        Self::from_bytes(&bytes).ok_or_else(corrupt)
+        Self::from_bytes(&bytes).ok_or_else(corrupt_error)
     }
 }
 
@@ -192,22 +203,27 @@ mod tests {
     #[test]
     fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
         let text = sample_token().to_string();
-        for at in PREFIX.len()..text.len() {
-            let other = if &text[at..=at] == "A" { "w" } else { "A" };
-            let mistyped = format!("{}{other}{}", &text[..at], &text[at + 1..]);
-            for wrong in [&text[..at], &mistyped] {
-                let refusal = wrong.parse::<JoinToken>().unwrap_err().to_string();
+        for index in PREFIX.len()..text.len() {
+            let other = if &text[index..=index] == "A" {
+                "w"
+            } else {
+                "A"
+            };
+            let mistyped = format!("{}{other}{}", &text[..index], &text[index + 1..]);
+            for wrong in [&text[..index], &mistyped] {
+                let message = wrong.parse::<JoinToken>().unwrap_err().to_string();
                 assert_eq!(
-                    refusal,
+                    message,
                     "the token is incomplete or mistyped: its checksum is wrong"
                 );
             }
         }
+
         for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
-            let refusal = wrong.parse::<JoinToken>().unwrap_err().to_string();
+            let message = wrong.parse::<JoinToken>().unwrap_err().to_string();
             assert!(
-                refusal.starts_with("this is not a fabric token"),
-                "{refusal}"
+                message.starts_with("this is not a fabric token"),
+                "{message}"
             );
         }
     }
@@ -236,7 +252,8 @@ mod properties {
         });
     }
 
-    /// The checksum is made valid, or the parser would never reach the other bytes.
+    /// Appends a valid checksum to the fuzzed bytes, because the parser would otherwise never get
+    /// past it.
     #[test]
     fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
         let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();

@@ -1,4 +1,4 @@
-//! A manager's operations on tokens. The store has only the digest of each secret.
+//! A manager's operations on join tokens. The store holds only the digest of each token's secret.
 
 use crate::admin::FabricAdminClient;
 use crate::pki;
@@ -11,13 +11,14 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::{Kv as _, Op, Txn};
 
 impl FabricAdminClient {
-    /// Creates a token, and deletes the expired ones.
+    /// Creates a join token that is valid for `seconds`, and deletes the expired tokens.
     pub fn create_token(&self, seconds: u64, uses: Option<u32>) -> Result<JoinToken> {
         for (digest, token) in fabric::list_join_tokens(&self.kv)? {
             if token.expires < unix_now_secs() {
                 self.kv.delete(&keys::join_token_key(digest))?;
             }
         }
+
         let fabric = self.read_fabric_record()?;
         let token = JoinToken {
             fabric: self.read_ca_record()?.digest,
@@ -26,6 +27,7 @@ impl FabricAdminClient {
             port: fabric.control_port,
             managers: fabric.managers,
         };
+
         let record = JoinTokenRecord {
             version: RECORD_VERSION,
             expires: token.expires,
@@ -36,34 +38,37 @@ impl FabricAdminClient {
         Ok(token)
     }
 
-    /// The tokens that still admit a host, in the order in which they expire.
+    /// Returns the tokens that can still admit a host, ordered by expiry.
     pub fn list_valid_tokens(&self) -> Result<Vec<(TokenId, JoinTokenRecord)>> {
-        let mut all = fabric::list_join_tokens(&self.kv)?;
-        all.retain(|(_, token)| token.expires >= unix_now_secs() && token.uses != Some(0));
-        all.sort_by_key(|(_, token)| token.expires);
-        let all = all.into_iter();
-        Ok(all.map(|(digest, token)| (digest.into(), token)).collect())
+        let mut tokens = fabric::list_join_tokens(&self.kv)?;
+        tokens.retain(|(_, token)| token.expires >= unix_now_secs() && token.uses != Some(0));
+        tokens.sort_by_key(|(_, token)| token.expires);
+        Ok(tokens
+            .into_iter()
+            .map(|(digest, token)| (digest.into(), token))
+            .collect())
     }
 
     pub fn revoke_token(&self, id: TokenId) -> Result<()> {
-        let mut found = fabric::list_join_tokens(&self.kv)?;
-        found.retain(|(digest, _)| TokenId::from(*digest) == id);
-        if found.is_empty() {
+        let mut matching = fabric::list_join_tokens(&self.kv)?;
+        matching.retain(|(digest, _)| TokenId::from(*digest) == id);
+        if matching.is_empty() {
             return Err(Error::not_found(format!("the fabric has no token {id}"))
                 .with_hint("see `netpipe fabric token list`"));
         }
-        let ops = found
+
+        let ops = matching
             .iter()
-            .map(|it| Op::delete(keys::join_token_key(it.0)));
+            .map(|(digest, _)| Op::delete(keys::join_token_key(*digest)));
         Ok(self.kv.txn(&Txn::unconditional(ops)).map(drop)?)
     }
 
-    /// Revokes all tokens, and returns those that still admitted a host.
+    /// Revokes all tokens, and returns the IDs of those that were still valid.
     pub fn revoke_all_tokens(&self) -> Result<Vec<TokenId>> {
-        let all = self.list_valid_tokens()?;
+        let tokens = self.list_valid_tokens()?;
         self.kv.txn(&Txn::unconditional([Op::delete_prefix(
             keys::join_tokens_prefix(),
         )]))?;
-        Ok(all.into_iter().map(|(id, _)| id).collect())
+        Ok(tokens.into_iter().map(|(id, _)| id).collect())
     }
 }

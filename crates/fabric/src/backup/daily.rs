@@ -1,7 +1,8 @@
-//! The backups that each manager's controller keeps by itself, one for each of the last days.
+//! The automatic daily backups that each manager's controller keeps for the last few days.
 //!
-//! A file is named `DATE-FABRIC-STATE.backup`. STATE is a digest of the hosts and the CA, so the day's backup is made
-//! again when those change: an older one would lack a host, or be refused by all.
+//! A file is named `DATE-FABRIC-STATE.backup`, where `STATE` is a digest of the hosts and the CA.
+//! The day's backup is recreated when those change, because an older backup would lack a host, or
+//! be rejected by all hosts.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use netpipe_spec::HexBytes32;
 /// The number of days whose backups are kept.
 const RETENTION_DAYS: usize = 7;
 
-/// The least time between two attempts, so that many joins cause few backups.
+/// The minimum time between two backup attempts, so that many joins cause few backups.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub struct DailyBackupScheduler {
 }
 
 impl DailyBackupScheduler {
-    /// Makes today's backup, unless it exists.
+    /// Creates today's backup unless it exists, and deletes outdated backups.
     pub fn back_up_and_prune(
         &mut self,
         admin: &FabricAdminClient,
@@ -46,6 +47,7 @@ impl DailyBackupScheduler {
             "{today}{}{state:.8}.backup",
             fabric_id_infix(membership)
         ));
+
         if path.exists()
             || self
                 .attempted
@@ -53,6 +55,7 @@ impl DailyBackupScheduler {
         {
             return Ok(());
         }
+
         self.attempted = Some(Instant::now());
         create_private_dir(&directory).or_file_error("create", &directory)?;
         super::read_store_into_backup(admin, state_dir, etcd)?.write(&path)?;
@@ -60,18 +63,26 @@ impl DailyBackupScheduler {
     }
 }
 
-/// Deletes the backups of a host that stops being a manager, because they have the CA's key.
+/// Deletes the daily backups of a host that stops being a manager, because they contain the CA's
+/// key.
 pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()> {
     remove_files(&list_backups(state_dir, membership))?;
+
     let entries = std::fs::read_dir(membership::backup_dir_path(state_dir));
-    let mut unfinished =
-        Vec::from_iter(entries.into_iter().flatten().flatten().map(|it| it.path()));
-    unfinished.retain(|it| {
-        file_name_str(it).contains(&fabric_id_infix(membership))
-            && file_name_str(it).ends_with(".new")
+    let mut unfinished = Vec::from_iter(
+        entries
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path()),
+    );
+    unfinished.retain(|path| {
+        file_name_str(path).contains(&fabric_id_infix(membership))
+            && file_name_str(path).ends_with(".new")
     });
     remove_files(&unfinished)?;
-    // The directory stays if it has anything else.
+
+    // Remove the directory only if it is empty.
     let _ = std::fs::remove_dir(membership::backup_dir_path(state_dir));
     Ok(())
 }
@@ -86,22 +97,25 @@ fn file_name_str(path: &Path) -> &str {
         .unwrap_or_default()
 }
 
-/// The daily backups of this fabric, oldest first. Those of a fabric that the host was in earlier are left alone.
+/// Lists this fabric's daily backups, oldest first. Backups of a fabric that the host was in
+/// earlier are excluded.
 fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf> {
-    let mut all = membership::list_daily_backups(state_dir);
+    let mut backups = membership::list_daily_backups(state_dir);
     let infix = fabric_id_infix(membership);
-    all.retain(|path| file_name_str(path).contains(&infix));
-    all
+    backups.retain(|path| file_name_str(path).contains(&infix));
+    backups
 }
 
-/// The backups that `latest` replaces: the others of its day, and the oldest.
-fn select_outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
+/// Returns the backups that `latest` makes obsolete: others of the same day, and those beyond the
+/// retention period.
+fn select_outdated(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
     let day = |path: &Path| {
         file_name_str(path)
             .rsplit_once('-')
             .map(|(day, _)| day.to_owned())
     };
-    let others = all.into_iter().filter(|path| path != latest);
+
+    let others = backups.into_iter().filter(|path| path != latest);
     let (mut outdated, mut earlier): (Vec<_>, Vec<_>) =
         others.partition(|path| day(path) == day(latest));
     earlier.truncate(earlier.len().saturating_sub(RETENTION_DAYS - 1));
@@ -109,8 +123,11 @@ fn select_outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
     outdated
 }
 
-fn remove_files(all: &[PathBuf]) -> Result<()> {
-    all.iter().try_for_each(|path| file::remove_if_exists(path))
+fn remove_files(paths: &[PathBuf]) -> Result<()> {
+    for path in paths {
+        file::remove_if_exists(path)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -121,10 +138,10 @@ mod tests {
     fn one_backup_of_each_of_the_last_seven_days_stays() {
         let file =
             |day: u8, state: &str| PathBuf::from(format!("/b/2027-01-{day:02}-f-{state}.backup"));
-        let mut all: Vec<_> = (1..=9).map(|day| file(day, "b")).collect();
-        all.push(file(9, "a"));
+        let mut backups: Vec<_> = (1..=9).map(|day| file(day, "b")).collect();
+        backups.push(file(9, "a"));
         assert_eq!(
-            select_outdated(all, &file(9, "a")),
+            select_outdated(backups, &file(9, "a")),
             [file(9, "b"), file(1, "b"), file(2, "b")]
         );
         assert!(select_outdated(vec![file(1, "a"), file(30, "a")], &file(30, "a")).is_empty());

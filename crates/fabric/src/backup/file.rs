@@ -1,4 +1,5 @@
-//! The file of a backup: the line `netpipe fabric backup FORMAT SHA256`, and then JSON with that digest.
+//! The backup file format: the line `netpipe fabric backup FORMAT SHA256`, followed by JSON with
+//! that digest.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -25,18 +26,18 @@ const MAX_BACKUP_BYTES: u64 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
 pub struct FabricBackup {
-    /// Seconds since 1970.
+    /// When the backup was taken, in seconds since the Unix epoch.
     pub taken: u64,
     pub revision: Revision,
     pub fabric: FabricRecord,
     pub ca: FabricCa,
-    /// None if the fabric has members of its own.
+    /// The credentials of the external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<EtcdCredentials>,
-    /// The store's keys and values, in the order of the keys.
+    /// The store's keys and values, sorted by key.
     pub pairs: Vec<(TextOrBytes, TextOrBytes)>,
 }
 
-/// Records are text, but `netpipe kv put` stores any bytes.
+/// A store key or value. netpipe's records are text, but `netpipe kv put` can store any bytes.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum TextOrBytes {
@@ -70,7 +71,7 @@ impl FabricBackup {
         FabricHosts::from_key_values(self.key_values())
     }
 
-    /// The time of the store's last restore before this backup, and its revision.
+    /// Returns the time of the store's last restore before this backup, and the backup's revision.
     pub fn restore_time_and_revision(&self) -> (u64, Revision) {
         let key = keys::last_restore_key();
         let record = self.key_values().find(|pair| pair.0 == key);
@@ -84,7 +85,7 @@ impl FabricBackup {
         RemovedHosts::from_key_values(self.key_values())
     }
 
-    /// Replaces the file atomically and durably. Only its owner can read it.
+    /// Writes the backup atomically and durably, readable only by its owner.
     pub fn write(&self, path: &Path) -> Result<()> {
         let bytes = prepend_checksum_header(&encode(self)?);
         if bytes.len() as u64 > MAX_BACKUP_BYTES {
@@ -93,7 +94,7 @@ impl FabricBackup {
         file::write_atomically(path, &bytes, FileMode::Private, Durability::Synced)
     }
 
-    /// Also reads from a pipe.
+    /// Reads and verifies a backup. `path` may also be a pipe.
     pub fn read(path: &Path) -> Result<Self> {
         let read = || {
             let file = fs::File::open(path)?;
@@ -104,6 +105,7 @@ impl FabricBackup {
             io::Result::Ok(bytes)
         };
         let bytes = read().or_file_error("read", path)?;
+
         let parse =
             |body| serde_json::from_slice(body).or_fail_with(|| "the backup is damaged".into());
         verify_and_strip_header(&bytes)
@@ -133,6 +135,7 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     if bytes.len() as u64 > MAX_BACKUP_BYTES {
         return Err(too_large_error());
     }
+
     let damaged = || {
         Error::failed("the backup is damaged or incomplete: its checksum is wrong")
             .with_hint("copy the file again, or use an earlier backup")
@@ -141,6 +144,7 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
         .iter()
         .position(|byte| *byte == b'\n')
         .ok_or_else(damaged)?;
+
     let line = String::from_utf8_lossy(&rest[..end]);
     let body = &rest[end + 1..];
     match line.split_once(' ') {
@@ -157,15 +161,17 @@ fn verify_and_strip_header(bytes: &[u8]) -> Result<&[u8]> {
     }
 }
 
-/// A backup replaces only an earlier backup, or an empty file such as `mktemp` makes.
+/// Fails unless `path` is missing, an earlier backup, or an empty file such as `mktemp` creates.
 pub fn require_safe_to_overwrite(path: &Path) -> Result<()> {
-    let Ok(about) = path.symlink_metadata() else {
+    let Ok(metadata) = path.symlink_metadata() else {
         return Ok(());
     };
+
     let is_backup = |start: Vec<u8>| start.is_empty() || start == MAGIC.as_bytes();
-    if about.is_file() && file::read_first_bytes(path, MAGIC.len() as u64).is_ok_and(is_backup) {
+    if metadata.is_file() && file::read_first_bytes(path, MAGIC.len() as u64).is_ok_and(is_backup) {
         return Ok(());
     }
+
     Err(Error::conflict(format!(
         "`{}` exists, and is not a backup of a fabric",
         path.display()
@@ -184,15 +190,16 @@ mod tests {
             verify_and_strip_header(&whole).unwrap(),
             br#"{"some":"records"}"#
         );
-        for at in 0..whole.len() {
+        for index in 0..whole.len() {
             let mut changed = whole.clone();
-            changed[at] ^= 1;
+            changed[index] ^= 1;
             assert!(
                 verify_and_strip_header(&changed).is_err()
-                    && verify_and_strip_header(&whole[..at]).is_err(),
-                "{at}"
+                    && verify_and_strip_header(&whole[..index]).is_err(),
+                "{index}"
             );
         }
+
         let cause = |bytes: &[u8]| verify_and_strip_header(bytes).unwrap_err().to_string();
         assert!(cause(b"").contains("not a backup"));
         assert!(cause(&whole[..whole.len() - 1]).contains("damaged"));

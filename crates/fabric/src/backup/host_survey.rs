@@ -1,5 +1,5 @@
-//! Brings a backup's list of hosts up to date. Hosts have joined and left since it was made, and the running hosts
-//! know which.
+//! Updates a backup's list of hosts by asking the running hosts, which know who has joined and left
+//! since the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,20 +26,21 @@ use netpipe_spec::{HexBytes32, escape_and_truncate, is_valid_name};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 use netpipe_tenants::mesh::restore_pending::MeshStateFileContents;
 
-/// How many seconds an epoch may be ahead of this host's clock.
+/// How many seconds a fabric's epoch may be ahead of this host's clock.
 const MAX_EPOCH_LEAD_SECS: u64 = 365 * 24 * 60 * 60;
 
-/// The number of hosts that are asked at once.
+/// The number of hosts that are queried at once.
 const MAX_PARALLEL_QUERIES: usize = 64;
 
-/// The most hosts that are asked, however many the answers name.
+/// The maximum number of hosts to query, however many the responses name.
 const MAX_QUERIED_HOSTS: usize = 1024;
 
-/// What a host or a backup knows of the fabric's hosts.
+/// What one host, or a backup, knows about the fabric's hosts.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct HostListSnapshot {
     pub fabric: FabricRecord,
-    /// When `hosts` was read from the store: the time of the store's last restore, and its revision.
+    /// When `hosts` was read from the store, as the time of the store's last restore and the
+    /// store's revision.
     pub moment: (u64, Revision),
     pub hosts: FabricHosts,
     pub removed: RemovedHosts,
@@ -57,56 +58,64 @@ impl HostListSnapshot {
     }
 }
 
-/// The answers of the hosts, by their keys. A host of an earlier release gives none.
+/// The host lists that other hosts returned, keyed by each responder's key digest. Hosts of earlier
+/// releases return none.
 pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
-/// Asks all hosts that the backup or another host knows. `stage` has a manager's certificate of `ca`.
+/// Fetches the host list of every host that the backup or another response names. The directory
+/// `stage` has a manager certificate issued by `ca`.
 pub fn fetch_all_host_lists(
     stage: &Path,
     ca: &FabricCa,
     backup: &HostListSnapshot,
-    mut answers: HostListsByRespondingHost,
+    mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
-    let mut asked = BTreeSet::new();
-    while asked.len() < MAX_QUERIED_HOSTS {
+    let mut queried = BTreeSet::new();
+    while queried.len() < MAX_QUERIED_HOSTS {
         // Also ask hosts that another host reports as removed, because that report may be false.
-        let hosts = answers
+        let to_query: Vec<_> = responses
             .values()
             .chain([backup])
-            .flat_map(|source| source.hosts.0.values());
-        let due = hosts.filter(|(node, vtep)| !vtep.behind_nat && !answers.contains_key(&node.key));
-        let due = due
+            .flat_map(|source| source.hosts.0.values())
+            .filter(|(node, vtep)| !vtep.behind_nat && !responses.contains_key(&node.key))
             .map(|(_, vtep)| vtep.address)
-            .filter(|ip| asked.insert(*ip));
-        let due: Vec<_> = due.take(MAX_PARALLEL_QUERIES).collect();
-        if due.is_empty() {
+            .filter(|ip| queried.insert(*ip))
+            .take(MAX_PARALLEL_QUERIES)
+            .collect();
+        if to_query.is_empty() {
             break;
         }
-        let found: Vec<_> = std::thread::scope(|scope| {
-            let start =
+
+        let results: Vec<_> = std::thread::scope(|scope| {
+            let spawn_query =
                 |ip| scope.spawn(move || fetch_host_list_from_host(stage, ca, &backup.fabric, ip));
-            let all: Vec<_> = due.into_iter().map(start).collect();
-            all.into_iter()
+            let threads: Vec<_> = to_query.into_iter().map(spawn_query).collect();
+            threads
+                .into_iter()
                 .filter_map(|thread| thread.join().ok()?)
                 .collect()
         });
-        for answer in found {
-            answers.extend([answer?]);
+        for response in results {
+            responses.extend([response?]);
         }
     }
-    filter_out_removed_responders(backup, answers)
+
+    filter_out_removed_responders(backup, responses)
 }
 
-/// None if no host of this fabric answers there. An error if the host would refuse the restored manager.
+/// Fetches the host list from the host at `ip`. Returns `None` if no host of this fabric responds
+/// there, and an error if that host would reject the restored manager.
 fn fetch_host_list_from_host(
     stage: &Path,
     ca: &FabricCa,
     fabric: &FabricRecord,
     ip: IpAddr,
 ) -> Option<Result<(HexBytes32, HostListSnapshot)>> {
-    let to = SocketAddr::new(ip, fabric.control_port);
+    let address = SocketAddr::new(ip, fabric.control_port);
     let mut channel =
-        ControlChannel::connect_unverified(to, &protocol::read_tls_identity(stage).ok()?).ok()?;
+        ControlChannel::connect_unverified(address, &protocol::read_tls_identity(stage).ok()?)
+            .ok()?;
+
     let chain = channel.peer_certificate_chain();
     let trusted = pki::pem_to_der(&ca.certificate).ok()?;
     let (certificate, issuers) = chain.split_first()?;
@@ -114,12 +123,13 @@ fn fetch_host_list_from_host(
     if issuers.first() != Some(&trusted) {
         return Some(Err(ca_replaced_error()));
     }
+
     channel.use_authenticated_limits();
     let key = PublicKey::from_certificate(certificate)?.digest();
-    let knowledge: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
-    // No later epoch could follow one from the far future.
-    let is_possible = knowledge.fabric.epoch() < unix_now_secs() + MAX_EPOCH_LEAD_SECS;
-    (knowledge.fabric.id == fabric.id && is_possible).then_some(Ok((key, knowledge)))
+    let host_list: HostListSnapshot = channel.send_and_receive(&ControlRequest::Knowledge).ok()?;
+    // Reject an epoch from the far future, because no later epoch could follow it.
+    let is_plausible = host_list.fabric.epoch() < unix_now_secs() + MAX_EPOCH_LEAD_SECS;
+    (host_list.fabric.id == fabric.id && is_plausible).then_some(Ok((key, host_list)))
 }
 
 pub fn ca_replaced_error() -> Error {
@@ -127,20 +137,26 @@ pub fn ca_replaced_error() -> Error {
         .with_hint("use a later backup, or run this on a host that was a manager until now")
 }
 
-/// Drops the answers of removed hosts, which may lie. Two hosts that report each other's removal cannot both be right,
-/// and only the administrator knows which one is.
+/// Drops the responses of removed hosts, which may lie. Fails if two hosts report each other's
+/// removal, because only the administrator knows which is right.
 fn filter_out_removed_responders(
     backup: &HostListSnapshot,
-    mut answers: HostListsByRespondingHost,
+    mut responses: HostListsByRespondingHost,
 ) -> Result<HostListsByRespondingHost> {
-    answers.retain(|key, _| !backup.removed.0.contains_key(key));
+    responses.retain(|key, _| !backup.removed.0.contains_key(key));
+
     let mut accused = BTreeSet::new();
-    for (accuser, answer) in &answers {
-        for (key, theirs) in &answers {
-            let Some(record) = answer.removed.0.get(key) else {
+    for (accuser, response) in &responses {
+        for (key, accused_response) in &responses {
+            let Some(record) = response.removed.0.get(key) else {
                 continue;
             };
-            if let Some(other) = theirs.removed.0.get(accuser).filter(|_| key != accuser) {
+            if let Some(other) = accused_response
+                .removed
+                .0
+                .get(accuser)
+                .filter(|_| key != accuser)
+            {
                 return Err(Error::conflict(format!(
                     "the hosts `{}` and `{}` each say that the other was removed",
                     escape_and_truncate(&record.name),
@@ -153,25 +169,30 @@ fn filter_out_removed_responders(
             accused.insert(*key);
         }
     }
-    answers.retain(|key, _| !accused.contains(key));
-    Ok(answers)
+
+    responses.retain(|key, _| !accused.contains(key));
+    Ok(responses)
 }
 
-/// The hosts of the restored fabric, and those that were removed. Of two records of one host, the later counts.
+/// Returns the hosts of the restored fabric, and the removed hosts. If two sources have a record of
+/// one host, the more recent source wins.
 pub fn merge_backup_and_peer_host_lists(
     backup: &HostListSnapshot,
-    answers: &HostListsByRespondingHost,
+    responses: &HostListsByRespondingHost,
 ) -> (FabricHosts, RemovedHosts) {
     let mut removed = backup.removed.clone();
-    for answer in answers.values() {
-        removed.0.extend(answer.removed.0.clone());
+    for response in responses.values() {
+        removed.0.extend(response.removed.0.clone());
     }
-    // A host that was off since before the backup may still list a host that left long ago.
-    let sources = answers
+
+    // Ignore lists older than the backup: a host that has been off since then may still list a host
+    // that left long ago.
+    let sources = responses
         .values()
-        .filter(|answer| answer.moment >= backup.moment);
+        .filter(|response| response.moment >= backup.moment);
     let mut sources: Vec<_> = sources.chain([backup]).collect();
     sources.sort_by_key(|source| std::cmp::Reverse(source.moment));
+
     let mut hosts = FabricHosts::default();
     for (name, (node, vtep)) in sources.into_iter().flat_map(|source| &source.hosts.0) {
         if !removed.0.contains_key(&node.key) && are_name_number_and_key_unused(&hosts, name, node)
@@ -184,7 +205,7 @@ pub fn merge_backup_and_peer_host_lists(
     (hosts, removed)
 }
 
-/// Whether a host's name, number and key are valid and unused.
+/// Returns whether a host's name, number and key are valid and unused.
 fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRecord) -> bool {
     let clashes =
         |(other, _): &(NodeRecord, _)| other.number == node.number || other.key == node.key;
@@ -194,7 +215,8 @@ fn are_name_number_and_key_unused(hosts: &FabricHosts, name: &str, node: &NodeRe
         && !hosts.0.values().any(clashes)
 }
 
-/// The records of a host without the role that it had in the earlier store.
+/// Returns a host's records without the manager and store member roles that it had before the
+/// restore.
 fn without_manager_role(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, VtepRecord) {
     let mut node = node.clone();
     let mut vtep = vtep.clone();
@@ -213,7 +235,8 @@ pub(super) fn build_host_put_ops(
 }
 
 impl FabricAdminClient {
-    /// Registers a host with the number that it has. Does nothing if the store has a host of that name.
+    /// Registers a host under its existing number. Does nothing if the store already has a host of
+    /// that name.
     pub(crate) fn add_host_if_missing(
         &self,
         name: &str,
@@ -227,8 +250,9 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Takes back a host that joined after the backup of a restored store, and that no other host could tell of. Its
-    /// proof is a certificate that the CA issued between the backup and the restore.
+    /// Readmits a host that joined after the backup from which the store was restored, and that no
+    /// other host reported. Its proof is a certificate that the CA issued between the backup and
+    /// the restore.
     pub(crate) fn readmit_host_after_restore(
         &self,
         chain: &CertificateChain,
@@ -244,6 +268,7 @@ impl FabricAdminClient {
         if PublicKey::from_certificate(certificate).is_none_or(|key| key.digest() != node.key) {
             return Err(removed_hosts::host_removed_error());
         }
+
         let restored: Option<RestoreRecord> =
             fabric::get_and_decode_by_key(&self.kv, &keys::last_restore_key())?;
         let is_issued_since = |time| pki::was_issued_since(certificate, &ca, time);
@@ -256,8 +281,10 @@ impl FabricAdminClient {
         {
             return Err(removed_hosts::host_removed_error());
         }
+
         if let Some((name, _)) = hosts.find_by_key_digest(node.key) {
-            // An earlier attempt may have ended between the two steps.
+            // Grant access again, because an earlier attempt may have stopped between registering
+            // the host and granting it.
             return self.grant_host_access(name, node.key);
         }
         if !are_name_number_and_key_unused(&hosts, name, node) {
@@ -277,7 +304,8 @@ mod tests {
         HexBytes32::sha256(name.as_bytes())
     }
 
-    /// Hosts are written as `NAME:NUMBER`; a `'` after the name gives the same name another key.
+    /// Builds a host list from `NAME:NUMBER` words. A `'` after the name gives that name a
+    /// different key.
     fn build_host_list(at: u64, hosts: &str, removed: &str) -> HostListSnapshot {
         let host = |word: &str| {
             let (name, number) = word.split_once(':').unwrap();
@@ -294,6 +322,7 @@ mod tests {
                 json!({ "version": 1, "name": name, "at": at }),
             )
         };
+
         let hosts: serde_json::Map<_, _> = hosts.split_whitespace().map(host).collect();
         let removed: serde_json::Map<_, _> = removed.split_whitespace().map(removal).collect();
         let fabric = json!({
@@ -308,17 +337,17 @@ mod tests {
     #[test]
     fn later_joins_and_removals_count_and_a_removed_host_vouches_for_nobody() {
         let backup = build_host_list(1000, "a:1 b:2 c:3", "x");
-        let merged = |answers: &[(&str, u64, &str, &str)]| {
-            let answer = |&(name, at, hosts, removed): &(&str, _, &str, &str)| {
+        let merged = |responses: &[(&str, u64, &str, &str)]| {
+            let to_response = |&(name, at, hosts, removed): &(&str, _, &str, &str)| {
                 (
                     key_digest_from_name(name),
                     build_host_list(at, hosts, removed),
                 )
             };
-            let answers =
-                filter_out_removed_responders(&backup, answers.iter().map(answer).collect());
-            let (hosts, _) = match answers {
-                Ok(answers) => merge_backup_and_peer_host_lists(&backup, &answers),
+            let responses =
+                filter_out_removed_responders(&backup, responses.iter().map(to_response).collect());
+            let (hosts, _) = match responses {
+                Ok(responses) => merge_backup_and_peer_host_lists(&backup, &responses),
                 Err(error) => return error.to_string(),
             };
             assert_eq!(hosts.managers().count(), 0);
@@ -328,6 +357,7 @@ mod tests {
                 .map(|(name, (node, vtep))| format!("{name}:{}@{}", node.number, vtep.mtu));
             Vec::from_iter(shown).join(" ")
         };
+
         assert_eq!(merged(&[]), "a:1@1000 b:2@1000 c:3@1000");
         assert_eq!(
             merged(&[("b", 2000, "a:1 b:2 d:3", "c")]),

@@ -17,22 +17,22 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
 
-/// What the restored store gets.
+/// The contents of a restored store: the backup, with the current hosts and CA.
 pub struct BackupWithCurrentHostsAndCa<'b> {
     pub backup: &'b FabricBackup,
-    /// The hosts as they are now, the restoring one included.
+    /// The fabric's current hosts, including the restoring host.
     pub hosts: FabricHosts,
     pub removed: RemovedHosts,
-    /// The digest of the CA that the restoring host has.
+    /// The digest of the restoring host's CA.
     pub ca: HexBytes32,
-    /// The records of a restoring host that was in no fabric.
+    /// The restoring host's own records, if it was in no fabric before.
     pub newcomer: Option<JoinRequest>,
 }
 
 impl FabricAdminClient {
-    /// Makes `own` the manager of the backup's fabric in this store. An etcd that still has the fabric keeps its
-    /// records, which are later than the backup's. The fabric's settings come last, so a repeated call finishes an
-    /// interrupted one.
+    /// Writes the backup into this store, with the host of `membership` as its manager. An etcd
+    /// that still has the fabric keeps its records, which are newer than the backup's. The fabric's
+    /// settings are written last, so that a repeated call finishes an interrupted one.
     pub(super) fn import_backup(
         &self,
         contents: &BackupWithCurrentHostsAndCa<'_>,
@@ -48,10 +48,14 @@ impl FabricAdminClient {
         if is_lost {
             self.put_missing_keys(backup)?;
         }
+
         let mut own_key = None;
         if let Some((node, vtep)) = hosts.0.get(&membership.name) {
-            let member = self.has_members.then(|| self.list_members()).transpose()?;
-            let member = member.and_then(|all| all.first().map(|member| member.id));
+            let member = if self.has_members {
+                self.list_members()?.first().map(|member| member.id)
+            } else {
+                None
+            };
             let mut node = node.clone();
             node.member = member;
             self.kv.txn(&Txn::unconditional(build_host_put_ops(
@@ -62,17 +66,20 @@ impl FabricAdminClient {
             self.grant_host_access(&membership.name, node.key)?;
             own_key = Some(node.key);
         }
-        if let Some((application, key)) = contents.newcomer.as_ref().zip(own_key) {
-            // The entry names the machine that had this name before.
+
+        if let Some((join_request, key)) = contents.newcomer.as_ref().zip(own_key) {
+            // Delete the machine ID entry, which still names the machine that had this host name
+            // before.
             self.kv
                 .delete(&keys::host_machine_id_key(&membership.name))?;
-            let applicant = JoiningHost {
+            let joining_host = JoiningHost {
                 name: &membership.name,
                 key,
                 token: None,
             };
-            self.add_joining_host(&applicant, application)?;
+            self.add_joining_host(&joining_host, join_request)?;
         }
+
         for (key, record) in &removed.0 {
             self.kv
                 .put(&keys::removed_host_key(*key), &encode(record)?)?;
@@ -81,29 +88,37 @@ impl FabricAdminClient {
             self.restore_hosts(contents, &membership.name)?;
             restore_record::finalize_restored_store(&self.kv, backup.taken, backup.revision)?;
         }
+
         self.kv
             .put(&keys::fabric_settings_key(), &encode(&membership.fabric)?)?;
-        let changed = self.update_ca_record(|record| {
+        self.update_ca_record(|record| {
             (record.digest, record.maker) = (contents.ca, None);
-            // Any host may have been a manager since the backup.
+            // Treat every host as a holder of the CA's key: any may have been a manager since the backup.
             if is_lost {
-                let all = hosts.0.values().map(|(node, _)| node.key);
-                record.holders.extend(all);
+                record
+                    .holders
+                    .extend(hosts.0.values().map(|(node, _)| node.key));
             }
             record.holders.extend(own_key);
-        });
-        changed.and_then(|_| self.revoke_removed_managers(removed))
+        })?;
+        self.revoke_removed_managers(removed)
     }
 
-    /// Registers the hosts, and frees the records of those that were removed after the backup, even if a later host has
-    /// the same name. A new machine that restores under a host's name takes over that host's records.
-    fn restore_hosts(&self, contents: &BackupWithCurrentHostsAndCa<'_>, own: &str) -> Result<()> {
+    /// Registers the current hosts, and deletes the records of hosts that were removed after the
+    /// backup, even if a later host has the same name. A new machine that restores under a host's
+    /// name takes over that host's records.
+    fn restore_hosts(
+        &self,
+        contents: &BackupWithCurrentHostsAndCa<'_>,
+        local_host: &str,
+    ) -> Result<()> {
         for (name, records) in &contents.hosts.0 {
             self.add_host_if_missing(name, records)?;
         }
+
         let registry = Registry::new(&self.kv, "");
         for (name, (node, _)) in &contents.backup.hosts().0 {
-            let is_taken_over = name == own && contents.newcomer.is_some();
+            let is_taken_over = name == local_host && contents.newcomer.is_some();
             if contents.hosts.find_by_key_digest(node.key).is_none() && !is_taken_over {
                 self.delete_host_records(&registry, name)?;
                 self.kv.delete(&keys::host_machine_id_key(name))?;
@@ -112,23 +127,27 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Writes the backup's keys, except the lists of hosts. Running hosts may have given records back to an etcd
-    /// that lost its data, and those stay.
+    /// Writes those of the backup's keys that the store lacks, except the fabric's settings and
+    /// host records. Existing keys are kept, because running hosts may have republished records to
+    /// an etcd that lost its data.
     fn put_missing_keys(&self, backup: &FabricBackup) -> Result<()> {
-        let there = self.kv.range(&RangeRequest {
+        let response = self.kv.range(&RangeRequest {
             keys_only: true,
             ..RangeRequest::for_prefix(keys::root_prefix())
         })?;
-        let there: BTreeSet<_> = there.kvs.into_iter().map(|pair| pair.key).collect();
+        let existing_keys: BTreeSet<_> = response.kvs.into_iter().map(|pair| pair.key).collect();
         let is_rebuilt = |key: &[u8]| {
             key == keys::fabric_settings_key() || keys::parse_node_or_vtep(key).is_some()
         };
-        let missing = backup.key_values();
-        let missing = missing.filter(|(key, _)| !is_rebuilt(key) && !there.contains(*key));
-        let puts = Vec::from_iter(missing.map(|(key, value)| Op::put(key, value)));
-        for part in netpipe_store::split_into_txn_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len)
+        let puts: Vec<_> = backup
+            .key_values()
+            .filter(|(key, _)| !is_rebuilt(key) && !existing_keys.contains(*key))
+            .map(|(key, value)| Op::put(key, value))
+            .collect();
+        for batch in
+            netpipe_store::split_into_txn_batches(&puts, MAX_TXN_OPS / 2, Op::put_value_len)
         {
-            self.kv.txn(&Txn::unconditional(part.to_vec()))?;
+            self.kv.txn(&Txn::unconditional(batch.to_vec()))?;
         }
         Ok(())
     }

@@ -24,10 +24,10 @@ use netpipe_registry::record::{RECORD_VERSION, encode};
 use netpipe_registry::{keys, service_announcement};
 use netpipe_store::{Kv as _, RangeRequest};
 
-/// The number of keys that one request reads.
+/// The number of keys that one store request reads.
 const KEYS_PER_PAGE: i64 = 500;
 
-/// What `fabric backup` has saved. The field names are stable.
+/// What `fabric backup` has saved. The field names are a stable output format.
 #[derive(Debug, Serialize)]
 pub struct BackupSummary {
     pub file: PathBuf,
@@ -36,17 +36,18 @@ pub struct BackupSummary {
     pub revision: i64,
 }
 
-/// Writes a backup to `path`, and notes in the store that the administrator has one.
+/// Writes a backup to `path`, and records in the store that the administrator has one.
 pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSummary> {
     file::require_safe_to_overwrite(path)?;
-    let take = |admin: FabricAdminClient| {
+
+    let read_backup = |admin: FabricAdminClient| {
         Ok((
             read_store_into_backup(&admin, &ctx.state_dir, ctx.records.shared_store_config())?,
             admin,
         ))
     };
-    let taken = FabricAdminClient::open_for_command(ctx, "create a backup").and_then(take);
-    let (backup, admin) = taken.map_err(|error: Error| {
+    let result = FabricAdminClient::open_for_command(ctx, "create a backup").and_then(read_backup);
+    let (backup, admin) = result.map_err(|error: Error| {
         match membership::list_daily_backups(&ctx.state_dir).pop() {
             Some(latest) if error.kind() == ErrorKind::Unreachable => {
                 error.with_hint(format!("the latest daily backup is {}", latest.display()))
@@ -54,7 +55,9 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
             _ => error,
         }
     })?;
+
     backup.write(path)?;
+
     let version = RECORD_VERSION;
     let at = backup.taken;
     let ca = backup.ca.digest()?;
@@ -64,6 +67,7 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
             "the backup is complete, but the store has not recorded it: {error}"
         ));
     }
+
     Ok(BackupSummary {
         file: path.into(),
         hosts: backup.hosts().0.len(),
@@ -72,14 +76,15 @@ pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSumma
     })
 }
 
-/// Whether a key is of use in a restored store. A token may be used up or revoked by then, and marks hold revisions
-/// of this store.
+/// Returns whether a key is useful in a restored store. Join tokens are not, because they may be
+/// used up or revoked by then; nor are the hosts' marks, which hold revisions of this store.
 fn should_back_up_key(key: &[u8]) -> bool {
     !key.starts_with(&keys::join_tokens_prefix())
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
 }
 
-/// Reads the store at one revision: all of the fabric's own, and netpipe's keys in an etcd that others may share.
+/// Reads the store at a single revision: every key of the fabric's own store, or only netpipe's
+/// keys of an external etcd, which others may share.
 fn read_store_into_backup(
     admin: &FabricAdminClient,
     state_dir: &Path,
@@ -91,6 +96,7 @@ fn read_store_into_backup(
             Error::failed("this manager does not have the CA's key yet").with_hint("try again")
         );
     }
+
     let prefixes = if admin.has_members {
         vec![Vec::new()]
     } else {
@@ -99,7 +105,8 @@ fn read_store_into_backup(
             service_announcement::SERVICES_KEY_PREFIX.into(),
         ]
     };
-    let taken = unix_now_secs();
+
+    let taken_at = unix_now_secs();
     let mut revision = 0;
     let mut pairs = Vec::new();
     for prefix in prefixes {
@@ -110,20 +117,22 @@ fn read_store_into_backup(
             if revision == 0 {
                 revision = page.revision;
             }
-            let next = page.kvs.last().filter(|_| page.more);
-            let next = next.map(|last| [&last.key[..], b"\0"].concat());
+
+            let next_key = page.kvs.last().filter(|_| page.more);
+            let next_key = next_key.map(|last| [&last.key[..], b"\0"].concat());
             let kept = page
                 .kvs
                 .into_iter()
                 .filter(|pair| pair.lease == 0 && should_back_up_key(&pair.key));
             pairs.extend(kept.map(|pair| (pair.key.into(), pair.value.into())));
-            let Some(next) = next else { break };
-            request.key = next;
+            let Some(next_key) = next_key else { break };
+            request.key = next_key;
         }
     }
+
     let etcd = etcd.filter(|_| !admin.has_members);
     Ok(FabricBackup {
-        taken,
+        taken: taken_at,
         revision,
         fabric: admin.read_fabric_record()?,
         ca,

@@ -1,7 +1,8 @@
-//! `netpipe fabric restore`: makes a new store from a backup, with this host as its manager.
+//! `netpipe fabric restore`: creates a new store from a backup, with this host as its manager.
 //!
-//! The store is built in a directory and on ports of its own, so that no host sees a part of it, and a failure changes
-//! nothing. The other hosts hear of it from this host's controller, and then give back what they have made since.
+//! The store is built in a staging directory and on separate ports, so that no host sees it half
+//! built and a failure changes nothing. The other hosts learn of it from this host's controller,
+//! and then republish the records that they have created since the backup.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,14 +33,14 @@ use netpipe_spec::{HexBytes32, escape_and_truncate};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::wait_notice::print;
 
-/// How long the command waits for the hosts that have answered to use the new store.
+/// How long the command waits for the hosts that responded to reconnect to the new store.
 const HOST_RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct FabricRestoreOutcome {
     pub entered: EnrolmentOutcome,
-    /// When the backup was made, in seconds since 1970.
+    /// When the backup was taken, in seconds since the Unix epoch.
     pub backup_at: u64,
     /// The hosts that do not use the new store yet.
     pub missing: Vec<String>,
@@ -48,10 +49,10 @@ pub struct FabricRestoreOutcome {
 pub fn restore(
     options: &HostGlobalOptions,
     path: &Path,
-    asked: UnderlayOptions,
+    underlay_options: UnderlayOptions,
     interrupt: &Interrupt,
 ) -> Result<FabricRestoreOutcome> {
-    let unchanged = |error: Error| {
+    let add_unchanged_hint = |error: Error| {
         if error
             .hints()
             .iter()
@@ -62,31 +63,38 @@ pub fn restore(
             error.with_hint("nothing has changed")
         }
     };
-    let backup = FabricBackup::read(path).map_err(unchanged)?;
+
+    let backup = FabricBackup::read(path).map_err(add_unchanged_hint)?;
     let host = LockedLocalHost::open_with_recovery(options, interrupt)?;
-    let stage = RestoreStagingDir::create(&host, &backup).map_err(unchanged)?;
+    let stage = RestoreStagingDir::create(&host, &backup).map_err(add_unchanged_hint)?;
+
     print("asking the other hosts, and building the store from the backup");
-    let prepared = stage.import_backup_into_store(asked).map_err(unchanged)?;
+    let prepared = stage
+        .import_backup_into_store(underlay_options)
+        .map_err(add_unchanged_hint)?;
+
     print("switching this host to the restored store");
-    let entered = match &host.membership {
+    let enrolment = match &host.membership {
         Some(_) => stage.switch_to_restored_store(&prepared.own)?,
         None => stage.enrol_new_host(&prepared)?,
     };
+
     print("waiting for the other hosts to reconnect");
     Ok(FabricRestoreOutcome {
-        missing: wait_for_hosts_to_reconnect(&entered, &prepared.answered)?,
+        missing: wait_for_hosts_to_reconnect(&enrolment, &prepared.answered)?,
         backup_at: backup.taken,
-        entered,
+        entered: enrolment,
     })
 }
 
-/// An etcd cannot be built aside.
+/// The hint for a failed restore into an external etcd, which cannot be staged separately.
 const PARTIAL_ETCD_RESTORE_HINT: &str =
     "the etcd may have a part of the backup; run the same command again";
 
 const FINISH_RESTORE_HINT: &str = "the store is restored; to finish, run: netpipe fabric init";
 
-/// A state directory of its own, in which this host is a manager of the backup's fabric. Dropping it removes it.
+/// A temporary state directory in which this host is a manager of the backup's fabric. It is
+/// deleted on drop.
 struct RestoreStagingDir<'a> {
     host: &'a LockedLocalHost<'a>,
     backup: &'a FabricBackup,
@@ -95,10 +103,10 @@ struct RestoreStagingDir<'a> {
     key: rcgen::KeyPair,
 }
 
-/// A complete store, and what this host needs to use it.
+/// A fully built store, and what this host needs in order to use it.
 struct StagedStore {
     own: FabricMembership,
-    /// The private key of a new host.
+    /// The WireGuard private key, if this host is new to the fabric.
     wireguard: Option<HexBytes32>,
     brought: usize,
     answered: BTreeSet<String>,
@@ -115,8 +123,8 @@ impl<'a> RestoreStagingDir<'a> {
         let ca = choose_backup_or_newer_local_ca(host, backup)?;
         let directory = host.state_dir().join("restore");
         membership::remove_dir_with_retries(&directory)?;
-        let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
-        made.or_file_error("create", &directory)?;
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&directory);
+        created.or_file_error("create", &directory)?;
         let stage = Self {
             host,
             backup,
@@ -124,10 +132,12 @@ impl<'a> RestoreStagingDir<'a> {
             ca,
             key: host.load_or_generate_key()?,
         };
-        let no_key = || Error::failed("the backup is damaged: it does not have the CA's key");
-        let authority = stage.ca.signer()?.ok_or_else(no_key)?;
+
+        let no_key_error = || Error::failed("the backup is damaged: it does not have the CA's key");
+        let authority = stage.ca.signer()?.ok_or_else(no_key_error)?;
         let directory = &stage.directory;
         let key = PublicKey::from_pair(&stage.key);
+
         FabricFileName::Key.write(directory, stage.key.serialize_pem())?;
         stage.ca.install(directory)?;
         FabricFileName::ManagerCertificate.write(
@@ -144,41 +154,55 @@ impl<'a> RestoreStagingDir<'a> {
         PublicKey::from_pair(&self.key).digest()
     }
 
-    fn import_backup_into_store(&self, asked: UnderlayOptions) -> Result<StagedStore> {
+    fn import_backup_into_store(&self, underlay_options: UnderlayOptions) -> Result<StagedStore> {
         let host = self.host;
         let backup = self.backup;
         let state_dir = self.host.state_dir();
-        let known = HostListSnapshot {
+        let backup_hosts = HostListSnapshot {
             fabric: backup.fabric.clone(),
             moment: backup.restore_time_and_revision(),
             hosts: backup.hosts(),
             removed: backup.removed_hosts(),
         };
-        let own = host.membership.iter().map(|own| {
+        let local_host_list = host.membership.iter().map(|local_host_list| {
             (
                 self.host_key_digest(),
-                HostListSnapshot::read(state_dir, own),
+                HostListSnapshot::read(state_dir, local_host_list),
             )
         });
-        let answers =
-            host_survey::fetch_all_host_lists(&self.directory, &self.ca, &known, own.collect())?;
-        let (hosts, removed) = host_survey::merge_backup_and_peer_host_lists(&known, &answers);
-        let answered = answers
+
+        let responses = host_survey::fetch_all_host_lists(
+            &self.directory,
+            &self.ca,
+            &backup_hosts,
+            local_host_list.collect(),
+        )?;
+        let (hosts, removed) =
+            host_survey::merge_backup_and_peer_host_lists(&backup_hosts, &responses);
+        let responding_hosts = responses
             .keys()
             .filter_map(|key| hosts.find_by_key_digest(*key));
-        let answered: BTreeSet<_> = answered.map(|(name, _)| name.to_owned()).collect();
-        let mut own = match &host.membership {
-            Some(own) => self.stage_updated_membership(own, asked)?,
-            None => self.build_new_host_membership(&hosts, asked)?,
+        let responding_hosts: BTreeSet<_> =
+            responding_hosts.map(|(name, _)| name.to_owned()).collect();
+
+        let mut membership = match &host.membership {
+            Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
+            None => self.build_new_host_membership(&hosts, underlay_options)?,
         };
-        join::require_same_store(host, &own)?;
-        if own.etcd.is_none() {
-            self.start_controller_require_store_down(&own, &hosts)?;
+        join::require_same_store(host, &membership)?;
+        if membership.etcd.is_none() {
+            self.start_controller_require_store_down(&membership, &hosts)?;
         }
-        let generations = answers.values().map(|answer| answer.fabric.generation);
-        own.fabric.generation = generations.fold(own.fabric.generation, u64::max);
-        own.fabric.begin_epoch(own.address, unix_now_secs());
-        own.votes = own.etcd.is_none();
+
+        let generations = responses
+            .values()
+            .map(|response| response.fabric.generation);
+        membership.fabric.generation = generations.fold(membership.fabric.generation, u64::max);
+        membership
+            .fabric
+            .begin_epoch(membership.address, unix_now_secs());
+        membership.votes = membership.etcd.is_none();
+
         let mut contents = BackupWithCurrentHostsAndCa {
             backup,
             hosts,
@@ -186,34 +210,38 @@ impl<'a> RestoreStagingDir<'a> {
             ca: self.ca.digest()?,
             newcomer: None,
         };
-        let wireguard = self.add_self_as_manager(&own, &answered, &mut contents)?;
+        let wireguard = self.add_self_as_manager(&membership, &responding_hosts, &mut contents)?;
+
         host.alone.interrupt.fail_if_interrupted()?;
-        if own.etcd.is_some() {
-            self.import_into_external_etcd(&own, &contents, &answers)?;
+        if membership.etcd.is_some() {
+            self.import_into_external_etcd(&membership, &contents, &responses)?;
         } else {
-            self.import_into_staged_member(&own, &contents)?;
+            self.import_into_staged_member(&membership, &contents)?;
         }
-        let brought = contents.newcomer.map_or(0, |own| {
-            enrolment::count_attachments_and_networks(&own.records)
+
+        let imported_count = contents.newcomer.map_or(0, |request| {
+            enrolment::count_attachments_and_networks(&request.records)
         });
         Ok(StagedStore {
-            own,
+            own: membership,
             wireguard,
-            brought,
-            answered,
+            brought: imported_count,
+            answered: responding_hosts,
         })
     }
 
-    /// The membership of a host of the fabric, with `--advertise` and `--mtu`.
+    /// Returns the membership of a host that is already in the fabric, with `--advertise` and
+    /// `--mtu` applied.
     fn stage_updated_membership(
         &self,
         membership: &FabricMembership,
-        asked: UnderlayOptions,
+        underlay_options: UnderlayOptions,
     ) -> Result<FabricMembership> {
         membership.write(&self.directory)?;
-        asked.save_to_membership(&self.directory, membership)?;
-        let own = FabricMembership::read(&self.directory)?.filter(|own| !own.behind_nat);
-        own.ok_or_else(|| {
+        underlay_options.save_to_membership(&self.directory, membership)?;
+        let updated =
+            FabricMembership::read(&self.directory)?.filter(|updated| !updated.behind_nat);
+        updated.ok_or_else(|| {
             Error::failed("this host is behind NAT, so other hosts cannot reach a store on it")
                 .with_hint(
                     "run this on a host that they can reach, or pass such an address to \
@@ -222,11 +250,12 @@ impl<'a> RestoreStagingDir<'a> {
         })
     }
 
-    /// The membership of a host that is in no fabric. If the backup has its name, it takes that host's place.
+    /// Builds the membership of a host that is in no fabric. If the backup has a host of its name,
+    /// it takes that host's place.
     fn build_new_host_membership(
         &self,
         hosts: &FabricHosts,
-        asked: UnderlayOptions,
+        underlay_options: UnderlayOptions,
     ) -> Result<FabricMembership> {
         let name = &self.host.alone.host;
         let fabric = &self.backup.fabric;
@@ -240,34 +269,45 @@ impl<'a> RestoreStagingDir<'a> {
             .collect();
         let addresses: Vec<_> = peers.iter().map(|(ip, _)| *ip).collect();
         let ipv6 = fabric.managers.iter().any(IpAddr::is_ipv6);
+
         let source = || {
             underlay::source_address_towards(&addresses, ipv6)?
                 .map_or_else(underlay::choose_default_address, Ok)
         };
-        let (local, address) = asked.local_and_advertised_addresses(source)?;
+        let (local, address) = underlay_options.local_and_advertised_addresses(source)?;
         if local.is_ipv6() != ipv6 {
             return Err(Error::usage(format!(
                 "{local} has another IP version than the fabric's addresses"
             ))
             .with_hint("pass an address of the fabric's IP version to --advertise"));
         }
-        let mtu = asked
+
+        let mtu = underlay_options
             .mtu
             .map_or_else(|| underlay::probe_path_mtu(local, &peers), Ok)?;
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
-        let free = admission::pick_free_host_number(&used, unix_now_secs());
-        let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
+        let free_number = admission::pick_free_host_number(&used, unix_now_secs());
+        let number = hosts
+            .0
+            .get(name)
+            .map(|(node, _)| node.number)
+            .or(free_number);
+
         Ok(FabricMembership {
-            etcd: self.backup.etcd.as_ref().map(|it| it.etcd.clone()),
+            etcd: self
+                .backup
+                .etcd
+                .as_ref()
+                .map(|credentials| credentials.etcd.clone()),
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
             address,
-            fixed: asked.choose_pinned_underlay(self.host, fabric, local)?,
+            fixed: underlay_options.choose_pinned_underlay(self.host, fabric, local)?,
             ..FabricMembership::new(fabric.clone(), name, local, mtu)
         })
     }
 
-    /// A store that works has later data than any backup.
+    /// Fails if the fabric's store still works, because it then has newer data than any backup.
     fn start_controller_require_store_down(
         &self,
         membership: &FabricMembership,
@@ -275,14 +315,15 @@ impl<'a> RestoreStagingDir<'a> {
     ) -> Result<()> {
         let others = hosts.0.values().filter(|(_, vtep)| !vtep.behind_nat);
         let others: Vec<_> = others.map(|(_, vtep)| vtep.address).collect();
-        let answers = |some| {
+        let probe = |chunk| {
             membership.probe_store_members(
                 &self.directory,
                 FabricFileName::ManagerCertificate,
-                some,
+                chunk,
             )
         };
-        if others.chunks(64).flat_map(answers).any(|does| does)
+
+        if others.chunks(64).flat_map(probe).any(|responds| responds)
             || self.host.membership.is_some()
                 && recover::start_controller_and_probe_store(self.host)?
         {
@@ -291,11 +332,12 @@ impl<'a> RestoreStagingDir<'a> {
         Ok(())
     }
 
-    /// Makes this host the manager among the hosts. Returns the WireGuard key of a new host.
+    /// Adds this host to `contents` as the manager. Returns the WireGuard private key if the host
+    /// is new to the fabric.
     fn add_self_as_manager(
         &self,
         membership: &FabricMembership,
-        answered: &BTreeSet<String>,
+        responding_hosts: &BTreeSet<String>,
         contents: &mut BackupWithCurrentHostsAndCa<'_>,
     ) -> Result<Option<HexBytes32>> {
         let name = &membership.name;
@@ -307,13 +349,15 @@ impl<'a> RestoreStagingDir<'a> {
             manager: true,
             member: None,
         };
+
         if contents.removed.0.contains_key(&key) {
             return Err(removed_hosts::host_removed_error());
         }
-        let before = contents.hosts.0.remove(name);
+
+        let previous = contents.hosts.0.remove(name);
         if self.host.membership.is_some() {
-            let (_, vtep) = before
-                .filter(|(before, _)| before.key == key)
+            let (_, vtep) = previous
+                .filter(|(previous, _)| previous.key == key)
                 .ok_or_else(removed_hosts::host_removed_error)?;
             let vtep = VtepRecord {
                 address: membership.address,
@@ -323,8 +367,9 @@ impl<'a> RestoreStagingDir<'a> {
             contents.hosts.0.insert(name.clone(), (node, vtep));
             return Ok(None);
         }
-        if let Some((before, vtep)) = before.filter(|(before, _)| before.key != key) {
-            if answered.contains(name) {
+
+        if let Some((previous, vtep)) = previous.filter(|(previous, _)| previous.key != key) {
+            if responding_hosts.contains(name) {
                 return Err(Error::conflict(format!(
                     "the fabric's host `{}` runs, at {}",
                     escape_and_truncate(name),
@@ -338,8 +383,9 @@ impl<'a> RestoreStagingDir<'a> {
                 address: Some(vtep.address),
                 at: unix_now_secs(),
             };
-            contents.removed.0.insert(before.key, removal);
+            contents.removed.0.insert(previous.key, removal);
         }
+
         let (vtep, wireguard) =
             enrolment::probe_ports_and_kernel_and_build_vtep(&self.host.alone, membership)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
@@ -350,7 +396,8 @@ impl<'a> RestoreStagingDir<'a> {
         Ok(wireguard)
     }
 
-    /// Runs a member in the stage until it has the contents. The controller corrects its address later.
+    /// Runs a store member in the staging directory, and imports `contents` into it. The controller
+    /// corrects the member's address later.
     fn import_into_staged_member(
         &self,
         membership: &FabricMembership,
@@ -363,6 +410,7 @@ impl<'a> RestoreStagingDir<'a> {
             managers: Vec::new(),
             ..staged.fabric
         };
+
         let (admin, _member) = init::start_or_open_store(self.host, &self.directory, &staged)?;
         admin.enable_auth()?;
         admin.import_backup(contents, membership)
@@ -372,34 +420,38 @@ impl<'a> RestoreStagingDir<'a> {
         &self,
         membership: &FabricMembership,
         contents: &BackupWithCurrentHostsAndCa<'_>,
-        answers: &HostListsByRespondingHost,
+        responses: &HostListsByRespondingHost,
     ) -> Result<()> {
-        // A host of the fabric may have later credentials than the backup.
-        let files = match self.host.membership {
+        // A host that is already in the fabric uses its own credentials, which may be newer than
+        // the backup's.
+        let credentials_dir = match self.host.membership {
             Some(_) => self.host.state_dir(),
             None => self.directory.as_path(),
         };
         let remote = admin::store_client_config_as_manager(
-            files,
+            credentials_dir,
             membership,
             self.host.alone.records.shared_store_config(),
         )?;
         let admin = FabricAdminClient::open(&remote, false)?;
+
         let stored = admin.read_hosts()?;
         let agents = host::list_running_agents(&admin.kv)?;
-        // An interrupted restore leaves this host a manager without the CA's key.
-        let runs = |name: &String, node: &NodeRecord| {
+        // This host counts as a running manager only with the CA's key, which it lacks after an
+        // interrupted restore.
+        let is_running = |name: &String, node: &NodeRecord| {
             if node.key == self.host_key_digest() {
                 FabricFileName::CaKey.path(self.host.state_dir()).exists()
             } else {
-                answers.contains_key(&node.key) || agents.contains_key(name)
+                responses.contains_key(&node.key) || agents.contains_key(name)
             }
         };
         let mut hosts = stored.0.iter();
         let is_in_use = hosts.any(|(name, (node, _))| {
             (node.manager || *name == membership.name && node.key != self.host_key_digest())
-                && runs(name, node)
+                && is_running(name, node)
         });
+
         let is_known = |ca: HexBytes32| ca == contents.ca || self.ca.is_successor_of(ca);
         match fabric::read_fabric_record(&admin.kv)? {
             Some(other) if other.id != membership.fabric.id => {
@@ -425,13 +477,15 @@ impl<'a> RestoreStagingDir<'a> {
         std::fs::rename(from, &to).or_file_error("create", &to)
     }
 
-    /// Hands the new store to the controller of a host that is in the fabric. The change of the membership decides.
+    /// Hands the new store to the controller of a host that is already in the fabric. Updating the
+    /// membership file commits the switch.
     fn switch_to_restored_store(&self, membership: &FabricMembership) -> Result<EnrolmentOutcome> {
         let state_dir = self.host.state_dir();
         if membership.votes {
             FabricFileName::RestoredMember.remove(state_dir)?;
             self.move_member_data_dir(FabricFileName::RestoredMember)?;
         }
+
         self.ca.install(state_dir)?;
         FabricMembership::update_file(state_dir, |stored| {
             *stored = FabricMembership {
@@ -439,53 +493,62 @@ impl<'a> RestoreStagingDir<'a> {
                 ..membership.clone()
             };
         })?;
+
         let has_switched = || {
             FabricMembership::read(state_dir)
-                .map(|own| own.is_none_or(|own| !own.is_member_superseded))
+                .map(|current| current.is_none_or(|current| !current.is_member_superseded))
         };
         controller_process::start(state_dir)?;
-        let deadline = Interrupt::default().retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
-        while !has_switched()? && deadline.sleep_before_retry()? {}
+        let retry_timer = Interrupt::default().retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
+        while !has_switched()? && retry_timer.sleep_before_retry()? {}
+
         join::apply_options_and_finish_enrolment(self.host, membership, UnderlayOptions::default())
             .map_err(|error| error.with_hint(FINISH_RESTORE_HINT))
     }
 
-    /// Takes a new host into the fabric, as `init` does.
+    /// Enrols a new host in the restored fabric, as `init` does.
     fn enrol_new_host(&self, prepared: &StagedStore) -> Result<EnrolmentOutcome> {
-        let StagedStore { own, wireguard, .. } = prepared;
+        let StagedStore {
+            own: membership,
+            wireguard,
+            ..
+        } = prepared;
         let host = self.host;
         let state_dir = self.host.state_dir();
-        let work = || {
+
+        let enrol = || {
             let setup = host.plan_setup()?;
             FabricFileName::Key.write(state_dir, self.key.serialize_pem())?;
             self.ca.install(state_dir)?;
-            let authority = self.ca.signer()?;
-            authority.map_or(Ok(()), |authority| {
-                LockedCaFiles::lock_and_recover(state_dir)?.renew_due_certificates(&authority, own)
-            })?;
-            wireguard.map_or(Ok(()), |key| {
-                FabricFileName::WireguardKey.write(state_dir, key.to_string())
-            })?;
+            if let Some(authority) = self.ca.signer()? {
+                LockedCaFiles::lock_and_recover(state_dir)?
+                    .renew_due_certificates(&authority, membership)?;
+            }
+            if let Some(key) = wireguard {
+                FabricFileName::WireguardKey.write(state_dir, key.to_string())?;
+            }
             if let Some(credentials) = self.backup.etcd.clone() {
                 credentials.save(state_dir)?;
             } else {
                 member_process::archive_data_dir(state_dir)?;
                 self.move_member_data_dir(FabricFileName::Member)?;
             }
-            host.switch_to_fabric_store(own, setup, prepared.brought)
+
+            host.switch_to_fabric_store(membership, setup, prepared.brought)
         };
-        let failed = |error: Error| {
-            // Other hosts may follow the new store already, so it must stay.
+
+        let handle_failure = |error: Error| {
+            // Do not roll back, because other hosts may already be using the new store.
             if FabricFileName::Membership.path(state_dir).exists() {
                 error.with_hint(FINISH_RESTORE_HINT)
-            } else if own.etcd.is_some() {
+            } else if membership.etcd.is_some() {
                 let _ = host.delete_membership();
                 error.with_hint(PARTIAL_ETCD_RESTORE_HINT)
             } else {
                 host.roll_back_after_error(error, Ok(()))
             }
         };
-        work().map_err(failed)
+        enrol().map_err(handle_failure)
     }
 }
 
@@ -494,15 +557,15 @@ fn store_still_works_error() -> Error {
         .with_hint("see `netpipe fabric status` on a manager; a new host joins with a token from `netpipe fabric token`")
 }
 
-/// The CA that the other hosts trust: a manager's own, which may be later than the backup's.
+/// Returns the CA that the other hosts trust: the backup's, or this manager's own if that is newer.
 fn choose_backup_or_newer_local_ca(
     host: &LockedLocalHost<'_>,
     backup: &FabricBackup,
 ) -> Result<FabricCa> {
-    let Some(own) = &host.membership else {
+    let Some(membership) = &host.membership else {
         return Ok(backup.ca.clone());
     };
-    if own.fabric.id != backup.fabric.id {
+    if membership.fabric.id != backup.fabric.id {
         return Err(
             Error::conflict("the backup is of another fabric than this host's").with_hint(
                 "specify a backup of this fabric, or remove this host from its fabric first: \
@@ -513,6 +576,7 @@ fn choose_backup_or_newer_local_ca(
     if removed_hosts::is_this_host_removed(host.state_dir()) {
         return Err(removed_hosts::host_removed_error());
     }
+
     let ca = FabricCa::recover_and_read(host.state_dir())?;
     let trusted = ca::read_trusted_digest(host.state_dir())?;
     if backup.ca.digest()? == trusted || backup.ca.is_successor_of(trusted) {
@@ -524,7 +588,7 @@ fn choose_backup_or_newer_local_ca(
     }
 }
 
-/// A control port whose next two ports are free.
+/// Returns a control port whose next two ports are free.
 fn find_free_port_range(local: IpAddr) -> Result<u16> {
     let attempt = || {
         let first = listener::bind_control_port(local, 0).ok()?;
@@ -537,27 +601,29 @@ fn find_free_port_range(local: IpAddr) -> Result<u16> {
     port.ok_or_else(|| Error::failed("no TCP port is free"))
 }
 
-/// Waits for the agents of the hosts that are known to run, and returns all hosts that are still missing.
+/// Waits for the agents of the `running` hosts to reconnect, and returns all hosts that are still
+/// missing.
 fn wait_for_hosts_to_reconnect(
     EnrolmentOutcome { ctx, .. }: &EnrolmentOutcome,
     running: &BTreeSet<String>,
 ) -> Result<Vec<String>> {
-    let deadline = ctx
+    let retry_timer = ctx
         .interrupt
         .retry_timer(HOST_RECONNECT_TIMEOUT, POLL_INTERVAL);
-    let missing = || {
+    let list_missing = || {
         let kv = ctx.records.kv()?;
         let hosts = FabricHosts::read(kv)?.0.into_keys();
         let agents = host::list_running_agents(kv)?;
         let missing = hosts.filter(|name| *name != ctx.host && !agents.contains_key(name));
         Ok::<Vec<_>, Error>(missing.collect())
     };
-    let mut last = missing()?;
-    while last.iter().any(|name| running.contains(name))
-        && deadline.sleep_before_retry().unwrap_or(false)
+
+    let mut still_missing = list_missing()?;
+    while still_missing.iter().any(|name| running.contains(name))
+        && retry_timer.sleep_before_retry().unwrap_or(false)
     {
-        // The voters change meanwhile, and a request may fail.
-        last = missing().unwrap_or(last);
+        // Ignore errors: the voters change meanwhile, so a request may fail.
+        still_missing = list_missing().unwrap_or(still_missing);
     }
-    Ok(last)
+    Ok(still_missing)
 }

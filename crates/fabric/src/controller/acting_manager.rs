@@ -1,4 +1,5 @@
-//! The work of the acting manager: it runs the steps from `role_planner`, and announces the managers' addresses.
+//! The acting manager's work: it runs the steps from `role_planner`, and announces the managers'
+//! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,10 +19,12 @@ use netpipe_registry::record::{decode, encode};
 use netpipe_store::{Compare, Kv as _, Op, Txn};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 
-/// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
+/// A manager counts as lost this long after its agent's lease has expired, which leaves time for a
+/// reboot.
 const MANAGER_LOST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The interval of notices to an unreachable host, and the most hosts that are notified in one round.
+/// The interval between notifications to an unreachable host, and the maximum number of hosts
+/// notified per round.
 const NOTIFY_INTERVAL_AND_LIMIT: (Duration, usize) = (Duration::from_secs(5), 16);
 
 /// The acting manager's timers. They start from zero when another manager takes over.
@@ -33,47 +36,52 @@ pub struct HostOutageAndStartupTimers {
     passed_over: UnreachableCandidates,
 }
 
-/// Whether this is the acting manager: the first one whose agent runs, or the first of all if no agent does.
-pub fn is_acting_manager(own: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
+/// Returns whether `local_host` is the acting manager: the lowest-numbered manager whose agent
+/// runs, or the lowest-numbered of all if no agent does.
+pub fn is_acting_manager(local_host: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
     let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
     let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
-    first.is_some_and(|(name, _)| name == own)
+    first.is_some_and(|(name, _)| name == local_host)
 }
 
 impl HostOutageAndStartupTimers {
-    /// Forgets since when hosts are unreachable. A manager that does not act does not see them return.
+    /// Resets the timers of unreachable hosts. Called on a manager that is not acting, because it
+    /// does not see those hosts return.
     pub fn reset_unreachable_timers(&mut self) {
         self.unreachable_since.clear();
     }
 
-    /// Takes one step, and returns whether more may follow soon.
+    /// Performs one change of the managers or voters. Returns whether more may follow soon.
     pub fn run_next_step(
         &mut self,
         admin: &FabricAdminClient,
         state_dir: &Path,
-        own: &str,
+        local_host: &str,
         live: &BTreeSet<String>,
     ) -> Result<bool> {
         let fabric = admin.read_fabric_record()?;
         let records = admin.read_hosts()?;
         self.unreachable_since
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
-        let members = admin
-            .has_members
-            .then(|| admin.list_members())
-            .transpose()?;
-        let members: Option<Vec<_>> = members.map(|all| {
-            let member = |member: netpipe_store::proto::etcdserverpb::Member| RaftMemberStatus {
-                id: member.id,
-                url: member.peer_ur_ls.join(","),
-                votes: !member.is_learner,
-                has_started: !member.name.is_empty()
-                    && (!member.is_learner
-                        || are_control_and_client_ports_open(&fabric, &records, member.id)),
-            };
-            all.into_iter().map(member).collect()
-        });
-        let hosts = self.refresh_host_states(&fabric, &records, members.as_deref(), own, live);
+        let members: Option<Vec<_>> = if admin.has_members {
+            let statuses = admin
+                .list_members()?
+                .into_iter()
+                .map(|member| RaftMemberStatus {
+                    id: member.id,
+                    url: member.peer_ur_ls.join(","),
+                    votes: !member.is_learner,
+                    has_started: !member.name.is_empty()
+                        && (!member.is_learner
+                            || are_control_and_client_ports_open(&fabric, &records, member.id)),
+                });
+            Some(statuses.collect())
+        } else {
+            None
+        };
+        let hosts =
+            self.refresh_host_states(&fabric, &records, members.as_deref(), local_host, live);
+
         let managers = manager_addresses(&records, members.as_deref());
         if managers != fabric.managers && !managers.is_empty() {
             admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
@@ -84,51 +92,61 @@ impl HostOutageAndStartupTimers {
             return Ok(true);
         }
         self.notify_unreachable_hosts(state_dir, &fabric, &records);
+
         let step = role_planner::plan_next_manager_or_voter_change(&hosts, members.as_deref());
         let may_replace = !matches!(step, Some(RoleStep::RemoveMember(_)));
-        if admin.reconcile_ca(state_dir, own, &records, may_replace)? {
+        if admin.reconcile_ca(state_dir, local_host, &records, may_replace)? {
             return Ok(true);
         }
         let Some(step) = step else {
             let has_learner = members.iter().flatten().any(|member| !member.votes);
             return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
         };
-        if matches!(&step, RoleStep::Appoint(all) if !self.passed_over.probe_and_mark_unreachable(all, &fabric, &records))
+        if matches!(&step, RoleStep::Appoint(candidates) if !self.passed_over.probe_and_mark_unreachable(candidates, &fabric, &records))
         {
             return Ok(true);
         }
+
         tracing::info!(?step, "the managers change");
         apply_manager_or_raft_member_change(admin, step, &records).map(|()| true)
     }
 
-    /// The state of each host, sorted by number. A host whose member does not work counts as lost.
+    /// Returns the state of each host, sorted by host number. A host whose store member does not
+    /// work counts as lost.
     fn refresh_host_states(
         &mut self,
         fabric: &FabricRecord,
         records: &FabricHosts,
         members: Option<&[RaftMemberStatus]>,
-        own: &str,
+        local_host: &str,
         live: &BTreeSet<String>,
     ) -> Vec<HostRoleState> {
         self.starts
             .retain_hosts(|key| records.find_by_key_digest(key).is_some());
+
         let mut hosts = Vec::new();
         let now = Instant::now();
-        let voters = members.into_iter().flatten().filter(|it| it.votes).count();
+        let voters = members
+            .into_iter()
+            .flatten()
+            .filter(|member| member.votes)
+            .count();
         for (name, (node, vtep)) in &records.0 {
-            let is_live = name == own || live.contains(name);
+            let is_live = name == local_host || live.contains(name);
             let is_lost = !is_live
                 && start_or_read_unreachable_timer(&mut self.unreachable_since, name)
                     >= MANAGER_LOST_TIMEOUT;
-            let mut all = members.into_iter().flatten();
-            let member = all.find(|member| Some(member.id) == node.member);
-            let start = self
+            let mut all_members = members.into_iter().flatten();
+            let member = all_members.find(|member| Some(member.id) == node.member);
+            let startup = self
                 .starts
                 .update_and_classify(node.key, node.manager, member, now);
-            // The only voter answers this manager, so it has recovered. A replacement would be no safer.
+
+            // Ignore the only voter's failure report: it responds to this manager, so it has
+            // recovered, and a replacement would be no safer.
             let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
-            let is_broken =
-                start != NewRaftMemberStartupLateness::Fine || vtep.member_fails && !is_sole_voter;
+            let is_broken = startup != NewRaftMemberStartupLateness::Fine
+                || vtep.member_fails && !is_sole_voter;
             hosts.push(HostRoleState {
                 name: name.clone(),
                 number: node.number,
@@ -137,17 +155,18 @@ impl HostOutageAndStartupTimers {
                 is_live: is_live && !is_broken,
                 is_lost: is_lost || is_broken,
                 member_fails: vtep.member_fails,
-                is_overdue: is_live && start == NewRaftMemberStartupLateness::Overdue,
+                is_overdue: is_live && startup == NewRaftMemberStartupLateness::Overdue,
                 member: node.member,
                 url: raft_peer_url(fabric, vtep.address),
             });
         }
+
         hosts.sort_by_key(|host| host.number);
         hosts
     }
 
-    /// Sends the managers' addresses to unreachable hosts, because every manager they knew may have moved or been
-    /// replaced.
+    /// Sends the managers' addresses to unreachable hosts, because every manager that they knew may
+    /// have moved or been replaced.
     fn notify_unreachable_hosts(
         &mut self,
         state_dir: &Path,
@@ -163,28 +182,34 @@ impl HostOutageAndStartupTimers {
             .collect();
         due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY_INTERVAL_AND_LIMIT.0));
         due.sort_unstable();
+
         for (_, name) in due.into_iter().take(NOTIFY_INTERVAL_AND_LIMIT.1) {
             self.notified.insert(name.clone(), Instant::now());
             let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
                 continue;
             };
-            let to = SocketAddr::new(vtep.address, fabric.control_port);
+            let address = SocketAddr::new(vtep.address, fabric.control_port);
             let state_dir = state_dir.to_owned();
             let request = ControlRequest::Managers(fabric.clone());
-            // The addresses are not secret, so the receiver is not authenticated.
+            // The receiver is not authenticated, because the managers' addresses are not secret.
             let notify = move || {
-                ControlChannel::connect_unverified(to, &protocol::read_tls_identity(&state_dir)?)?
-                    .send_and_receive::<()>(&request)
+                ControlChannel::connect_unverified(
+                    address,
+                    &protocol::read_tls_identity(&state_dir)?,
+                )?
+                .send_and_receive::<()>(&request)
             };
             let _ = std::thread::Builder::new().spawn(notify);
         }
     }
 }
 
-/// Whether a member's host accepts connections on the control port and the client port.
+/// Returns whether the host of store member `id` accepts connections on the control port and the
+/// client port.
 fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts, id: u64) -> bool {
-    let mut all = hosts.0.values();
-    all.find(|(node, _)| node.member == Some(id))
+    let mut records = hosts.0.values();
+    records
+        .find(|(node, _)| node.member == Some(id))
         .is_some_and(|(_, vtep)| {
             let accepts = |port| {
                 reachability::probe_tcp_port(SocketAddr::new(vtep.address, port))
@@ -194,38 +219,41 @@ fn are_control_and_client_ports_open(fabric: &FabricRecord, hosts: &FabricHosts,
         })
 }
 
-/// The time since a host was first entered in `all`.
-fn start_or_read_unreachable_timer(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
-    all.entry(name.into())
+/// Returns how long a host has been unreachable, starting its timer in `timers` if necessary.
+fn start_or_read_unreachable_timer(timers: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
+    timers
+        .entry(name.into())
         .or_insert_with(Instant::now)
         .elapsed()
 }
 
-/// The managers' addresses. In the fabric's own store, only voters count.
+/// Returns the managers' addresses. In the fabric's own store, only managers that are voters count.
 fn manager_addresses(hosts: &FabricHosts, members: Option<&[RaftMemberStatus]>) -> Vec<IpAddr> {
-    let votes = |node: &NodeRecord| {
-        members.is_none_or(|all| {
-            all.iter()
+    let is_voter = |node: &NodeRecord| {
+        members.is_none_or(|members| {
+            members
+                .iter()
                 .any(|member| Some(member.id) == node.member && member.votes)
         })
     };
-    let all = hosts
+    let managers = hosts
         .0
         .values()
-        .filter(|(node, _)| node.manager && votes(node));
-    all.map(|(_, vtep)| vtep.address).collect()
+        .filter(|(node, _)| node.manager && is_voter(node));
+    managers.map(|(_, vtep)| vtep.address).collect()
 }
 
-/// Dismisses a manager, unless the managers have changed since they were `seen`. Two managers act at once while an
-/// agent restarts, and if each dismissed the other, nobody would be left to appoint a new one.
+/// Dismisses a manager, unless the managers have changed since `snapshot`. Two managers act at once
+/// while an agent restarts, and if each dismissed the other, none would be left to appoint a new
+/// one.
 fn clear_manager_flag_if_unchanged(
     admin: &FabricAdminClient,
     name: &str,
-    seen: &FabricHosts,
+    snapshot: &FabricHosts,
 ) -> Result<()> {
     let mut unchanged = Vec::new();
     let mut dismissal = None;
-    for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
+    for (host, (node, _)) in snapshot.0.iter().filter(|(_, (node, _))| node.manager) {
         let key = keys::node_enrolment_key(host);
         let Some(pair) = admin.kv.get(&key)? else {
             return Ok(());
@@ -240,6 +268,7 @@ fn clear_manager_flag_if_unchanged(
         }
         unchanged.push(Compare::mod_revision_equals(key, pair.mod_revision));
     }
+
     admin.kv.txn(&Txn::when(unchanged).then(dismissal))?;
     Ok(())
 }
@@ -247,20 +276,23 @@ fn clear_manager_flag_if_unchanged(
 fn apply_manager_or_raft_member_change(
     admin: &FabricAdminClient,
     step: RoleStep,
-    seen: &FabricHosts,
+    snapshot: &FabricHosts,
 ) -> Result<()> {
-    let change = |name: &str, change: &dyn Fn(&mut NodeRecord)| {
+    let update_node = |name: &str, change: &dyn Fn(&mut NodeRecord)| {
         admin.update_record(&keys::node_enrolment_key(name), change)
     };
     match step {
-        RoleStep::Appoint(all) => all
-            .iter()
-            .try_for_each(|name| change(name, &|node| node.manager = true)),
-        RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, seen),
-        RoleStep::Forget(name) => change(&name, &|node| node.member = None),
+        RoleStep::Appoint(names) => {
+            for name in &names {
+                update_node(name, &|node| node.manager = true)?;
+            }
+            Ok(())
+        }
+        RoleStep::Dismiss(name) => clear_manager_flag_if_unchanged(admin, &name, snapshot),
+        RoleStep::Forget(name) => update_node(&name, &|node| node.member = None),
         RoleStep::AddMember(name, url) => {
             let id = admin.add_learner(url)?;
-            change(&name, &|node| node.member = id)
+            update_node(&name, &|node| node.member = id)
         }
         RoleStep::MoveMember(id, url) => admin.update_member_url(id, url),
         RoleStep::Promote(id) => admin.promote_member(id),

@@ -1,4 +1,4 @@
-//! Follows this host's address and MTU.
+//! Keeps the membership's address and MTU in step with the host's network configuration.
 
 use super::Controller;
 use crate::underlay;
@@ -12,27 +12,30 @@ impl Controller {
     ) -> Result<()> {
         let link = underlay::choose_pinned_vpn_or_secondary_link(membership, &self.hosts)?;
         if link != membership.fixed.link {
-            self.update_membership(membership, |own| own.fixed.link = link)?;
+            self.update_membership(membership, |stored| stored.fixed.link = link)?;
         }
-        let wanted = underlay::desired_address_and_mtu(membership, &self.hosts)?;
-        let Some((local, mtu)) = wanted.filter(|pair| *pair != (membership.local, membership.mtu))
+
+        let desired = underlay::desired_address_and_mtu(membership, &self.hosts)?;
+        let Some((local, mtu)) = desired.filter(|pair| *pair != (membership.local, membership.mtu))
         else {
             return Ok(());
         };
+
         if local != membership.local {
             tracing::warn!(
                 "this host uses the address {local} instead of {}",
                 membership.local
             );
-            // The watches' connections use the old source address.
+            // Drop the store connections, which use the old source address.
             (self.view, self.admin) = (None, None);
         }
-        self.update_membership(membership, |own| {
-            // Keep an advertised address that belongs to a NAT.
-            if own.address == own.local {
-                own.address = local;
+
+        self.update_membership(membership, |stored| {
+            // Update the advertised address only if it was the local one; a NAT's address is kept.
+            if stored.address == stored.local {
+                stored.address = local;
             }
-            (own.local, own.mtu) = (local, mtu);
+            (stored.local, stored.mtu) = (local, mtu);
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Renews this host's certificates, and follows removals and replacements of the CA.
+//! Renews this host's certificates, and picks up host removals and CA rotations.
 
 use super::Controller;
 use crate::admin::update_record_with_cas;
@@ -22,6 +22,7 @@ impl Controller {
             return files.renew_due_certificates(&authority, membership);
         }
         drop(files);
+
         if !pki::certificate_needs_renewal(FabricFileName::Certificate, state_dir, None) {
             return Ok(());
         }
@@ -31,48 +32,59 @@ impl Controller {
             &ControlRequest::Renew,
         );
         let renewed = renewed.map_err(|error| error.with_prefix("cannot renew the certificate"))?;
+
         let files = LockedCaFiles::lock_and_recover(state_dir)?;
         pki::require_half_lifetime_left(&renewed.certificate, &files.read()?.certificate)?;
         FabricFileName::Certificate.write(state_dir, &renewed.certificate)
     }
 
-    /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.
+    /// Fetches the CA's key for a new manager. A key that does not belong to this host's CA is
+    /// rejected.
     pub(super) fn fetch_and_install_ca_key(&self, membership: &FabricMembership) -> Result<()> {
         let key = protocol::call_known_managers(
             &self.state_dir,
             membership,
             &ControlRequest::AuthorityKey,
         )?;
+
         let files = LockedCaFiles::lock_and_recover(&self.state_dir)?;
         let mut ca = files.read()?;
         ca.key = Some(key);
         files.install(&ca, None)
     }
 
-    /// Keeps the removals, and tells the fabric which CA this host has. While the store is silent or names another
-    /// CA, the managers are asked.
+    /// Saves the removed hosts locally, and publishes which CA this host has. Polls the managers
+    /// instead while the store is unreachable or records a different CA.
     pub(super) fn sync_removals_and_ca(
         &self,
         membership: &FabricMembership,
         cache: &KvCache,
     ) -> Result<()> {
         let state_dir = &self.state_dir;
-        let managers = self.hosts.0.values().filter(|(node, _)| node.manager);
-        let managers = managers.map(|(_, vtep)| vtep.address);
-        let news = cache.read_contents(|all| {
-            RemovedHosts::from_key_values(all.iter_prefix(&keys::removed_hosts_prefix()))
+        let managers = self
+            .hosts
+            .0
+            .values()
+            .filter(|(node, _)| node.manager)
+            .map(|(_, vtep)| vtep.address);
+        let removed = cache.read_contents(|contents| {
+            RemovedHosts::from_key_values(contents.iter_prefix(&keys::removed_hosts_prefix()))
         });
-        removed_hosts::add_to_removed_hosts_file(state_dir, &news)?;
+        removed_hosts::add_to_removed_hosts_file(state_dir, &removed)?;
+
         let trusted = ca::read_trusted_digest(state_dir)?;
         let key = keys::ca_record_key();
-        let record = cache.read_contents(|all| decode::<CaRecord>(&key, &all.get(&key)?).ok());
+        let record =
+            cache.read_contents(|contents| decode::<CaRecord>(&key, &contents.get(&key)?).ok());
         if !cache.is_current() || record.is_some_and(|record| record.digest != trusted) {
             self.inquirer.resume_polling(membership, managers);
             return Ok(());
         }
+
         self.inquirer.pause_polling();
         let key = keys::vtep_key(&membership.name);
-        let vtep = cache.read_contents(|all| decode::<VtepRecord>(&key, &all.get(&key)?).ok());
+        let vtep =
+            cache.read_contents(|contents| decode::<VtepRecord>(&key, &contents.get(&key)?).ok());
         if vtep.is_some_and(|vtep| vtep.ca != Some(trusted)) {
             update_record_with_cas(cache, &key, |vtep: &mut VtepRecord| vtep.ca = Some(trusted))?;
         }

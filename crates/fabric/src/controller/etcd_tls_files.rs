@@ -11,7 +11,8 @@ use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_registry::fabric;
 
-/// An attempt takes seconds, in which the controller does nothing else.
+/// The delay before retrying files that etcd rejected. An attempt blocks the controller for
+/// seconds.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 pub(super) struct RejectedTlsFiles {
@@ -19,12 +20,12 @@ pub(super) struct RejectedTlsFiles {
     at: Instant,
 }
 
-/// Copies changed files only if etcd accepts them: the key may not be written yet, and on a host that has joined, the
-/// same path may have another purpose.
+/// Copies changed TLS files, but only if etcd accepts them: the matching key may not be written
+/// yet, and on a joined host the same path may serve another purpose.
 pub(super) fn copy_renewed_client_certs_if_accepted(
     state_dir: &Path,
     membership: &FabricMembership,
-    refused: &mut Option<RejectedTlsFiles>,
+    rejected: &mut Option<RejectedTlsFiles>,
 ) -> Result<()> {
     let Some(etcd) = &membership.etcd else {
         return Ok(());
@@ -32,7 +33,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     let mut renewed = membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
-    for (copy, source, used) in [
+    for (copy, source, path_to_try) in [
         (FabricFileName::EtcdCa, &etcd.sources.ca, &mut tls.ca),
         (FabricFileName::EtcdKey, &etcd.sources.key, &mut tls.key),
         (
@@ -41,7 +42,8 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
             &mut tls.cert,
         ),
     ] {
-        // The administrator may have changed the copy instead, as to add the next CA.
+        // Copy only a newer original: the administrator may have edited the copy instead, for
+        // example to add the next CA.
         let is_newer =
             |path: &&Path| read_file_ctime(path) >= read_file_ctime(&copy.path(state_dir));
         if let Some(text) = source
@@ -50,28 +52,32 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
             .and_then(read_root_owned_file)
             && copy.read_if_exists(state_dir)?.as_ref() != Some(&text)
         {
-            used.clone_from(source);
+            path_to_try.clone_from(source);
             changes.push((copy, text));
         }
     }
 
-    let is_known = |it: &RejectedTlsFiles| it.changes == changes && it.at.elapsed() < RETRY_AFTER;
-    if changes.is_empty() || refused.as_ref().is_some_and(is_known) {
+    let was_just_rejected = |previous: &RejectedTlsFiles| {
+        previous.changes == changes && previous.at.elapsed() < RETRY_AFTER
+    };
+    if changes.is_empty() || rejected.as_ref().is_some_and(was_just_rejected) {
         return Ok(());
     }
     if !can_read_fabric_record(&renewed, membership) {
-        *refused = Some(RejectedTlsFiles {
+        *rejected = Some(RejectedTlsFiles {
             changes,
             at: Instant::now(),
         });
         return Ok(());
     }
-    changes
-        .into_iter()
-        .try_for_each(|(copy, text)| copy.write(state_dir, text))
+    for (copy, text) in changes {
+        copy.write(state_dir, text)?;
+    }
+    Ok(())
 }
 
-/// The path comes from another host. Here, it may be in a directory in which any user could plant a CA.
+/// Reads a file only if root owns it and it is not world-writable. The path comes from another
+/// host, and here it may be in a directory where any user could plant a CA.
 fn read_root_owned_file(path: &Path) -> Option<String> {
     let file = path.is_file().then(|| std::fs::File::open(path))?.ok()?;
     let metadata = file.metadata().ok()?;
@@ -80,7 +86,9 @@ fn read_root_owned_file(path: &Path) -> Option<String> {
 }
 
 fn read_file_ctime(path: &Path) -> Option<(i64, i64)> {
-    path.metadata().ok().map(|it| (it.ctime(), it.ctime_nsec()))
+    path.metadata()
+        .ok()
+        .map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
 }
 
 fn can_read_fabric_record(remote: &SharedStoreConfig, membership: &FabricMembership) -> bool {

@@ -1,4 +1,4 @@
-//! Times the start of new members for the acting manager. No I/O.
+//! Tracks for the acting manager how long new store members take to start. It does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,28 +6,30 @@ use std::time::{Duration, Instant};
 use crate::controller::role_planner::RaftMemberStatus;
 use netpipe_spec::HexBytes32;
 
-/// How long a new member may take to start, and how long its host is skipped if it does not.
+/// How long a new store member may take to start, and how long its host is skipped if it does not.
 const START_TIMEOUT_AND_COOLDOWN: (Duration, Duration) =
     (Duration::from_mins(1), Duration::from_mins(10));
 
-/// Each further member of a host gets twice the time, because the state may just be slow to arrive.
+/// Each further member on the same host gets twice the time, up to this many doublings, because the
+/// store's snapshot may just be slow to arrive.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewRaftMemberStartupLateness {
     Fine,
-    /// Another host should take this one's place.
+    /// The member is late, so another host should take this host's place.
     Stuck,
-    /// If no host can, this one should get a new member.
+    /// The member is very late: if no other host can take over, this host should get a new member.
     Overdue,
 }
 
-/// Hosts are known by their keys, so a later host of the same name inherits nothing.
+/// The startup timers, keyed by host key digest, so that a later host of the same name inherits
+/// nothing.
 #[derive(Default)]
 pub struct MemberStartupTimers {
-    /// The hosts whose members were added but have not started.
+    /// For each host whose member was added but has not started, when that was first seen.
     since: BTreeMap<HexBytes32, Instant>,
-    /// The number of a manager's consecutive members that were overdue.
+    /// For each manager, how many of its members in a row were overdue.
     given_up: BTreeMap<HexBytes32, u32>,
 }
 
@@ -44,8 +46,9 @@ impl MemberStartupTimers {
         member: Option<&RaftMemberStatus>,
         now: Instant,
     ) -> NewRaftMemberStartupLateness {
-        let given_up = self.given_up.get(&host).copied().unwrap_or(0);
-        let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << given_up.min(MAX_TIMEOUT_DOUBLINGS));
+        let overdue_count = self.given_up.get(&host).copied().unwrap_or(0);
+        let limit = START_TIMEOUT_AND_COOLDOWN.0 * (1 << overdue_count.min(MAX_TIMEOUT_DOUBLINGS));
+
         if member.is_some_and(|member| !member.has_started) {
             return match now - *self.since.entry(host).or_insert(now) {
                 waited if waited >= limit => NewRaftMemberStartupLateness::Overdue,
@@ -55,12 +58,14 @@ impl MemberStartupTimers {
                 _ => NewRaftMemberStartupLateness::Fine,
             };
         }
+
         let since = self.since.remove(&host);
         if member.is_some() || !is_manager {
             self.given_up.remove(&host);
         } else if since.is_some_and(|since| now - since >= limit) {
-            self.given_up.insert(host, given_up + 1);
+            self.given_up.insert(host, overdue_count + 1);
         }
+
         match since.filter(|since| {
             !is_manager
                 && (START_TIMEOUT_AND_COOLDOWN.0..START_TIMEOUT_AND_COOLDOWN.1)
@@ -80,11 +85,12 @@ mod tests {
     use super::NewRaftMemberStartupLateness::{Fine, Overdue, Stuck};
     use super::*;
 
-    /// Each row has the seconds, the host's key, whether it manages, and whether its member has started.
+    /// Each row has the time in seconds, the host's key, whether it is a manager, whether its
+    /// member has started, and the expected state.
     fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, NewRaftMemberStartupLateness)]) {
-        let mut starts = MemberStartupTimers::default();
+        let mut timers = MemberStartupTimers::default();
         let begin = Instant::now();
-        for &(seconds, key, is_manager, has_started, wanted) in rows {
+        for &(seconds, key, is_manager, has_started, expected) in rows {
             let member = has_started.map(|has_started| RaftMemberStatus {
                 id: 1,
                 url: String::new(),
@@ -93,8 +99,8 @@ mod tests {
             });
             let host = HexBytes32::sha256(&[key]);
             let now = begin + Duration::from_secs(seconds);
-            let start = starts.update_and_classify(host, is_manager, member.as_ref(), now);
-            assert_eq!(start, wanted, "after {seconds} s");
+            let state = timers.update_and_classify(host, is_manager, member.as_ref(), now);
+            assert_eq!(state, expected, "after {seconds} s");
         }
     }
 

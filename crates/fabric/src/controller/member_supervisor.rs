@@ -1,4 +1,4 @@
-//! Keeps this host's member of the store running for as long as it is of use, and stops it when it is not.
+//! Keeps this host's store member running while it is useful, and stops it when it is not.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -13,31 +13,31 @@ use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_sys::{watch, watchdog};
 
-/// A member that has run for this long has started successfully.
+/// A store member that has run for this long counts as started successfully.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(15);
 
-/// A voter that answers no read for this long, while another voter does, cannot keep up.
+/// A voter that serves no read for this long, while another voter does, counts as lagging.
 const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a host reports that its member fails, after the last failure.
+/// How long after the last failure a host keeps reporting that its store member fails.
 const FAILURE_REPORT_DURATION: Duration = Duration::from_mins(1);
 
-/// What the controller knows about the health of the member.
+/// What the controller knows about the health of the local store member.
 #[derive(Default)]
 pub(super) struct LocalMemberHealth {
     /// The number of consecutive early exits, and the time of the last one.
     exits: Option<(usize, Instant)>,
-    /// The last exit with a failure.
+    /// When the member last exited with a failure.
     crashed: Option<Instant>,
     checked: Option<Instant>,
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
     is_held: bool,
-    /// Whether the member was restarted as the only one, because of [`FabricFileName::Recover`].
+    /// Whether the member was restarted as the only voter, as [`FabricFileName::Recover`] requests.
     is_recovering: bool,
 }
 
-/// Who answers a read that needs the latest data.
+/// Which voters respond to a linearizable read.
 #[derive(Debug, Clone, Copy)]
 enum RespondingVoters {
     Own,
@@ -46,7 +46,7 @@ enum RespondingVoters {
 }
 
 impl LocalMemberHealth {
-    /// Whether the managers should replace the member.
+    /// Returns whether the managers should replace this host's store member.
     pub fn needs_replacement(&self) -> bool {
         let keeps_exiting = |(count, last): (usize, Instant)| {
             count >= 3 && last.elapsed() < FAILURE_REPORT_DURATION
@@ -54,7 +54,8 @@ impl LocalMemberHealth {
         self.is_held || self.exits.is_some_and(keeps_exiting)
     }
 
-    /// Whether the member has crashed or lagged so lately that the managers may have replaced it for that reason.
+    /// Returns whether the member crashed or lagged so recently that the managers may have replaced
+    /// it for that reason.
     pub(super) fn has_failed_recently(&self) -> bool {
         self.is_held
             || self
@@ -62,9 +63,10 @@ impl LocalMemberHealth {
                 .is_some_and(|at| at.elapsed() < 10 * FAILURE_REPORT_DURATION)
     }
 
-    /// While nobody answers, the store may need this member's vote, however slow the member is.
-    fn record_read_probe(&mut self, answering: RespondingVoters, now: Instant) {
-        self.lags_since = match answering {
+    /// Records the result of a read probe. The member does not count as lagging while no voter
+    /// responds, because the store may then need its vote, however slow it is.
+    fn record_read_probe(&mut self, responding: RespondingVoters, now: Instant) {
+        self.lags_since = match responding {
             RespondingVoters::OnlyOthers => self.lags_since.or(Some(now)),
             RespondingVoters::Own | RespondingVoters::Nobody => None,
         };
@@ -78,10 +80,10 @@ fn probe_own_then_other_voters(
     state_dir: &Path,
     membership: &FabricMembership,
 ) -> RespondingVoters {
-    let answers = |ip| membership.probe_store_member(state_dir, FabricFileName::Certificate, ip);
-    if answers(membership.loopback_address()) {
+    let responds = |ip| membership.probe_store_member(state_dir, FabricFileName::Certificate, ip);
+    if responds(membership.loopback_address()) {
         RespondingVoters::Own
-    } else if membership.other_manager_addresses().any(answers) {
+    } else if membership.other_manager_addresses().any(responds) {
         RespondingVoters::OnlyOthers
     } else {
         RespondingVoters::Nobody
@@ -89,31 +91,35 @@ fn probe_own_then_other_voters(
 }
 
 impl Controller {
-    /// Keeps the member running while it has data, because the quorum needs it until it is removed.
+    /// Keeps the store member running as long as it has data, because the quorum needs it until it
+    /// is removed.
     pub(super) fn supervise_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         if membership.is_member_superseded {
             self.replace_superseded_member(membership)?;
         }
-        let is_asked = FabricFileName::Recover.path(&self.state_dir).exists();
-        if is_asked && !self.health.is_recovering {
+
+        let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
+        if is_recovery_requested && !self.health.is_recovering {
             (self.member, self.health) = (None, LocalMemberHealth::default());
         }
-        self.health.is_recovering = is_asked;
-        if !is_asked {
+        self.health.is_recovering = is_recovery_requested;
+        if !is_recovery_requested {
             self.update_lag_state(membership);
         }
+
         if self.health.is_held {
             self.member = None;
             return Err(Error::failed(
                 "this host's member of the store cannot keep up, so it is stopped until it is replaced",
             ));
         }
+
         if let Some((member, started)) = &mut self.member {
-            let ended = member
+            let exit_status = member
                 .0
                 .try_wait()
                 .or_fail_with(|| "cannot watch the member".into())?;
-            match ended {
+            match exit_status {
                 None if started.elapsed() < MIN_STABLE_UPTIME => return Ok(()),
                 None => {
                     self.health.exits = None;
@@ -124,7 +130,8 @@ impl Controller {
                         "the member of the store has ended: {status}"
                     )));
                 }
-                // The member exits with 0 both when it is removed and on a signal. The store shows which.
+                // The member exits with 0 both when it is removed and on a signal, so wait for the
+                // store to show which.
                 Some(status) if status.success() && started.elapsed() < FAILURE_RETRY_INTERVAL => {
                     return Ok(());
                 }
@@ -132,12 +139,13 @@ impl Controller {
                     if !status.success() {
                         self.health.crashed = Some(Instant::now());
                     }
-                    let before = self.health.exits.map_or(0, |(count, _)| count);
-                    let count = before + usize::from(!status.success());
+                    let previous_exits = self.health.exits.map_or(0, |(count, _)| count);
+                    let count = previous_exits + usize::from(!status.success());
                     (self.health.exits, self.member) = (Some((count, Instant::now())), None);
                 }
             }
         }
+
         if member_process::has_raft_member_data(&self.state_dir) {
             self.start_member(membership, &[])
         } else {
@@ -160,8 +168,8 @@ impl Controller {
         }
     }
 
-    /// Gives up the member of an earlier store, and takes the data that `fabric restore` has prepared on this host.
-    /// Each step can be repeated after a crash.
+    /// Archives the member of a superseded store, and installs any data that `fabric restore` has
+    /// prepared on this host. Each step can be repeated after a crash.
     fn replace_superseded_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
         if !membership.votes || FabricFileName::RestoredMember.path(&state_dir).exists() {
@@ -170,28 +178,29 @@ impl Controller {
         if membership.votes {
             member_process::install_restored_data(&state_dir)?;
         }
+
         (self.view, self.admin, self.health) = (None, None, LocalMemberHealth::default());
-        self.update_membership(membership, |own| own.is_member_superseded = false)
+        self.update_membership(membership, |stored| stored.is_member_superseded = false)
     }
 
-    /// Stops the member, and moves its data aside.
-    pub(super) fn stop_and_archive_member(&mut self, why: &str) -> Result<()> {
+    /// Stops the store member, and moves its data aside. `reason` is logged.
+    pub(super) fn stop_and_archive_member(&mut self, reason: &str) -> Result<()> {
         self.member = None;
         FabricFileName::Recover.remove(&self.state_dir)?;
         if let Some(path) = member_process::archive_data_dir(&self.state_dir)? {
             tracing::warn!(
-                "this host's member of the store has stopped, because {why}; its data is now in `{}`",
+                "this host's member of the store has stopped, because {reason}; its data is now in `{}`",
                 path.display()
             );
         }
         Ok(())
     }
 
-    /// Declares this host's member the store of the fabric, if that member was made the only one: by `--recover`, or
-    /// from a snapshot. Returns whether the member is the only one.
+    /// Declares this host's member to be the fabric's store, if `--recover` or a snapshot restore
+    /// has made it the only member. Returns whether it is the only member.
     ///
-    /// The new epoch tells the former voters to stop. This host adopts the epoch before the store has it, because a
-    /// host that hears of a later epoch from others gives up its member.
+    /// The new epoch tells the former voters to stop. This host adopts the epoch before writing it
+    /// to the store, because a host that learns of a later epoch from others gives up its member.
     pub(super) fn begin_epoch_if_sole_member(
         &mut self,
         membership: &mut FabricMembership,
@@ -201,6 +210,7 @@ impl Controller {
         let Some(id) = member_process::read_member_id(&state_dir).filter(|_| has_key) else {
             return Ok(false);
         };
+
         let admin = self.open_admin(membership)?;
         if !admin
             .list_members()?
@@ -210,12 +220,14 @@ impl Controller {
         {
             return Ok(false);
         }
-        let stored = admin.read_fabric_record()?.generation;
-        self.update_membership(membership, |own| {
-            own.fabric.generation = own.fabric.generation.max(stored);
-            own.fabric.begin_epoch(own.address, unix_now_secs());
-            own.votes = true;
+
+        let stored_generation = admin.read_fabric_record()?.generation;
+        self.update_membership(membership, |stored| {
+            stored.fabric.generation = stored.fabric.generation.max(stored_generation);
+            stored.fabric.begin_epoch(stored.address, unix_now_secs());
+            stored.votes = true;
         })?;
+
         admin.update_record(&keys::fabric_settings_key(), |fabric: &mut FabricRecord| {
             fabric.clone_from(&membership.fabric);
         })?;
@@ -232,21 +244,25 @@ impl Controller {
         self.health.is_recovering
     }
 
-    fn start_member(&mut self, membership: &FabricMembership, others: &[String]) -> Result<()> {
-        let member = MemberProcess::start(&self.state_dir, membership, others, Stdio::inherit())?;
+    fn start_member(&mut self, membership: &FabricMembership, peer_urls: &[String]) -> Result<()> {
+        let member =
+            MemberProcess::start(&self.state_dir, membership, peer_urls, Stdio::inherit())?;
         let pid = member.0.id();
-        let ended = watch::open_pidfd(pid);
+        let pidfd = watch::open_pidfd(pid);
+
         let wake = self.wake.clone();
         std::thread::spawn(move || {
-            let _ = ended.map(|ended| watchdog::watch_process_and_kill_if_hung(pid, &ended));
+            let _ = pidfd.map(|pidfd| watchdog::watch_process_and_kill_if_hung(pid, &pidfd));
             std::thread::sleep(FAILURE_RETRY_INTERVAL);
             wake.try_send(())
         });
+
         self.member = Some((member, Instant::now()));
         Ok(())
     }
 
-    /// Starts a new member. A member that has lost its data is removed instead, and added again later.
+    /// Starts a newly added store member. A member that has lost its data is removed instead, and
+    /// added again later.
     pub(super) fn join_or_remove_empty_member(
         &mut self,
         admin: &FabricAdminClient,
@@ -277,7 +293,7 @@ mod tests {
     fn a_member_is_stopped_only_while_the_store_works_without_it() {
         let mut health = LocalMemberHealth::default();
         let start = Instant::now();
-        for (seconds, answering, is_held) in [
+        for (seconds, responding, expected) in [
             (0, OnlyOthers, false),
             (15, Own, false),
             (20, OnlyOthers, false),
@@ -288,8 +304,8 @@ mod tests {
             (99, Nobody, false),
             (100, OnlyOthers, false),
         ] {
-            health.record_read_probe(answering, start + Duration::from_secs(seconds));
-            assert_eq!(health.needs_replacement(), is_held, "after {seconds} s");
+            health.record_read_probe(responding, start + Duration::from_secs(seconds));
+            assert_eq!(health.needs_replacement(), expected, "after {seconds} s");
         }
     }
 }

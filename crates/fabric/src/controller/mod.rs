@@ -1,6 +1,8 @@
-//! The process that keeps a host in its fabric: its address, its certificates, its role and its member.
+//! The controller: the process that keeps a host in its fabric by maintaining its address,
+//! certificates, role and store member.
 //!
-//! It is level-triggered: changes in the store or the kernel, and the exit of the member, only wake it.
+//! It is level-triggered: changes in the store or the kernel, and the exit of the store member,
+//! only wake it up.
 
 mod acting_manager;
 mod address;
@@ -39,18 +41,18 @@ use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
 use request_handler::ControlRequestHandler;
 
-/// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
-/// hosts), and on any other host.
+/// The intervals between reconcile rounds: while the managers are changing, after a failure, on a
+/// manager (which times unreachable hosts), and on any other host.
 const BUSY_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MANAGER_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_ROUND_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Caches of the fabric's records and, on a manager, of the agents. A single watch would also receive all keys
-/// between the two prefixes.
+/// Caches of the fabric's records and, on a manager, of the running agents. They are separate,
+/// because a single watch would also receive all keys between the two prefixes.
 struct StoreWatchCaches {
     remote: SharedStoreConfig,
-    /// The certificate with which the watches connected. They must reconnect after a renewal.
+    /// The certificate that the watches connected with. They must reconnect when it is renewed.
     certificate: String,
     started: Instant,
     hosts: KvCache,
@@ -64,7 +66,7 @@ struct Controller {
     refused_files: Option<etcd_tls_files::RejectedTlsFiles>,
     wake: SyncSender<()>,
     view: Option<StoreWatchCaches>,
-    /// The last known hosts.
+    /// The fabric's hosts, as last read from the store or the saved mesh.
     hosts: FabricHosts,
     member: Option<(MemberProcess, Instant)>,
     health: member_supervisor::LocalMemberHealth,
@@ -77,19 +79,21 @@ struct Controller {
     timers: acting_manager::HostOutageAndStartupTimers,
 }
 
-/// Runs until a signal arrives, or the host is in no fabric any more.
+/// Runs the controller until a signal arrives, or the host is no longer in a fabric.
 pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let settings = options.load_settings()?;
     let state_dir = settings.state_dir;
-    let own = FabricMembership::read(&state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-    let Some(_only) = controller_process::try_lock_instance(&state_dir)? else {
+    let membership = FabricMembership::read(&state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
+    let Some(_instance_lock) = controller_process::try_lock_instance(&state_dir)? else {
         return Ok(());
     };
+
     let etcd = settings
         .remote
-        .filter(|_| own.etcd.is_some() && settings.membership.is_some());
-    let (wake, woken) = mpsc::sync_channel(1);
-    let listener = listener::bind_control_port(own.local, own.fabric.control_port)?;
+        .filter(|_| membership.etcd.is_some() && settings.membership.is_some());
+
+    let (wake, wake_rx) = mpsc::sync_channel(1);
+    let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
     let waker = wake.clone();
     let handler = ControlRequestHandler {
         state_dir: state_dir.clone(),
@@ -97,7 +101,8 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         wake: Box::new(move || _ = waker.try_send(())),
     };
     listener::spawn_rate_limited_accept_loop(listener, move |tcp| handler.serve_connection(tcp));
-    spawn_route_file_and_clock_watchers(&state_dir, &own, interrupt.clone(), wake.clone())?;
+    spawn_route_file_and_clock_watchers(&state_dir, &membership, interrupt.clone(), wake.clone())?;
+
     let hosts = mesh::read_saved_mesh(&state_dir)
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
@@ -119,36 +124,39 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         timers: acting_manager::HostOutageAndStartupTimers::default(),
     };
     if member_process::has_raft_member_data(&controller.state_dir) {
-        controller.discover_newer_store(&own, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
+        controller.discover_newer_store(&membership, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
     }
+
     let mut logged = Vec::new();
     while interrupt.fail_if_interrupted().is_ok()
-        && let Some(own) = FabricMembership::read(&controller.state_dir)?
+        && let Some(membership) = FabricMembership::read(&controller.state_dir)?
     {
-        let (pause, errors) = controller.reconcile_once(own);
+        let (pause, errors) = controller.reconcile_once(membership);
         let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
             tracing::warn!("{error}");
         }
         logged = errors;
-        // Let a burst of events gather. A failure may itself cause events.
+
+        // Sleep briefly so that a burst of events is handled at once. Sleep longer after a failure,
+        // which may itself cause events.
         std::thread::sleep(if logged.is_empty() {
             BUSY_ROUND_INTERVAL / 5
         } else {
             BUSY_ROUND_INTERVAL
         });
-        let end = Instant::now() + pause;
-        while woken
+        let next_round = Instant::now() + pause;
+        while wake_rx
             .recv_timeout(pause.min(watchdog::HEARTBEAT_INTERVAL))
             .is_err()
-            && Instant::now() < end
+            && Instant::now() < next_round
         {}
     }
     Ok(())
 }
 
-/// Wakes the controller on a signal, and when the host's addresses, its routes, its clock, the fabric's files or
-/// etcd's certificates change.
+/// Spawns threads that wake the controller on a signal, and when the host's addresses, routes or
+/// clock, the fabric's files, or etcd's certificates change.
 fn spawn_route_file_and_clock_watchers(
     state_dir: &std::path::Path,
     membership: &FabricMembership,
@@ -156,27 +164,29 @@ fn spawn_route_file_and_clock_watchers(
     wake: SyncSender<()>,
 ) -> Result<()> {
     use std::os::fd::AsFd as _;
-    let cannot = || "cannot subscribe to the kernel's events".to_owned();
-    let mut routes = RtnetlinkSubscription::subscribe().or_fail_with(cannot)?;
+    let context = || "cannot subscribe to the kernel's events".to_owned();
+    let mut routes = RtnetlinkSubscription::subscribe().or_fail_with(context)?;
     let files = watch::open_directory_watch(
         &netpipe_context::records::membership::fabric_dir_path(state_dir),
     )
-    .or_fail_with(cannot)?;
+    .or_fail_with(context)?;
     for sources in membership.etcd.iter().map(|etcd| &etcd.sources) {
         let paths = [&sources.ca, &sources.certificate, &sources.key];
         for directory in paths.into_iter().flatten().filter_map(|path| path.parent()) {
-            // If the directory is missing, a later round finds its files.
+            // Ignore a missing directory: a later round finds its files anyway.
             let _ = files.add_watch(directory, watch::DIRECTORY_CHANGE_MASK);
         }
     }
-    // A machine that resumes after months has expired certificates.
-    let clock = watch::open_clock_change_watch().or_fail_with(cannot)?;
+
+    // Watch the clock, because a machine that resumes after months has expired certificates.
+    let clock = watch::open_clock_change_watch().or_fail_with(context)?;
     let waker = wake.clone();
     std::thread::spawn(move || {
         while clock.wait().is_ok() {
             let _ = waker.try_send(());
         }
     });
+
     std::thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok()
             && interrupt
@@ -185,12 +195,13 @@ fn spawn_route_file_and_clock_watchers(
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
-            let is_other = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
-            let is_own = names.any(|name| !is_other(name.as_encoded_bytes()));
+            let is_irrelevant = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
+            let has_relevant_file_change =
+                names.any(|name| !is_irrelevant(name.as_encoded_bytes()));
             if routes
                 .read_pending_events()
-                .is_ok_and(|all| !all.is_empty())
-                || is_own
+                .is_ok_and(|route_events| !route_events.is_empty())
+                || has_relevant_file_change
             {
                 let _ = wake.try_send(());
             }
@@ -201,7 +212,8 @@ fn spawn_route_file_and_clock_watchers(
 }
 
 impl Controller {
-    /// Reconciles everything once. A failure in one part does not stop the others.
+    /// Runs one reconcile round. A failure in one part does not stop the others. Returns the time
+    /// until the next round, and the errors.
     fn reconcile_once(&mut self, mut membership: FabricMembership) -> (Duration, Vec<Error>) {
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             self.inquirer.pause_polling();
@@ -214,6 +226,7 @@ impl Controller {
                 Err(error) => (FAILURE_RETRY_INTERVAL, vec![error]),
             };
         }
+
         let mut errors = Vec::new();
         errors.extend(self.update_address_and_mtu(&mut membership).err());
         errors.extend(
@@ -226,14 +239,16 @@ impl Controller {
         );
         errors.extend(self.renew_certificates_if_due(&membership).err());
         errors.extend(self.supervise_member(&mut membership).err());
+
         let pause = self
             .reconcile_with_store(&mut membership)
             .unwrap_or_else(|error| {
-                // The members may have changed.
+                // Reconnect in the next round, because the store's members may have changed.
                 self.admin = None;
                 errors.push(error);
                 FAILURE_RETRY_INTERVAL
             });
+
         let is_member_down =
             self.member.is_none() && member_process::has_raft_member_data(&self.state_dir);
         if errors.is_empty() && !is_member_down {
@@ -253,28 +268,33 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks the hosts that are not known to use this store whether the fabric has a newer one.
+    /// Asks the hosts that are not in `live`, and so may not use this store, whether the fabric has
+    /// a newer store.
     fn discover_newer_store(
         &mut self,
         membership: &FabricMembership,
         live: &BTreeSet<String>,
         wait: Duration,
     ) {
-        let hosts = self.hosts.0.iter();
-        let hosts = hosts.filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
-        let mut all: Vec<_> = membership
+        let hosts = self
+            .hosts
+            .0
+            .iter()
+            .filter(|(name, (_, vtep))| !live.contains(*name) && !vtep.behind_nat);
+        let mut addresses: Vec<_> = membership
             .other_manager_addresses()
             .filter(|_| live.is_empty())
             .collect();
         for (name, (_, vtep)) in hosts {
-            if *name != membership.name && !all.contains(&vtep.address) {
-                all.push(vtep.address);
+            if *name != membership.name && !addresses.contains(&vtep.address) {
+                addresses.push(vtep.address);
             }
         }
+
         self.seeker.poll_hosts_and_update_managers(
             &self.state_dir,
             membership,
-            &all,
+            &addresses,
             live.is_empty(),
             wait,
         );
@@ -294,24 +314,25 @@ impl Controller {
     }
 
     fn has_watched_for(&self, time: Duration) -> bool {
-        let view = self.view.as_ref();
-        view.is_some_and(|view| view.started.elapsed() >= time)
+        let caches = self.view.as_ref();
+        caches.is_some_and(|caches| caches.started.elapsed() >= time)
     }
 
-    /// Reconciles the host with its records and, on the acting manager, the fabric too. Returns the time until the
-    /// next round.
+    /// Reconciles the host with its records and, on the acting manager, the whole fabric. Returns
+    /// the time until the next round.
     fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
         let remote = self.etcd.clone().map_or_else(
             || membership.shared_store_config(&self.state_dir, FabricFileName::Certificate),
             Ok,
         )?;
         let certificate = FabricFileName::Certificate.read(&self.state_dir)?;
-        let kept = self.view.take().filter(|view| {
-            view.remote.access.endpoints == remote.access.endpoints
-                && view.certificate == certificate
+
+        let reusable = self.view.take().filter(|caches| {
+            caches.remote.access.endpoints == remote.access.endpoints
+                && caches.certificate == certificate
         });
-        let view = if let Some(view) = kept {
-            view
+        let caches = if let Some(caches) = reusable {
+            caches
         } else {
             self.admin = None;
             let hosts =
@@ -324,10 +345,11 @@ impl Controller {
                 agents: None,
             }
         };
-        let cache = self.view.insert(view).hosts.clone();
+        let cache = self.view.insert(caches).hosts.clone();
+
         self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
-            // The next round finds that out.
+            // The next round handles the removal.
             return Ok(BUSY_ROUND_INTERVAL);
         }
         if !cache.is_current() {
@@ -338,10 +360,12 @@ impl Controller {
                 .resign_if_removed(membership)
                 .map(|()| MANAGER_ROUND_INTERVAL);
         }
+
         let key = keys::fabric_settings_key();
-        let fabric = cache.read_contents(|all| decode::<FabricRecord>(&key, &all.get(&key)?).ok());
-        self.hosts = cache.read_contents(|all| {
-            FabricHosts::from_key_values(all.iter_prefix(&keys::fabric_prefix()))
+        let fabric =
+            cache.read_contents(|contents| decode::<FabricRecord>(&key, &contents.get(&key)?).ok());
+        self.hosts = cache.read_contents(|contents| {
+            FabricHosts::from_key_values(contents.iter_prefix(&keys::fabric_prefix()))
         });
         let Some((fabric, (node, vtep))) = fabric.zip(self.hosts.0.get(&membership.name).cloned())
         else {
@@ -350,35 +374,39 @@ impl Controller {
                 "the fabric does not know this host: see `netpipe fabric status`",
             ));
         };
+
         let votes = membership.etcd.is_none()
             && node.member.is_some()
             && fabric.managers.contains(&vtep.address);
-        // An earlier release takes note of a later epoch, but keeps its member.
+        // Detect a member of a superseded store: an earlier release records a later epoch, but
+        // keeps its store member.
         let is_stale = fabric.epoch() < membership.fabric.epoch()
             && membership.etcd.is_none()
             && !membership.fabric.managers.contains(&membership.address)
             && member_process::has_raft_member_data(&self.state_dir);
-        self.update_membership(membership, |own| {
-            own.adopt_newer_fabric_record(fabric);
-            own.is_member_superseded |= is_stale;
+        self.update_membership(membership, |stored| {
+            stored.adopt_newer_fabric_record(fabric);
+            stored.is_member_superseded |= is_stale;
             // A voter whose address has changed still votes until the list of managers is updated.
-            let votes = votes || own.votes && node.manager && node.member.is_some();
-            own.votes = votes && !own.is_member_superseded;
+            let votes = votes || stored.votes && node.manager && node.member.is_some();
+            stored.votes = votes && !stored.is_member_superseded;
         })?;
         if membership.is_member_superseded {
             return Ok(BUSY_ROUND_INTERVAL);
         }
+
         let member_fails = self.health.needs_replacement();
-        let hears = self.hearing.refresh_reachable_hosts(
+        let reachable_peers = self.hearing.refresh_reachable_hosts(
             &self.state_dir,
             membership,
             &self.hosts,
             &vtep,
         )?;
         self.publisher
-            .publish(&cache, membership, member_fails, &hears, &vtep)?;
+            .publish(&cache, membership, member_fails, &reachable_peers, &vtep)?;
+
         let pause = self.reconcile_manager_role(membership, &node, &cache)?;
-        // The report of a failure ends by time.
+        // Check again soon, because the failure report expires after a while.
         Ok(if member_fails {
             pause.min(MANAGER_ROUND_INTERVAL)
         } else {
@@ -386,13 +414,15 @@ impl Controller {
         })
     }
 
-    /// Gives up the manager role if a manager of an older release, which leaves no record of it, has removed this
-    /// host. The store rejects a removed host, so another manager has to be asked.
+    /// Gives up the manager role if this host was removed by a manager of an older release, which
+    /// leaves no removal record. The store rejects a removed host, so another manager must be
+    /// asked.
     fn resign_if_removed(&mut self, membership: &mut FabricMembership) -> Result<()> {
         let state_dir = self.state_dir.clone();
         let is_manager =
             membership.etcd.is_none() && FabricFileName::CaKey.path(&state_dir).exists();
-        // Nobody can have removed the only manager, which may just be waiting for its own member.
+        // Skip the only manager: no other host can have removed it, and it may just be waiting for
+        // its own store member.
         let has_others = membership
             .fabric
             .managers
@@ -401,21 +431,22 @@ impl Controller {
         if !is_manager || !has_others || !self.has_watched_for(MANAGER_ROUND_INTERVAL) {
             return Ok(());
         }
+
         let Some(removal) = crate::query_removal_via_cert_renewal(&state_dir, membership) else {
             return Ok(());
         };
         self.tear_down_after_removal(membership).and(Err(removal))
     }
 
-    /// Ends all that a removed host did for the fabric.
+    /// Stops the store member of a removed host, and deletes its backups and manager credentials.
     fn tear_down_after_removal(&mut self, membership: &mut FabricMembership) -> Result<()> {
         self.stop_and_archive_member("this host was removed")?;
         daily::remove_all(&self.state_dir, membership)?;
         self.delete_manager_credentials()?;
-        self.update_membership(membership, |own| own.votes = false)
+        self.update_membership(membership, |stored| stored.votes = false)
     }
 
-    /// Deletes the CA's key and the certificate of a manager.
+    /// Deletes the CA's key and the manager certificate.
     fn delete_manager_credentials(&self) -> Result<()> {
         FabricFileName::ManagerCertificate.remove(&self.state_dir)?;
         FabricFileName::CaKey.remove(&self.state_dir)
@@ -440,52 +471,62 @@ impl Controller {
         cache: &KvCache,
     ) -> Result<Duration> {
         let state_dir = self.state_dir.clone();
-        let has_key = FabricFileName::CaKey.path(&state_dir).exists();
+        let has_ca_key = FabricFileName::CaKey.path(&state_dir).exists();
         let is_obsolete = match node.member {
-            None => FabricFileName::Member.path(&state_dir).exists() || has_key && !node.manager,
+            None => FabricFileName::Member.path(&state_dir).exists() || has_ca_key && !node.manager,
             Some(id) => member_process::read_member_id(&state_dir).is_some_and(|old| old != id),
         };
+
         if (is_obsolete || self.is_recovering()) && self.begin_epoch_if_sole_member(membership)? {
             return Ok(BUSY_ROUND_INTERVAL);
         }
+
         if is_obsolete {
-            // The cache may be stale, so confirm before giving anything up.
+            // The cache may be stale, so confirm the node record before giving anything up.
             cache.wait_until_current()?;
             let key = keys::node_enrolment_key(&membership.name);
             let stored: Option<NodeRecord> =
-                cache.read_contents(|all| decode(&key, &all.get(&key)?).ok());
+                cache.read_contents(|contents| decode(&key, &contents.get(&key)?).ok());
             if stored.as_ref() != Some(node) {
                 return Ok(BUSY_ROUND_INTERVAL);
             }
+
             self.stop_and_archive_member("the store no longer has it")?;
-            self.update_membership(membership, |own| own.votes = false)?;
+            self.update_membership(membership, |stored| stored.votes = false)?;
             if node.manager {
-                // The next member begins with new data.
+                // Reset the health, because the next member starts with new data.
                 self.health = member_supervisor::LocalMemberHealth::default();
             } else {
-                // The backups have the CA's key too, but a failing store is the time when they are needed.
+                // Delete the backups, which contain the CA's key, unless the member failed
+                // recently: that is when they are needed.
                 if !self.health.has_failed_recently() {
                     daily::remove_all(&state_dir, membership)?;
                 }
                 self.delete_manager_credentials()?;
             }
         }
-        // Two managers of an earlier release can dismiss each other, and then nobody appoints a new one.
-        if has_key && !is_obsolete && self.hosts.managers().next().is_none() {
+
+        // Appoint this host if no manager is left. Two managers of an earlier release can dismiss
+        // each other, and then none appoints a new one.
+        if has_ca_key && !is_obsolete && self.hosts.managers().next().is_none() {
             let appoint = |node: &mut NodeRecord| node.manager = true;
             self.open_admin(membership)?
                 .update_record(&keys::node_enrolment_key(&membership.name), appoint)?;
             return Ok(BUSY_ROUND_INTERVAL);
         }
+
         if !node.manager {
-            self.view.iter_mut().for_each(|view| view.agents = None);
+            if let Some(caches) = &mut self.view {
+                caches.agents = None;
+            }
             return Ok(if membership.behind_nat {
                 nat_reachability::PING_INTERVAL
             } else {
                 IDLE_ROUND_INTERVAL
             });
         }
-        if !has_key {
+
+        if !has_ca_key {
             self.fetch_and_install_ca_key(membership)?;
         }
         let admin = self.open_admin(membership)?;
@@ -495,6 +536,7 @@ impl Controller {
         {
             self.join_or_remove_empty_member(&admin, membership, id)?;
         }
+
         let live = self.hosts_with_live_agents(&membership.name)?;
         if let Some(live) = &live {
             self.discover_newer_store(membership, live, Duration::ZERO);
@@ -510,7 +552,8 @@ impl Controller {
                 false
             }
         };
-        // A backup waits until the voters have settled.
+
+        // Postpone the daily backup until the voters have settled.
         let remote =
             admin::store_client_config_as_manager(&state_dir, membership, self.etcd.as_ref())?;
         let etcd = Some(&remote);
@@ -521,6 +564,7 @@ impl Controller {
         {
             tracing::warn!("cannot create the daily backup: {error}");
         }
+
         self.admin = Some(admin);
         Ok(if is_busy {
             BUSY_ROUND_INTERVAL
@@ -529,26 +573,29 @@ impl Controller {
         })
     }
 
-    /// The hosts whose agents are running, or `None` while that is unknown.
+    /// Returns the hosts whose agents are running, or `None` while that is unknown.
     fn hosts_with_live_agents(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
-        let Some(mut view) = self.view.take() else {
+        let Some(mut caches) = self.view.take() else {
             return Ok(None);
         };
-        let agents = view.agents.take().map_or_else(
-            || self.start_prefix_watch(&view.remote, name, keys::running_agents_prefix()),
+        let agents = caches.agents.take().map_or_else(
+            || self.start_prefix_watch(&caches.remote, name, keys::running_agents_prefix()),
             Ok,
         )?;
+
         let prefix = keys::running_agents_prefix();
         let names = || {
-            agents.read_contents(|all| {
-                all.iter_prefix(&prefix)
+            agents.read_contents(|contents| {
+                contents
+                    .iter_prefix(&prefix)
                     .filter_map(|(key, _)| keys::parse_agent_key_host(key))
                     .collect()
             })
         };
         let live = agents.is_current().then(names);
-        view.agents = Some(agents);
-        self.view = Some(view);
+
+        caches.agents = Some(agents);
+        self.view = Some(caches);
         Ok(live)
     }
 }

@@ -1,4 +1,5 @@
-//! Finds which relays, and which hosts of its LAN, a host behind NAT reaches. The kernel has no event for that.
+//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. The kernel has
+//! no event for that.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,15 +18,16 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub struct NatPeerProber {
-    /// When the last round has ended.
+    /// When the last round of pings ended.
     ended: Option<Instant>,
-    /// The hosts that did not answer in it.
+    /// The numbers of the hosts that did not respond in the last round.
     missed: BTreeSet<u16>,
     hears: BTreeSet<u16>,
 }
 
 impl NatPeerProber {
-    /// The hosts that this one hears. Each change moves traffic, so a host must miss two rounds to be dropped.
+    /// Returns the numbers of the hosts that this host can reach. Each change reroutes traffic, so
+    /// a host is dropped only after it misses two rounds.
     pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,
@@ -39,23 +41,30 @@ impl NatPeerProber {
         if self.ended.is_some_and(|at| at.elapsed() < PING_INTERVAL) {
             return Ok(self.hears.clone());
         }
+
         let mut watched = netpipe_tenants::hub::wireguard_peers::build_desired_peers(
             &membership.overlay_config(),
             hosts,
         );
         watched.retain(|_, peer| peer.is_watched);
-        let store =
-            store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
-        let hub = store.map_or(Ok(None), |store| {
-            router::open_named_netns_if_exists(&names::fabric_hub_netns_name(store))
+
+        let id = store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
+        let hub = id.map_or(Ok(None), |id| {
+            router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))
         })?;
-        let answering =
+        let responding =
             hub.map(|hub| wireguard_sync::ping_peers_in_tunnel_without_relay(&hub, &watched));
-        let answering = answering.transpose()?.unwrap_or_default();
-        let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
-        let spared = missed.difference(&self.missed);
-        let spared = spared.filter(|number| stored.hears.contains(number));
-        self.hears = spared.copied().chain(answering).collect();
+        let responding = responding.transpose()?.unwrap_or_default();
+
+        let missed = BTreeSet::from_iter(
+            watched
+                .into_keys()
+                .filter(|number| !responding.contains(number)),
+        );
+        let spared = missed
+            .difference(&self.missed)
+            .filter(|number| stored.hears.contains(number));
+        self.hears = spared.copied().chain(responding).collect();
         (self.missed, self.ended) = (missed, Some(Instant::now()));
         Ok(self.hears.clone())
     }

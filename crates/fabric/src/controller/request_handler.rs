@@ -22,7 +22,7 @@ use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::{Registry, keys};
 use netpipe_spec::HexBytes32;
 
-/// The maximum number of hosts to which a new host measures the path MTU.
+/// The maximum number of hosts to which a joining host measures the path MTU.
 const MAX_PROBED_PEERS: usize = 32;
 
 pub struct ControlRequestHandler {
@@ -33,7 +33,7 @@ pub struct ControlRequestHandler {
     pub wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// This host's credentials as a manager, and the client's public key.
+/// What a manager needs to serve one request: its own credentials, and the caller's public key.
 struct ManagerSession {
     authority: CaSigner,
     history: CaRotationHistory,
@@ -44,14 +44,14 @@ struct ManagerSession {
 
 impl ControlRequestHandler {
     pub fn serve_connection(&self, tcp: TcpStream) {
-        // Unauthenticated clients must not be able to fill the log.
+        // Log only at debug level, so that unauthenticated clients cannot fill the log.
         if let Err(error) = self.handle_request(tcp) {
             tracing::debug!(%error, "a caller was refused");
         }
     }
 
     fn handle_request(&self, tcp: TcpStream) -> Result<()> {
-        let own =
+        let membership =
             FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
         let channel = ControlChannel::handshake(
             tcp,
@@ -59,10 +59,13 @@ impl ControlRequestHandler {
         );
         let mut channel = channel.or_fail_with(|| "no handshake".into())?;
         let request: ControlRequest = channel.receive()?;
-        // A removed voter is told too, so that it stops its member.
+
+        // Answer this before checking for removal, so that a removed voter also learns of a newer
+        // store and stops its member.
         if let ControlRequest::Fabric = request {
-            return channel.reply(Ok(&own.fabric)).map(drop);
+            return channel.reply(Ok(&membership.fabric)).map(drop);
         }
+
         let caller = channel
             .peer_certificate_chain()
             .first()
@@ -70,7 +73,9 @@ impl ControlRequestHandler {
         let Some(caller) = caller else {
             return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
         };
-        // A damaged file is replaced in the controller's next round, and the store knows the removals too.
+
+        // Treat a damaged file as empty: the controller replaces it in its next round, and the
+        // store knows the removals too.
         let removals = removed_hosts::read_removed_hosts_file(&self.state_dir).unwrap_or_default();
         match (removals.0.get(&caller.digest()), &request) {
             (Some(record), ControlRequest::Standing { .. }) => {
@@ -81,6 +86,7 @@ impl ControlRequestHandler {
             (None, _) => {}
             (Some(_), _) => return channel.reply(Err(removed_hosts::host_removed_error())),
         }
+
         if let ControlRequest::Managers(fabric) = request {
             let verified = tls::verify_manager_chain(
                 &channel.peer_certificate_chain(),
@@ -95,17 +101,19 @@ impl ControlRequestHandler {
                 ca::read_trusted_digest(&self.state_dir)?,
                 unix_now_secs(),
             );
-            let knowledge = verified.map(|()| HostListSnapshot::read(&self.state_dir, &own));
-            return channel.reply(knowledge).map(drop);
+            let host_list = verified.map(|()| HostListSnapshot::read(&self.state_dir, &membership));
+            return channel.reply(host_list).map(drop);
         }
-        // Waiting for the store must not count against the client's deadline.
+
+        // Extend the deadline, so that waiting for the store does not count against the client.
         channel.extend_deadline();
         if let ControlRequest::Standing { ca } = request {
             return channel
-                .reply(self.reissue_certificate_if_ca_rotated(&own, caller, ca))
+                .reply(self.reissue_certificate_if_ca_rotated(&membership, caller, ca))
                 .map(drop);
         }
-        let manager = match self.open_manager_session(&own, caller) {
+
+        let manager = match self.open_manager_session(&membership, caller) {
             Ok(manager) => manager,
             Err(error) => return channel.reply(Err(error)),
         };
@@ -133,24 +141,26 @@ impl ControlRequestHandler {
     }
 
     fn save_manager_list(&self, fabric: FabricRecord) -> Result<()> {
-        FabricMembership::update_file(&self.state_dir, |own| {
-            own.adopt_newer_fabric_record(fabric);
+        FabricMembership::update_file(&self.state_dir, |stored| {
+            stored.adopt_newer_fabric_record(fabric);
         })?;
         (self.wake)();
         Ok(())
     }
 
-    /// The standing of a caller that is not removed, and trusts the CA `theirs`.
+    /// Responds to a caller that is not removed and trusts the CA `caller_ca`: with the new CA and
+    /// a new certificate if that CA was replaced.
     fn reissue_certificate_if_ca_rotated(
         &self,
         membership: &FabricMembership,
         caller: PublicKey,
-        theirs: HexBytes32,
+        caller_ca: HexBytes32,
     ) -> Result<RemovalOrCaChangeReply> {
         let mut ca = FabricCa::recover_and_read(&self.state_dir)?;
-        let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(theirs)) else {
+        let Some(authority) = ca.signer()?.filter(|_| ca.is_successor_of(caller_ca)) else {
             return Ok(RemovalOrCaChangeReply::Unchanged);
         };
+
         let certificate = authority.issue_host_certificate(&caller)?;
         if !ca.was_manager_at_rotation(caller.digest())
             && !self
@@ -175,6 +185,7 @@ impl ControlRequestHandler {
             .filter(|_| !removed_hosts::is_this_host_removed(&self.state_dir));
         let authority =
             authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
+
         let remote =
             admin::store_client_config_as_manager(&self.state_dir, membership, self.etcd.as_ref())?;
         let admin = FabricAdminClient::open(&remote, membership.etcd.is_none())?;
@@ -189,11 +200,11 @@ impl ControlRequestHandler {
 }
 
 impl ManagerSession {
-    /// The calling host, identified by its key. Its certificate may have expired.
+    /// Finds the calling host by its key alone, because its certificate may have expired.
     fn find_calling_host(&self) -> Result<(String, NodeRecord)> {
         let hosts = self.admin.read_hosts()?;
-        let found = hosts.find_by_key_digest(self.caller.digest());
-        let (name, node) = found.ok_or_else(removed_hosts::host_removed_error)?;
+        let host = hosts.find_by_key_digest(self.caller.digest());
+        let (name, node) = host.ok_or_else(removed_hosts::host_removed_error)?;
         Ok((name.into(), node.clone()))
     }
 
@@ -215,19 +226,19 @@ impl ManagerSession {
 
     fn handle_leave(&self, keeps_records: bool) -> Result<()> {
         let (name, _) = self.find_calling_host()?;
-        let free = |registry: &Registry<'_>| {
+        let delete_records = |registry: &Registry<'_>| {
             if keeps_records && !self.admin.has_members {
                 Ok(())
             } else {
                 self.admin.delete_host_records(registry, &name)
             }
         };
-        self.admin.remove_host(&name, free).map(drop)
+        self.admin.remove_host(&name, delete_records).map(drop)
     }
 
     fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
         let key = self.caller.digest();
-        let seen = channel.remote.ip();
+        let observed_address = channel.remote.ip();
         let offer = self
             .admin
             .validate_join_hello(hello, key, unix_now_secs())
@@ -240,7 +251,7 @@ impl ManagerSession {
                     fabric: self.admin.read_fabric_record()?,
                     ca: self.authority.certificate.clone(),
                     ca_history: self.history.clone(),
-                    seen,
+                    seen: observed_address,
                     knows_lists: true,
                     peers: peers
                         .map(|(_, vtep)| (vtep.address, vtep.mtu))
@@ -249,21 +260,23 @@ impl ManagerSession {
                 })
             });
         channel.reply(offer)?;
+
         channel.use_authenticated_limits();
-        let application = channel.receive()?;
-        let applicant = JoiningHost {
+        let join_request = channel.receive()?;
+        let joining_host = JoiningHost {
             name: &hello.name,
             key,
             token: Some(keys::join_token_key(HexBytes32::sha256(&hello.secret))),
         };
-        let mut admitted = None;
-        let mut welcome = || {
+
+        let mut undo_log = None;
+        let mut admit = || {
             let etcd =
                 (!self.admin.has_members).then(|| EtcdCredentials::from_store_config(&self.remote));
             let etcd = etcd.transpose()?;
             let certificate = self.authority.issue_host_certificate(&self.caller)?;
-            let number = admitted
-                .insert(self.admin.add_joining_host(&applicant, &application)?)
+            let number = undo_log
+                .insert(self.admin.add_joining_host(&joining_host, &join_request)?)
                 .number;
             Ok(JoinResponse {
                 number,
@@ -271,12 +284,13 @@ impl ManagerSession {
                 etcd,
             })
         };
-        channel.reply(welcome())?;
-        // Without a verdict the host may have joined, so it stays. If it has not, it can repeat the join with the
-        // same key.
-        match (channel.receive()?, admitted) {
-            (JoinCommitOrRollback::Undo, Some(admitted)) => {
-                channel.reply(self.admin.roll_back_admission(&applicant, &admitted))
+        channel.reply(admit())?;
+
+        // If neither a commit nor a rollback arrives, keep the host, because it may have joined. If
+        // it has not, it can repeat the join with the same key.
+        match (channel.receive()?, undo_log) {
+            (JoinCommitOrRollback::Undo, Some(undo_log)) => {
+                channel.reply(self.admin.roll_back_admission(&joining_host, &undo_log))
             }
             _ => Ok(()),
         }

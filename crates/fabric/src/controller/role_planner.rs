@@ -1,7 +1,7 @@
-//! Decides who manages a fabric and votes in its store, one step at a time. No I/O.
+//! Decides which hosts manage a fabric and vote in its store, one step at a time. It does no I/O.
 
-/// The number of managers in a fabric with at least that many hosts. A smaller fabric has one, because two voters
-/// would both be needed for every write.
+/// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
+/// one manager, because two voters would both be needed for every write.
 const DESIRED_MANAGER_COUNT: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,18 +9,19 @@ pub struct HostRoleState {
     pub name: String,
     pub number: u16,
     pub is_manager: bool,
-    /// Whether the host is not behind NAT and not leaving.
+    /// Whether the host may be a manager: it is not behind NAT, not leaving, and not skipped as
+    /// unreachable.
     pub is_eligible: bool,
-    /// Whether its agent runs.
+    /// Whether the host's agent runs, and its store member is not broken.
     pub is_live: bool,
-    /// Whether its agent has been down for long, or its member is broken.
+    /// Whether the host's agent has been down for a long time, or its store member is broken.
     pub is_lost: bool,
-    /// Whether the host reports that its member exits or lags.
+    /// Whether the host reports that its store member keeps exiting or lags.
     pub member_fails: bool,
-    /// Whether its agent runs, and its new member has had all its time to start.
+    /// Whether the host's agent runs, but its new store member has exceeded its time to start.
     pub is_overdue: bool,
     pub member: Option<u64>,
-    /// The peer URL that its member must have.
+    /// The peer URL that the host's store member must have.
     pub url: String,
 }
 
@@ -36,7 +37,7 @@ pub struct RaftMemberStatus {
 pub enum RoleStep {
     Appoint(Vec<String>),
     Dismiss(String),
-    /// Clears a member id that no longer exists from this host's record.
+    /// Clears the ID of a store member that no longer exists from the named host's record.
     Forget(String),
     AddMember(String, String),
     MoveMember(u64, String),
@@ -44,22 +45,29 @@ pub enum RoleStep {
     RemoveMember(u64),
 }
 
-/// The next step, or `None` if there is nothing to do for now. `members` is `None` in an external etcd.
+/// Returns the next step, or `None` if there is nothing to do for now. `members` is `None` for an
+/// external etcd.
 pub fn plan_next_manager_or_voter_change(
     hosts: &[HostRoleState],
     members: Option<&[RaftMemberStatus]>,
 ) -> Option<RoleStep> {
-    let all = members.unwrap_or_default();
-    let member_of = |host: &HostRoleState| all.iter().find(|member| Some(member.id) == host.member);
-    let votes = |host: &HostRoleState| {
+    let raft_members = members.unwrap_or_default();
+    let member_of = |host: &HostRoleState| {
+        raft_members
+            .iter()
+            .find(|member| Some(member.id) == host.member)
+    };
+    let is_voter = |host: &HostRoleState| {
         members.is_none() || member_of(host).is_some_and(|member| member.votes)
     };
     let managers: Vec<_> = hosts.iter().filter(|host| host.is_manager).collect();
-    if let Some(step) = plan_raft_member_correction(hosts, all) {
+
+    if let Some(step) = plan_raft_member_correction(hosts, raft_members) {
         return Some(step);
     }
+
     let eligible = hosts.iter().filter(|host| host.is_eligible);
-    let wanted = if eligible.clone().count() >= DESIRED_MANAGER_COUNT {
+    let desired_count = if eligible.clone().count() >= DESIRED_MANAGER_COUNT {
         DESIRED_MANAGER_COUNT
     } else {
         1
@@ -67,39 +75,42 @@ pub fn plan_next_manager_or_voter_change(
     let spare: Vec<_> = eligible
         .filter(|host| !host.is_manager && host.is_live)
         .collect();
+
     let mut kept: Vec<_> = managers
         .iter()
         .copied()
         .filter(|host| host.is_eligible)
         .collect();
-    kept.sort_by_key(|host| (host.is_lost, !votes(host), host.number));
-    kept.truncate(wanted);
-    // Replace a lost manager only with a live host that is not needed to reach `wanted`.
-    let replacements = spare.len().saturating_sub(wanted - kept.len());
+    kept.sort_by_key(|host| (host.is_lost, !is_voter(host), host.number));
+    kept.truncate(desired_count);
+    // Replace a lost manager only with a live host that is not needed to reach `desired_count`.
+    let replacements = spare.len().saturating_sub(desired_count - kept.len());
     for _ in 0..replacements {
         kept.pop_if(|host| host.is_lost);
     }
-    let missing = wanted - kept.len();
+
+    let missing = desired_count - kept.len();
     if missing > 0 && spare.len() >= missing || kept.is_empty() && !spare.is_empty() {
         let chosen = spare.iter().take(missing);
         return Some(RoleStep::Appoint(
             chosen.map(|host| host.name.clone()).collect(),
         ));
     }
+
     let mut surplus: Vec<_> = managers
         .iter()
         .filter(|host| !kept.contains(host))
         .collect();
     surplus.sort_by_key(|host| (host.is_live, host.is_eligible));
     let can_dismiss = |host: &HostRoleState| {
-        let rest = managers
+        let other_voters = managers
             .iter()
-            .filter(|other| other.name != host.name && votes(other));
-        let live = rest.clone().filter(|other| other.is_live).count();
-        !votes(host)
-            || live
+            .filter(|other| other.name != host.name && is_voter(other));
+        let live_count = other_voters.clone().filter(|other| other.is_live).count();
+        !is_voter(host)
+            || live_count
                 > if members.is_some() {
-                    rest.count() / 2
+                    other_voters.count() / 2
                 } else {
                     0
                 }
@@ -107,10 +118,13 @@ pub fn plan_next_manager_or_voter_change(
     if let Some(host) = surplus.into_iter().find(|host| can_dismiss(host)) {
         return Some(RoleStep::Dismiss(host.name.clone()));
     }
+
+    // An external etcd has no members to manage.
     members?;
-    // No other host can take the place of this manager, so it starts again with a new member.
+
+    // No other host can replace a failing manager, so remove its member; it then gets a new one.
     let failing = kept.iter().find(|host| {
-        if votes(host) {
+        if is_voter(host) {
             host.member_fails && can_dismiss(host)
         } else {
             host.is_overdue
@@ -119,25 +133,27 @@ pub fn plan_next_manager_or_voter_change(
     if let Some(id) = failing.and_then(|host| host.member) {
         return Some(RoleStep::RemoveMember(id));
     }
+
     if let Some(host) = kept
         .iter()
         .find(|host| host.member.is_none() && host.is_live)
     {
         return Some(RoleStep::AddMember(host.name.clone(), host.url.clone()));
     }
+
     // Start both learners before promoting either, so that there are two voters only briefly.
     let is_ready = |host: &&HostRoleState| {
-        votes(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
+        is_voter(host) || host.is_live && member_of(host).is_some_and(|member| member.has_started)
     };
-    let is_complete = kept.len() == wanted && kept.iter().all(is_ready);
+    let is_complete = kept.len() == desired_count && kept.iter().all(is_ready);
     let learner = kept
         .iter()
-        .find(|host| !votes(host))
+        .find(|host| !is_voter(host))
         .filter(|_| is_complete);
     learner.and_then(|host| host.member).map(RoleStep::Promote)
 }
 
-/// The next step that makes the members match the managers' records.
+/// Returns the next step that makes the Raft members match the managers' records.
 fn plan_raft_member_correction(
     hosts: &[HostRoleState],
     members: &[RaftMemberStatus],
@@ -147,6 +163,7 @@ fn plan_raft_member_correction(
             .iter()
             .find(|host| host.is_manager && host.member == Some(member.id))
     };
+
     for member in members {
         match host_of(member) {
             None if members.len() > 1 => return Some(RoleStep::RemoveMember(member.id)),
@@ -156,8 +173,11 @@ fn plan_raft_member_correction(
             _ => {}
         }
     }
-    let is_gone = |id| members.iter().all(|member| member.id != id);
-    let stale = hosts.iter().find(|host| host.member.is_some_and(is_gone));
+
+    let is_unknown = |id| members.iter().all(|member| member.id != id);
+    let stale = hosts
+        .iter()
+        .find(|host| host.member.is_some_and(is_unknown));
     stale.map(|host| RoleStep::Forget(host.name.clone()))
 }
 
@@ -165,7 +185,8 @@ fn plan_raft_member_correction(
 mod tests {
     use super::*;
 
-    /// A fabric whose members start as soon as they are added, and that never loses its majority.
+    /// A simulated fabric whose members start as soon as they are added. It asserts that the quorum
+    /// is never lost.
     struct SimulatedFabric {
         hosts: Vec<HostRoleState>,
         members: Vec<RaftMemberStatus>,
@@ -178,7 +199,7 @@ mod tests {
             let url = "1".into();
             let votes = true;
             let has_started = true;
-            let mut scene = Self {
+            let mut fabric = Self {
                 hosts: Vec::new(),
                 members: vec![RaftMemberStatus {
                     id,
@@ -188,10 +209,12 @@ mod tests {
                 }],
                 last_id: 1,
             };
-            (1..=count).for_each(|number| scene.add_host(number));
-            (scene.hosts[0].is_manager, scene.hosts[0].member) = (true, Some(1));
-            scene.run_until_stable();
-            scene
+            for number in 1..=count {
+                fabric.add_host(number);
+            }
+            (fabric.hosts[0].is_manager, fabric.hosts[0].member) = (true, Some(1));
+            fabric.run_until_stable();
+            fabric
         }
 
         fn add_host(&mut self, number: u16) {
@@ -220,7 +243,7 @@ mod tests {
             (self.host_mut(name).is_live, self.host_mut(name).is_lost) = (false, true);
         }
 
-        /// Runs all steps, and returns the voters.
+        /// Applies steps until none is left, and returns the voters' URLs.
         fn run_until_stable(&mut self) -> String {
             for _ in 0..50 {
                 let voters: Vec<_> = self.members.iter().filter(|member| member.votes).collect();
@@ -233,6 +256,7 @@ mod tests {
                     voters.iter().filter(|member| is_live(member)).count() > voters.len() / 2,
                     "no majority"
                 );
+
                 let Some(step) =
                     plan_next_manager_or_voter_change(&self.hosts, Some(&self.members))
                 else {
@@ -247,13 +271,15 @@ mod tests {
         }
 
         fn apply_step(&mut self, step: RoleStep) {
-            let at = |members: &[RaftMemberStatus], id| {
+            let index_of = |members: &[RaftMemberStatus], id| {
                 members.iter().position(|member| member.id == id).unwrap()
             };
             match step {
-                RoleStep::Appoint(all) => all
-                    .iter()
-                    .for_each(|name| self.host_mut(name).is_manager = true),
+                RoleStep::Appoint(names) => {
+                    for name in &names {
+                        self.host_mut(name).is_manager = true;
+                    }
+                }
                 RoleStep::Dismiss(name) => self.host_mut(&name).is_manager = false,
                 RoleStep::Forget(name) => self.host_mut(&name).member = None,
                 RoleStep::AddMember(name, url) => {
@@ -270,12 +296,12 @@ mod tests {
                     });
                 }
                 RoleStep::MoveMember(id, url) => {
-                    let at = at(&self.members, id);
-                    self.members[at].url = url;
+                    let index = index_of(&self.members, id);
+                    self.members[index].url = url;
                 }
                 RoleStep::Promote(id) => {
-                    let at = at(&self.members, id);
-                    self.members[at].votes = true;
+                    let index = index_of(&self.members, id);
+                    self.members[index].votes = true;
                 }
                 RoleStep::RemoveMember(id) => self.members.retain(|member| member.id != id),
             }
@@ -290,84 +316,91 @@ mod tests {
 
     #[test]
     fn a_host_that_is_off_or_behind_nat_is_no_third() {
-        let mut scene = SimulatedFabric::new(2);
-        scene.add_host(3);
-        scene.host_mut("3").is_live = false;
-        assert_eq!(scene.run_until_stable(), "1");
-        (scene.host_mut("3").is_live, scene.host_mut("3").is_eligible) = (true, false);
-        assert_eq!(scene.run_until_stable(), "1");
+        let mut fabric = SimulatedFabric::new(2);
+        fabric.add_host(3);
+        fabric.host_mut("3").is_live = false;
+        assert_eq!(fabric.run_until_stable(), "1");
+        (
+            fabric.host_mut("3").is_live,
+            fabric.host_mut("3").is_eligible,
+        ) = (true, false);
+        assert_eq!(fabric.run_until_stable(), "1");
     }
 
     #[test]
     fn a_lost_voter_is_replaced_only_by_a_host_that_is_there() {
-        let mut scene = SimulatedFabric::new(3);
-        scene.host_mut("2").is_live = false;
-        scene.add_host(4);
-        assert_eq!(scene.run_until_stable(), "1 2 3", "it may be rebooting");
-        scene.mark_host_lost("2");
-        assert_eq!(scene.run_until_stable(), "1 3 4");
-        scene.mark_host_lost("1");
-        assert_eq!(scene.run_until_stable(), "1 3 4");
-        (scene.host_mut("2").is_live, scene.host_mut("2").is_lost) = (true, false);
-        assert_eq!(scene.run_until_stable(), "2 3 4");
+        let mut fabric = SimulatedFabric::new(3);
+        fabric.host_mut("2").is_live = false;
+        fabric.add_host(4);
+        assert_eq!(fabric.run_until_stable(), "1 2 3", "it may be rebooting");
+
+        fabric.mark_host_lost("2");
+        assert_eq!(fabric.run_until_stable(), "1 3 4");
+        fabric.mark_host_lost("1");
+        assert_eq!(fabric.run_until_stable(), "1 3 4");
+        (fabric.host_mut("2").is_live, fabric.host_mut("2").is_lost) = (true, false);
+        assert_eq!(fabric.run_until_stable(), "2 3 4");
     }
 
     #[test]
     fn a_failing_voter_gets_a_new_member_if_no_host_is_spare() {
-        let mut scene = SimulatedFabric::new(3);
-        let before = scene.host_mut("2").member;
-        scene.mark_host_lost("2");
-        scene.host_mut("2").member_fails = true;
-        assert_eq!(scene.run_until_stable(), "1 3");
-        let host = scene.host_mut("2");
+        let mut fabric = SimulatedFabric::new(3);
+        let before = fabric.host_mut("2").member;
+        fabric.mark_host_lost("2");
+        fabric.host_mut("2").member_fails = true;
+        assert_eq!(fabric.run_until_stable(), "1 3");
+
+        let host = fabric.host_mut("2");
         (host.is_live, host.is_lost, host.member_fails) = (true, false, false);
-        assert_eq!(scene.run_until_stable(), "1 2 3");
-        assert_ne!(scene.host_mut("2").member, before);
+        assert_eq!(fabric.run_until_stable(), "1 2 3");
+        assert_ne!(fabric.host_mut("2").member, before);
     }
 
     #[test]
     fn a_learner_that_never_starts_gets_a_new_member_if_no_host_is_spare() {
-        let mut scene = SimulatedFabric::new(2);
-        scene.add_host(3);
-        scene.apply_step(RoleStep::Appoint(vec!["2".into(), "3".into()]));
-        scene.apply_step(RoleStep::AddMember("2".into(), "2".into()));
-        scene.members[1].has_started = false;
-        assert_eq!(scene.run_until_stable(), "1");
-        scene.mark_host_lost("2");
-        assert_eq!(scene.run_until_stable(), "1");
-        assert_eq!(scene.members.len(), 3, "its host may be off");
-        scene.host_mut("2").is_overdue = true;
-        assert_eq!(scene.run_until_stable(), "1");
-        assert_eq!(scene.host_mut("2").member, None);
-        let host = scene.host_mut("2");
+        let mut fabric = SimulatedFabric::new(2);
+        fabric.add_host(3);
+        fabric.apply_step(RoleStep::Appoint(vec!["2".into(), "3".into()]));
+        fabric.apply_step(RoleStep::AddMember("2".into(), "2".into()));
+        fabric.members[1].has_started = false;
+        assert_eq!(fabric.run_until_stable(), "1");
+
+        fabric.mark_host_lost("2");
+        assert_eq!(fabric.run_until_stable(), "1");
+        assert_eq!(fabric.members.len(), 3, "its host may be off");
+        fabric.host_mut("2").is_overdue = true;
+        assert_eq!(fabric.run_until_stable(), "1");
+        assert_eq!(fabric.host_mut("2").member, None);
+
+        let host = fabric.host_mut("2");
         (host.is_live, host.is_lost, host.is_overdue) = (true, false, false);
-        assert_eq!(scene.run_until_stable(), "1 2 3");
+        assert_eq!(fabric.run_until_stable(), "1 2 3");
     }
 
     #[test]
     fn a_voter_hands_over_before_it_leaves() {
-        for (count, left) in [(2, "2"), (3, "2"), (4, "2 3 4")] {
-            let mut scene = SimulatedFabric::new(count);
-            scene.host_mut("1").is_eligible = false;
-            assert_eq!(scene.run_until_stable(), left);
-            assert!(!scene.host_mut("1").is_manager && scene.host_mut("1").member.is_none());
+        for (count, expected_voters) in [(2, "2"), (3, "2"), (4, "2 3 4")] {
+            let mut fabric = SimulatedFabric::new(count);
+            fabric.host_mut("1").is_eligible = false;
+            assert_eq!(fabric.run_until_stable(), expected_voters);
+            assert!(!fabric.host_mut("1").is_manager && fabric.host_mut("1").member.is_none());
         }
     }
 
     #[test]
     fn nobody_leaves_a_majority_that_needs_it() {
-        let mut scene = SimulatedFabric::new(2);
-        scene.mark_host_lost("2");
-        scene.host_mut("1").is_eligible = false;
-        assert_eq!(scene.run_until_stable(), "1");
+        let mut fabric = SimulatedFabric::new(2);
+        fabric.mark_host_lost("2");
+        fabric.host_mut("1").is_eligible = false;
+        assert_eq!(fabric.run_until_stable(), "1");
     }
 
     #[test]
     fn a_removed_host_and_a_new_address_are_followed() {
-        let mut scene = SimulatedFabric::new(3);
-        scene.host_mut("2").url = "5".into();
-        assert_eq!(scene.run_until_stable(), "1 3 5");
-        scene.hosts.retain(|host| host.name != "3");
-        assert_eq!(scene.run_until_stable(), "1");
+        let mut fabric = SimulatedFabric::new(3);
+        fabric.host_mut("2").url = "5".into();
+        assert_eq!(fabric.run_until_stable(), "1 3 5");
+        fabric.hosts.retain(|host| host.name != "3");
+        assert_eq!(fabric.run_until_stable(), "1");
     }
 }
