@@ -23,7 +23,7 @@ use netpipe_sys::wait_notice::print;
 pub struct FabricUpgradeCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub releases: &'a AvailableReleases,
-    /// The destinations of `--ssh`, by host name.
+    /// The SSH destinations given with `--ssh`, keyed by host name.
     pub destinations: &'a BTreeMap<String, SshDestination>,
     pub user: Option<&'a str>,
     /// How long each host may take to become healthy.
@@ -34,12 +34,12 @@ pub struct FabricUpgradeCommand<'a> {
 #[derive(Debug, Serialize)]
 pub struct UpgradedHost {
     pub host: String,
-    /// The version that its agent had.
+    /// The version that the host's agent ran before the upgrade.
     pub from: String,
     pub action: HostDeployOutcome,
 }
 
-/// A host that has passed the checks.
+/// A host that has passed the pre-upgrade checks.
 struct CheckedHost {
     session: InstallerSession,
     method: InstallMethod,
@@ -50,18 +50,20 @@ fn cannot_upgrade_error_prefixer(name: &str) -> impl Fn(Error) -> Error {
     move |error| error.with_prefix(&format!("cannot upgrade `{}`", escape_and_truncate(name)))
 }
 
-/// The destination of a host: the given one, else the saved one, else its address. `user` applies unless the given
-/// destination has a user.
+/// Chooses a host's SSH destination: the `explicit` one, else the `saved` one, else the host's
+/// address. `user` applies unless the explicit destination has a user.
 fn choose_ssh_destination(
-    given: Option<&SshDestination>,
+    explicit: Option<&SshDestination>,
     saved: Option<&SshDestination>,
     address: Option<IpAddr>,
     user: Option<&str>,
 ) -> Result<Option<SshDestination>> {
-    let found = given.or(saved).cloned().or(address.map(Into::into));
-    match user.filter(|_| !given.is_some_and(SshDestination::has_user)) {
-        Some(user) => found.map(|it| it.with_user(user)).transpose(),
-        None => Ok(found),
+    let destination = explicit.or(saved).cloned().or(address.map(Into::into));
+    match user.filter(|_| !explicit.is_some_and(SshDestination::has_user)) {
+        Some(user) => destination
+            .map(|destination| destination.with_user(user))
+            .transpose(),
+        None => Ok(destination),
     }
 }
 
@@ -72,15 +74,18 @@ impl FabricUpgradeCommand<'_> {
         FabricMonitor { options, interrupt }
     }
 
-    /// `report` gets the hosts that are done, also if a later one fails.
+    /// Upgrades all hosts. Each upgraded host is appended to `report`, so the report is also filled
+    /// if a later host fails.
     pub fn run(&self, report: &mut Vec<UpgradedHost>) -> Result<()> {
         if self.fabric_monitor().open_context()?.membership.is_none() {
             return Err(netpipe_fabric::not_in_fabric_error());
         }
+
         let hosts = self
             .connect_and_check_hosts()
-            .map_err(|it| it.with_hint("no host was changed"))?;
-        let names = Vec::from_iter(hosts.iter().map(|it| it.session.facts.name.clone()));
+            .map_err(|error| error.with_hint("no host was changed"))?;
+        let names = Vec::from_iter(hosts.iter().map(|host| host.session.facts.name.clone()));
+
         for (name, host) in names.iter().zip(hosts) {
             match self
                 .upgrade_host(name, host)
@@ -88,14 +93,15 @@ impl FabricUpgradeCommand<'_> {
             {
                 Ok(upgraded) => report.push(upgraded),
                 Err(mut error) => {
-                    let (done, rest) = names.split_at(report.len());
-                    let list = |names: &[String]| {
+                    let (upgraded_names, remaining_names) = names.split_at(report.len());
+                    let format_names = |names: &[String]| {
                         join_with_commas(names.iter().map(|name| escape_and_truncate(name)))
                     };
-                    if !done.is_empty() {
-                        error = error.with_hint(format!("upgraded: {}", list(done)));
+                    if !upgraded_names.is_empty() {
+                        error =
+                            error.with_hint(format!("upgraded: {}", format_names(upgraded_names)));
                     }
-                    return Err(error.with_hint(format!("not upgraded: {}", list(rest))).with_hint(
+                    return Err(error.with_hint(format!("not upgraded: {}", format_names(remaining_names))).with_hint(
                         "see `journalctl -u netpipe-agent` on that host, and run the same command again to continue",
                     ));
                 }
@@ -104,7 +110,8 @@ impl FabricUpgradeCommand<'_> {
         Ok(())
     }
 
-    /// The hosts of a healthy fabric in the order of the upgrade. This host has no destination.
+    /// Returns the hosts in upgrade order, with their SSH destinations. This host comes last, and
+    /// has no destination. Fails if the fabric has a fault.
     fn list_hosts_in_upgrade_order(&self) -> Result<Vec<(String, Option<SshDestination>)>> {
         let mut status = self.fabric_monitor().wait_until_stable(Duration::ZERO)?;
         if let Some(fault) = status.faults.first() {
@@ -113,30 +120,33 @@ impl FabricUpgradeCommand<'_> {
                 error.with_hint("an upgrade needs a healthy fabric; see `netpipe fabric status`")
             );
         }
+
         let is_known = |name: &&String| status.hosts.iter().any(|host| host.name == **name);
         if let Some(name) = self.destinations.keys().find(|name| !is_known(name)) {
-            let why = format!(
+            let message = format!(
                 "--ssh specifies `{}`, which is not a host of the fabric",
                 escape_and_truncate(name)
             );
-            return Err(Error::not_found(why).with_hint("see `netpipe fabric status`"));
+            return Err(Error::not_found(message).with_hint("see `netpipe fabric status`"));
         }
+
         let saved = ssh_destination::load_saved(
             &self
                 .options
                 .with_settings_file_defaults()?
                 .state_dir_or_default(),
         );
+
         status.hosts.sort_by_key(|host| host.this_host);
-        let all = status.hosts.into_iter().map(|host| {
+        let destinations = status.hosts.into_iter().map(|host| {
             if host.this_host {
                 return Ok((host.name, None));
             }
-            // The address of a host behind NAT is its router's.
+            // Do not use the address of a host behind NAT, which is its router's.
             let name = &host.name;
             let address = (!host.behind_nat).then_some(host.address);
-            let given = self.destinations.get(name);
-            match choose_ssh_destination(given, saved.get(name), address, self.user)? {
+            let explicit = self.destinations.get(name);
+            match choose_ssh_destination(explicit, saved.get(name), address, self.user)? {
                 None => Err(
                     cannot_upgrade_error_prefixer(name)(Error::usage("it is behind NAT"))
                         .with_hint(format!(
@@ -144,21 +154,22 @@ impl FabricUpgradeCommand<'_> {
                             escape_and_truncate(name)
                         )),
                 ),
-                found => Ok((host.name, found)),
+                destination => Ok((host.name, destination)),
             }
         });
-        all.collect()
+        destinations.collect()
     }
 
     fn connect_and_check_hosts(&self) -> Result<Vec<CheckedHost>> {
-        let all = self.list_hosts_in_upgrade_order()?;
-        let known = self.fabric_monitor().read_known_hosts()?;
+        let hosts = self.list_hosts_in_upgrade_order()?;
+        let known_hosts = self.fabric_monitor().read_known_hosts()?;
         let agents =
             host::list_running_agents(self.fabric_monitor().open_context()?.records.kv()?)?;
         for (name, agent) in &agents {
             checks::reject_downgrade(&agent.release)
                 .map_err(cannot_upgrade_error_prefixer(name))?;
         }
+
         let check = |name: &str, destination: Option<&SshDestination>| {
             let opened = InstallerSession::open(
                 &escape_and_truncate(name),
@@ -173,18 +184,22 @@ impl FabricUpgradeCommand<'_> {
                     )),
                 _ => error,
             })?;
-            known.require_expected_host(name, &session.facts)?;
+
+            known_hosts.require_expected_host(name, &session.facts)?;
             Ok(CheckedHost {
                 method: checks::choose_install_method(&session.facts, session.is_package)?,
                 from: agents
                     .get(name)
-                    .map(|it| it.release.clone())
+                    .map(|agent| agent.release.clone())
                     .unwrap_or_default(),
                 session,
             })
         };
-        let all = all.iter();
-        all.map(|(name, it)| check(name, it.as_ref()).map_err(cannot_upgrade_error_prefixer(name)))
+        hosts
+            .iter()
+            .map(|(name, destination)| {
+                check(name, destination.as_ref()).map_err(cannot_upgrade_error_prefixer(name))
+            })
             .collect()
     }
 
@@ -200,10 +215,14 @@ impl FabricUpgradeCommand<'_> {
             from: from.clone(),
             action,
         };
+
         let keeps_programs = matches!(method, InstallMethod::Keep(_));
-        if keeps_programs && (session.facts.installed.as_ref()).is_some_and(|it| it.is_running) {
+        if keeps_programs
+            && (session.facts.installed.as_ref()).is_some_and(|installed| installed.is_running)
+        {
             return Ok(outcome(HostDeployOutcome::Unchanged));
         }
+
         let request = InstallerRequest::Install {
             method,
             token: None,
@@ -215,21 +234,25 @@ impl FabricUpgradeCommand<'_> {
                 "{}: waiting until the host is healthy",
                 session.label
             ));
-            let known = &session.facts.problems;
+            let known_problems = &session.facts.problems;
             self.fabric_monitor()
-                .wait_until_upgraded(name, known, self.timeout)
+                .wait_until_upgraded(name, known_problems, self.timeout)
         });
         let Err(error) = healthy else {
             return session
                 .commit()
                 .map(|()| outcome(HostDeployOutcome::Upgraded));
         };
-        let undone = if keeps_programs {
+
+        let rollback_state = if keeps_programs {
             "keeps the new programs, because they were installed before this command"
         } else {
             "has its earlier programs again"
         };
-        Err(session.undo(error, &format!("`{}` {undone}", escape_and_truncate(name))))
+        Err(session.undo(
+            error,
+            &format!("`{}` {rollback_state}", escape_and_truncate(name)),
+        ))
     }
 }
 
@@ -239,22 +262,24 @@ mod tests {
 
     #[test]
     fn the_most_specific_destination_and_user_are_used() {
-        for (given, saved, user, expected) in [
+        for (explicit, saved, user, expected) in [
             (Some("a@given"), Some("b@saved"), Some("c"), "a@given"),
             (Some("given"), None, Some("c"), "c@given"),
             (None, Some("b@saved"), None, "b@saved"),
             (None, Some("b@saved"), Some("c"), "c@saved"),
             (None, None, Some("c"), "c@192.0.2.1"),
         ] {
-            let [given, saved] = [given, saved].map(|it| it.map(|text| text.parse().unwrap()));
-            let found = choose_ssh_destination(
-                given.as_ref(),
+            let [explicit, saved] =
+                [explicit, saved].map(|text| text.map(|text| text.parse().unwrap()));
+            let destination = choose_ssh_destination(
+                explicit.as_ref(),
                 saved.as_ref(),
                 "192.0.2.1".parse().ok(),
                 user,
             );
-            assert_eq!(found.unwrap().unwrap().to_string(), expected);
+            assert_eq!(destination.unwrap().unwrap().to_string(), expected);
         }
+
         assert_eq!(
             choose_ssh_destination(None, None, None, Some("c")).unwrap(),
             None

@@ -1,4 +1,4 @@
-//! Docker's networks that have their links or addresses from netpipe.
+//! Finds and removes the Docker networks that get their links or addresses from netpipe.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -31,13 +31,14 @@ impl fmt::Display for DockerNetworkToRemove {
     }
 }
 
-/// The sockets at which a Docker answers.
+/// Returns the sockets at which a Docker daemon is running.
 fn list_live_sockets(ctx: &Context) -> Vec<PathBuf> {
     let mut sockets =
-        agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
+        agent::query_status(&ctx.state_dir).map_or_else(|_| Vec::new(), |status| status.engines);
     if sockets.is_empty() {
         sockets.extend(engine_socket::find(ctx.engine.as_deref()));
     }
+
     mirrored_network::running_docker_sockets(&sockets)
         .cloned()
         .collect()
@@ -49,41 +50,46 @@ fn is_installed() -> bool {
 }
 
 fn list_netpipe_networks(ctx: &Context) -> Result<Vec<DockerNetworkToRemove>> {
-    let mut all = Vec::new();
+    let mut networks = Vec::new();
     for socket in &list_live_sockets(ctx) {
         let mut engine = mirrored_network::connect_to_engine(socket)?;
         let names = engine.list_networks_using_plugin(DRIVER_NAME, &ctx.interrupt);
         let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
         for name in names {
-            all.push(DockerNetworkToRemove {
+            networks.push(DockerNetworkToRemove {
                 socket: socket.clone(),
                 containers: engine.list_containers_in_network(&name, &ctx.interrupt)?,
                 name,
             });
         }
     }
-    Ok(all)
+    Ok(networks)
 }
 
 /// # Errors
-/// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
+/// A conflict if Docker has netpipe networks that it cannot remove, because Docker or the agent is
+/// stopped.
 pub(super) fn list_networks_or_fail_if_daemon_down(
     ctx: &Context,
 ) -> Result<Vec<DockerNetworkToRemove>> {
-    let all = list_netpipe_networks(ctx)?;
-    let is_served = agent::query_status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
-    if !all.is_empty() && !is_served {
-        let why = "Docker can remove its netpipe networks only while the agent's plugin is running";
-        return Err(Error::conflict(why).with_hint("run `netpipe setup` first"));
+    let networks = list_netpipe_networks(ctx)?;
+    let is_plugin_running =
+        agent::query_status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
+    if !networks.is_empty() && !is_plugin_running {
+        let message =
+            "Docker can remove its netpipe networks only while the agent's plugin is running";
+        return Err(Error::conflict(message).with_hint("run `netpipe setup` first"));
     }
+
     if list_live_sockets(ctx).is_empty()
         && is_installed()
         && !ctx.registry()?.docker_networks()?.is_empty()
     {
-        let why = "Docker has netpipe networks, and cannot remove them while it is stopped";
-        return Err(Error::conflict(why).with_hint("start Docker first"));
+        let message = "Docker has netpipe networks, and cannot remove them while it is stopped";
+        return Err(Error::conflict(message).with_hint("start Docker first"));
     }
-    Ok(all)
+
+    Ok(networks)
 }
 
 pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
@@ -91,15 +97,17 @@ pub(super) fn remove_netpipe_networks(ctx: &Context) -> Result<()> {
         let mut engine = mirrored_network::connect_to_engine(&network.socket)?;
         let name = &network.name;
         for container in &network.containers {
-            // The container may have gone meanwhile. If it is still connected, the removal says so.
+            // Ignore errors: the container may have been removed meanwhile. If it is still
+            // connected, removing the network fails below.
             let _ = engine.disconnect_container(name, container, &ctx.interrupt);
         }
-        let doing = format!(
+
+        let context = format!(
             "cannot remove Docker's network `{}`",
             escape_and_truncate(name)
         );
         let removed = engine.remove_network(name, &ctx.interrupt);
-        removed.map_err(|error| error.with_prefix(&doing))?;
+        removed.map_err(|error| error.with_prefix(&context))?;
     }
     Ok(())
 }

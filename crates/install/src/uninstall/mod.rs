@@ -1,7 +1,7 @@
 //! `netpipe setup --undo --all`: removes everything that netpipe has put on this host, except its programs.
 //!
-//! There is no way back, so all refusals come first. The records go last, and a removal that has failed or was
-//! interrupted can be repeated.
+//! This cannot be undone, so all checks come first. The records are removed last, so that a failed
+//! or interrupted removal can be repeated.
 
 mod docker;
 mod files;
@@ -25,24 +25,25 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 use netpipe_tenants::mesh;
 
-/// The time that an agent without systemd gets to exit.
+/// How long to wait for an agent that systemd does not manage to exit.
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Uninstaller {
-    /// The given options, completed by the host's settings.
+    /// The command's options, with defaults from the host's settings file.
     options: HostGlobalOptions,
     places: SetupPaths,
 }
 
 impl Uninstaller {
     /// # Errors
-    /// A conflict on the host of a member, whose data other hosts may need.
-    pub fn new(given: &HostGlobalOptions, paths: SetupPaths) -> Result<Self> {
+    /// A conflict if this host runs a member of a shared store, whose data other hosts may need.
+    pub fn new(command_options: &HostGlobalOptions, paths: SetupPaths) -> Result<Self> {
         let file = SettingsFile::load_from_root(&paths.root)?;
-        let options = given.with_defaults_from(&file.options);
+        let options = command_options.with_defaults_from(&file.options);
+
         if !paths.is_host && options.custom_state_dir().is_none() {
-            let why = "--all removes the links of this host, but --root names another system";
-            return Err(Error::usage(why).with_hint("leave one of the two out"));
+            let message = "--all removes the links of this host, but --root names another system";
+            return Err(Error::usage(message).with_hint("leave one of the two out"));
         }
         if file.member.is_some() || is_taken_over_by_member(&options.state_dir_or_default()) {
             return Err(
@@ -51,57 +52,65 @@ impl Uninstaller {
                     .with_hint(format!("then delete the table [member] in `{}`", file.path.display())),
             );
         }
+
         Ok(Self {
             options,
             places: paths,
         })
     }
 
-    fn open_context(&self, purpose: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {
+    fn open_context(&self, access_mode: StoreAccessMode, interrupt: &Interrupt) -> Result<Context> {
         self.options
             .to_settings_with_fabric()?
-            .build_context(purpose, interrupt.clone())
+            .build_context(access_mode, interrupt.clone())
     }
 
     fn plan_setup_undo(&self, interrupt: &Interrupt) -> Result<SetupPlan> {
         SetupPlan::plan_undo_all(&self.options, self.places.clone(), interrupt.clone())
     }
 
-    /// Describes each thing that [`Self::run`] removes. It changes nothing.
+    /// Describes everything that [`Self::run`] would remove, without changing anything.
     pub fn describe_removals(&self, warn: &dyn Fn(&str)) -> Result<Vec<String>> {
         let interrupt = Interrupt::default();
         let ctx = self.open_context(StoreAccessMode::Report, &interrupt)?;
-        let mut all = Vec::new();
+
+        let mut removals = Vec::new();
         if ctx.membership.is_some() {
             if mesh::read_fabric_hosts(&ctx)?.0.len() > 1 {
-                all.push("this host from its fabric, whose other hosts keep their networks".into());
+                removals.push(
+                    "this host from its fabric, whose other hosts keep their networks".into(),
+                );
             } else {
-                all.push("the whole fabric, since this is its last host".into());
+                removals.push("the whole fabric, since this is its last host".into());
                 let networks = ctx.registry()?.readable_networks()?;
-                all.extend(networks.iter().map(|(name, _)| format!("network {name}")));
+                removals.extend(networks.iter().map(|(name, _)| format!("network {name}")));
             }
         }
-        all.extend(
+
+        removals.extend(
             docker::list_networks_or_fail_if_daemon_down(&ctx)?
                 .iter()
                 .map(ToString::to_string),
         );
-        all.extend(
+        removals.extend(
             network_objects::list_in_removal_order(&ctx)?
                 .iter()
                 .map(ToString::to_string),
         );
         if let Some(pid) = agent::running_pid(&ctx.state_dir) {
-            all.push(format!("the running agent, process {pid}"));
+            removals.push(format!("the running agent, process {pid}"));
         }
+
         let steps = self.plan_setup_undo(&interrupt)?.steps;
-        all.extend(steps.iter().filter_map(SetupFileStep::describe_removal));
-        all.extend(files::describe_state_dir_removal(&ctx.state_dir));
-        ctx.take_warnings().iter().for_each(|text| warn(text));
-        Ok(all)
+        removals.extend(steps.iter().filter_map(SetupFileStep::describe_removal));
+        removals.extend(files::describe_state_dir_removal(&ctx.state_dir));
+        for warning in ctx.take_warnings() {
+            warn(&warning);
+        }
+        Ok(removals)
     }
 
-    /// Removes everything, and returns the steps of the setup's files.
+    /// Removes everything, and returns the steps that removed the setup's files.
     pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<SetupFileStep>> {
         let state_dir = self.options.state_dir_or_default();
         let mut journals = vec![
@@ -109,6 +118,7 @@ impl Uninstaller {
                 .records
                 .journal_path(),
         ];
+
         let was_member = FabricFileName::Membership.path(&state_dir).exists();
         let files = [
             FabricFileName::Membership,
@@ -118,17 +128,21 @@ impl Uninstaller {
         if files.iter().any(|file| file.path(&state_dir).exists()) {
             self.leave_fabric(interrupt, warn)?;
         }
-        let reported = |ctx: &Context, result: Result<()>| {
-            ctx.take_warnings().iter().for_each(|text| warn(text));
+
+        let report = |ctx: &Context, result: Result<()>| {
+            for warning in ctx.take_warnings() {
+                warn(&warning);
+            }
             result.map_err(|error| error.with_hint("run the command again to remove the rest"))
         };
 
-        // Docker needs the agent to remove its networks, and Podman its plugin.
+        // Remove the networks first, because Docker needs the agent for that, and Podman needs its
+        // plugin.
         let ctx = self.open_context(StoreAccessMode::Claim, interrupt)?;
-        let suspended = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
+        let suspend_lock = mirrored_network::lock_to_suspend_mirroring(&ctx)?;
         let removed = docker::remove_netpipe_networks(&ctx)
             .and_then(|()| network_objects::remove_all_netpipe_objects(&ctx));
-        reported(&ctx, removed)?;
+        report(&ctx, removed)?;
         if ctx.records.is_shared() {
             let host = escape_and_truncate(&ctx.host);
             warn(&format!(
@@ -138,33 +152,37 @@ impl Uninstaller {
         journals.push(ctx.records.journal_path());
         drop(ctx);
 
-        // A second attempt needs the settings, so they go last.
+        // Keep the settings file until the end, because a second attempt would need it.
         let settings = self.places.root.join(settings_file::SETTINGS_FILE);
         let mut plan = self.plan_setup_undo(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
         let undone = plan.run(self.places.is_host && systemd::is_init_system());
         let stopped = undone.and_then(|_| sigterm_non_systemd_agent(&state_dir, interrupt));
-        reported(&plan.ctx, stopped)?;
-        drop(suspended);
+        report(&plan.ctx, stopped)?;
+
+        drop(suspend_lock);
         netpipe_host::dns::fallback::stop_dns_and_unblock_fallbacks(&state_dir);
         for kind in ["endpoints", "disconnected", "flows"] {
             let _ = std::fs::remove_dir_all(agent::per_boot_state_dir_path(&state_dir, kind));
         }
 
-        // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
-        let alone = ResolvedHostOptions {
+        // Switch to the host's own store. It has no networks, so the routers and NAT rules of a
+        // shared store's networks now count as leftovers.
+        let standalone_settings = ResolvedHostOptions {
             remote: None,
             is_embedded: true,
             ..self.options.to_settings_without_fabric()?
         };
-        let ctx = alone.build_context(StoreAccessMode::Claim, interrupt.clone())?;
+        let ctx = standalone_settings.build_context(StoreAccessMode::Claim, interrupt.clone())?;
         let removed = network_objects::remove_all_netpipe_objects(&ctx)
             .and_then(|()| network_objects::remove_orphans(&ctx));
-        reported(&ctx, removed)?;
+        report(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
+
         if was_member {
-            // The fabric has agreed to the leave, so no copy of its store here is the last one.
+            // Delete the backups too: the fabric has confirmed the leave, so this host does not
+            // hold the last copy of its store.
             files::remove_backups(&state_dir)?;
         }
         files::remove_state_and_journals(&state_dir, &journals, warn)?;
@@ -179,7 +197,9 @@ impl Uninstaller {
             progress: &netpipe_sys::wait_notice::print,
         };
         let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;
-        warnings.iter().for_each(|text| warn(text));
+        for warning in &warnings {
+            warn(warning);
+        }
         Ok(())
     }
 
@@ -192,19 +212,22 @@ impl Uninstaller {
     }
 }
 
-/// Stops an agent that is no service of systemd's, since it would write its files again.
+/// Stops an agent that is not a systemd service, because it would write its files again.
 fn sigterm_non_systemd_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<()> {
     let Some(pid) = agent::running_pid(state_dir) else {
         return Ok(());
     };
-    // An agent in a container has noted an id that may be another program's here.
+
+    // Check the process name first: an agent in a container recorded a PID that may belong to
+    // another program here.
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     if name.starts_with("netpipe")
-        && let Ok(ended) = watch::open_pidfd(pid)
+        && let Ok(pidfd) = watch::open_pidfd(pid)
         && kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).is_ok()
     {
-        interrupt.wait_readable(&ended, AGENT_EXIT_TIMEOUT)?;
+        interrupt.wait_readable(&pidfd, AGENT_EXIT_TIMEOUT)?;
     }
+
     match agent::running_pid(state_dir) {
         None => Ok(()),
         Some(_) => {
