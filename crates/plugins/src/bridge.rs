@@ -1,5 +1,6 @@
-//! The bridge of a Docker network. Like Docker's own, it is created with the network, so that no
-//! container waits for it. A network of Podman has one like it while it has containers.
+//! Creates and deletes the bridge of a Docker or Podman network. As with Docker's built-in driver,
+//! a Docker network's bridge is created with the network, so that no container waits for it. A
+//! Podman network has its bridge only while it has containers.
 
 use ipnetwork::IpNetwork;
 
@@ -8,7 +9,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_spec::{AttachLinkOptions, IfName, VlanProtocol};
 
-/// The name for the bridge of a network that names no link, made of the engine's id of the network.
+/// Derives a bridge name from the engine's network ID, for a network whose options name no link.
 pub fn name_for_network_id(id: &str) -> Option<IfName> {
     format!("npb{}", id.get(..12)?).parse().ok()
 }
@@ -23,34 +24,44 @@ pub fn create_if_missing(
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(());
     }
+
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
-    let wanted = DesiredBridgeConfig {
+    let bridge_config = DesiredBridgeConfig {
         addresses: addresses.to_vec(),
-        mtu: options
-            .mtu
-            .map(|mtu| mtu.0)
-            .filter(|_| !addresses.is_empty()),
+        mtu: if addresses.is_empty() {
+            None
+        } else {
+            options.mtu.map(|mtu| mtu.0)
+        },
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
         ..DesiredBridgeConfig::with_defaults(name)
     };
-    bridge::add(ctx, &wanted).map(drop)
+    bridge::add(ctx, &bridge_config).map(drop)
 }
 
-/// Removes the bridge after its last network, unless it is still in use. It was made with the
-/// addresses `own`.
-pub fn delete_if_unused(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<()> {
-    if !is_in_use(ctx, name, own)? {
+/// Deletes the bridge after its last network was removed, unless the bridge is still in use.
+/// `initial_addresses` are the addresses that it was created with.
+pub fn delete_if_unused(
+    ctx: &Context,
+    name: &IfName,
+    initial_addresses: &[IpNetwork],
+) -> Result<()> {
+    if !is_in_use(ctx, name, initial_addresses)? {
         bridge::delete(ctx, name, false)?;
     }
     Ok(())
 }
 
-/// Whether the bridge has ports, attachments, or other addresses than `own`.
-pub fn is_in_use(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<bool> {
-    let found = bridge::find(ctx, name)?;
-    // Someone may have given it an address since.
-    let is_taken = found.is_some_and(|found| {
-        !found.ports.is_empty() || found.addresses.iter().any(|held| !own.contains(&held.ip))
+/// Returns whether the bridge has ports, attachments, or addresses other than `initial_addresses`.
+pub fn is_in_use(ctx: &Context, name: &IfName, initial_addresses: &[IpNetwork]) -> Result<bool> {
+    let bridge_info = bridge::find(ctx, name)?;
+    // The user may have added an address to the bridge since it was created.
+    let has_ports_or_addresses = bridge_info.is_some_and(|bridge_info| {
+        !bridge_info.ports.is_empty()
+            || bridge_info
+                .addresses
+                .iter()
+                .any(|address| !initial_addresses.contains(&address.ip))
     });
-    Ok(is_taken || ctx.is_link_used(name)?)
+    Ok(has_ports_or_addresses || ctx.is_link_used(name)?)
 }

@@ -1,5 +1,5 @@
-//! The options of the bridge, macvlan and ipvlan drivers that Docker and Podman have built in. A
-//! network that changes only its driver's name brings them along.
+//! Translates the options of Docker's and Podman's built-in bridge, macvlan and ipvlan drivers, so
+//! that a network can switch to netpipe by changing only its driver name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ pub(super) type DriverOptionMap = BTreeMap<String, Value>;
 pub(super) const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// The values by which an option asks for the default. Compose makes an empty one of an unset variable.
+/// Option values that mean "use the default". Compose turns an unset variable into an empty value.
 const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
     (BRIDGE_NAME_OPTION, ""),
     (MTU_OPTION, "0"),
@@ -34,13 +34,14 @@ const VALUES_MEANING_UNSET: [(&str, &str); 9] = [
     ("vlan", "0"),
 ];
 
-/// Renames the options that both engines know to netpipe's. Returns the name for a bridge that the
-/// engine's own driver would have made.
+/// Renames the built-in options common to Docker and Podman to netpipe's names. Returns the value
+/// of the bridge name option, if set.
 pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Result<Option<IfName>> {
     rewrite_mode_options(options)?;
     if let Some(mtu) = options.remove(MTU_OPTION) {
         options.entry("mtu".into()).or_insert(mtu);
     }
+
     let name = take_text_option(options, BRIDGE_NAME_OPTION).map(|name| name.parse::<IfName>());
     name.transpose()
         .map_err(|error| error.with_prefix(&format!("option `{BRIDGE_NAME_OPTION}`")))
@@ -50,9 +51,11 @@ fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
     options.retain(|key, value| {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
     });
+
     for kind in [LinkKind::Macvlan, LinkKind::Ipvlan] {
         rename_macvlan_or_ipvlan_mode_key(options, kind)?;
     }
+
     let has_flag = options.contains_key("ipvlan_flag");
     let hint = "netpipe's ipvlans reach each other; a macvlan has the modes `private` and `vepa`";
     take_option_with_one_allowed_value(options, "ipvlan_flag", "bridge", hint)?;
@@ -65,23 +68,25 @@ fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
 /// Turns `macvlan_mode` or `ipvlan_mode` into `mode`.
 fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKind) -> Result<()> {
     let key = format!("{kind}_mode");
-    let Some(given) = take_text_option(options, &key) else {
+    let Some(mode_text) = take_text_option(options, &key) else {
         return Ok(());
     };
-    let mode = given.parse::<NicSubinterfaceMode>();
+
+    let mode = mode_text.parse::<NicSubinterfaceMode>();
     let mode = mode.map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
     if mode.link_kind() != kind {
-        let other = mode.link_kind();
-        let why = format!("option `{key}`: `{mode}` is a mode of {other}");
-        return Err(Error::usage(why).with_hint(format!("write `{other}_mode={mode}`")));
+        let mode_kind = mode.link_kind();
+        let message = format!("option `{key}`: `{mode}` is a mode of {mode_kind}");
+        return Err(Error::usage(message).with_hint(format!("write `{mode_kind}_mode={mode}`")));
     }
-    match options.insert("mode".into(), given.as_str().into()) {
-        Some(other) if json_to_string(&other) != given => {
-            let why = format!(
+
+    match options.insert("mode".into(), mode_text.as_str().into()) {
+        Some(previous_mode) if json_to_string(&previous_mode) != mode_text => {
+            let message = format!(
                 "`{key}` names a second mode beside `{}`",
-                escape_and_truncate(&json_to_string(&other))
+                escape_and_truncate(&json_to_string(&previous_mode))
             );
-            Err(Error::usage(why).with_hint("leave one of the two out"))
+            Err(Error::usage(message).with_hint("leave one of the two out"))
         }
         _ => Ok(()),
     }
@@ -99,7 +104,7 @@ pub(super) fn get_nic_mode(options: &DriverOptionMap) -> Option<NicSubinterfaceM
     options.get("mode")?.as_str()?.parse().ok()
 }
 
-/// A switch as Go's `strconv.ParseBool` reads it, which both engines use.
+/// Parses a boolean like Go's `strconv.ParseBool`, which Docker and Podman use.
 fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -109,23 +114,28 @@ fn parse_go_bool(text: &str) -> Option<bool> {
 }
 
 pub(super) fn take_bool_option(options: &mut DriverOptionMap, key: &str) -> Result<Option<bool>> {
-    let wrong = || Error::usage(format!("the option `{key}` is true or false"));
-    let given = take_text_option(options, key).map(|given| parse_go_bool(&given).ok_or_else(wrong));
-    given.transpose()
+    let Some(text) = take_text_option(options, key) else {
+        return Ok(None);
+    };
+
+    let value = parse_go_bool(&text)
+        .ok_or_else(|| Error::usage(format!("the option `{key}` is true or false")))?;
+    Ok(Some(value))
 }
 
-/// Takes an option of which netpipe does one value alone, and refuses any other.
+/// Removes an option for which netpipe supports only the value `allowed`. Fails on any other
+/// non-empty value.
 pub(super) fn take_option_with_one_allowed_value(
     options: &mut DriverOptionMap,
     key: &str,
-    done: &str,
+    allowed: &str,
     hint: &str,
 ) -> Result<()> {
-    let is_switch = ["true", "false"].contains(&done);
+    let is_bool = ["true", "false"].contains(&allowed);
     match take_text_option(options, key) {
-        Some(given) if is_switch && parse_go_bool(&given) == parse_go_bool(done) => Ok(()),
-        Some(given) if given != done && !given.is_empty() => {
-            Err(unsupported_option_error(key, &given, hint))
+        Some(value) if is_bool && parse_go_bool(&value) == parse_go_bool(allowed) => Ok(()),
+        Some(value) if value != allowed && !value.is_empty() => {
+            Err(unsupported_option_error(key, &value, hint))
         }
         _ => Ok(()),
     }
@@ -139,69 +149,82 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
     .with_hint(hint)
 }
 
-/// Reads `parent=eth0.10` as VLAN 10 of `eth0`, unless someone else has made that link. netpipe then
-/// makes it for the first container, and removes it after the last.
+/// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, unless `eth0.10` exists and is not a VLAN link
+/// created by netpipe. netpipe then creates the VLAN link for the first container, and deletes it
+/// after the last.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
     options: &mut DriverOptionMap,
 ) -> Result<()> {
     rewrite_mode_options(options)?;
-    let parent = options
-        .get("parent")
-        .filter(|_| !options.contains_key("vlan"));
-    let parent = parent.map(json_to_string).unwrap_or_default();
-    let Some((below, id)) = parent.rsplit_once('.') else {
-        return Ok(());
-    };
-    let (Ok(below), Ok(id)) = (below.parse::<IfName>(), id.parse::<VlanId>()) else {
-        return Ok(());
-    };
-    let mut host = ctx.open_host_netlink()?;
-    // A name that is too long for the kernel is that of no link.
-    let found = parent.parse::<IfName>().ok();
-    let found = found
-        .map(|name| links::find(&mut host, &name))
-        .transpose()?;
-    let is_others = |link: &Link| link.vlan.is_none() || !links::has_owner_mark(link);
-    if found.flatten().as_ref().is_some_and(is_others) || links::find(&mut host, &below)?.is_none()
-    {
+    if options.contains_key("vlan") {
         return Ok(());
     }
-    options.insert("parent".into(), below.as_str().into());
-    options.insert("vlan".into(), id.to_string().into());
-    // The mode makes it a macvlan, also on a bridge.
+
+    let parent = options
+        .get("parent")
+        .map(json_to_string)
+        .unwrap_or_default();
+    let Some((lower_name, vlan_id)) = parent.rsplit_once('.') else {
+        return Ok(());
+    };
+    let (Ok(lower_name), Ok(vlan_id)) = (lower_name.parse::<IfName>(), vlan_id.parse::<VlanId>())
+    else {
+        return Ok(());
+    };
+
+    let mut host = ctx.open_host_netlink()?;
+    let existing_link = match parent.parse::<IfName>() {
+        Ok(name) => links::find(&mut host, &name)?,
+        // No link can have a name that is too long for the kernel.
+        Err(_) => None,
+    };
+    let is_foreign =
+        existing_link.is_some_and(|link| link.vlan.is_none() || !links::has_owner_mark(&link));
+    if is_foreign || links::find(&mut host, &lower_name)?.is_none() {
+        return Ok(());
+    }
+
+    options.insert("parent".into(), lower_name.as_str().into());
+    options.insert("vlan".into(), vlan_id.to_string().into());
+    // Setting a mode makes the container's link a macvlan, even if the parent is a bridge.
     options
         .entry("mode".into())
         .or_insert_with(|| "bridge".into());
     Ok(())
 }
 
-/// The address that the engines make the gateway of a subnet without one.
+/// Returns the address that Docker and Podman use as the gateway if a subnet specifies none.
 pub(super) fn first_usable_ip_of_subnet(subnet: IpNetwork) -> Option<IpAddr> {
     subnet.iter().nth(1)
 }
 
-/// One of these subnets that the host is in already, and its link there.
+/// Returns the first of `subnets` that overlaps an address of the host, with the link that has the
+/// address.
 pub(super) fn find_host_subnet_overlap(
     ctx: &Context,
     subnets: &[IpNetwork],
 ) -> Result<Option<(IpNetwork, Link)>> {
     let mut host = ctx.open_host_netlink()?;
-    let held = links::list_addresses(&mut host)?;
-    let near = subnets.iter().find_map(|subnet| {
-        let near = held.iter().find(|held| subnets_overlap(held.ip, *subnet))?;
-        Some((*subnet, near.link))
+    let host_addresses = links::list_addresses(&mut host)?;
+
+    let overlap = subnets.iter().find_map(|subnet| {
+        let address = host_addresses
+            .iter()
+            .find(|address| subnets_overlap(address.ip, *subnet))?;
+        Some((*subnet, address.link))
     });
-    let Some((subnet, index)) = near else {
+    let Some((subnet, index)) = overlap else {
         return Ok(None);
     };
-    let mut all = links::list(&mut host)?.into_iter();
-    Ok(all
-        .find(|link| link.index == index)
-        .map(|link| (subnet, link)))
+
+    let link = links::list(&mut host)?
+        .into_iter()
+        .find(|link| link.index == index);
+    Ok(link.map(|link| (subnet, link)))
 }
 
-/// The refusal of a new bridge whose address would take a subnet of the host away from its link.
+/// Builds the error for a new bridge whose subnet is already in use on another host link.
 pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> Error {
     let name = escape_and_truncate(&link.name);
     Error::conflict(format!(
@@ -212,34 +235,51 @@ pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> 
     ))
 }
 
-/// Refuses an engine's subnets that are not those of the registered network that it names. `option`
-/// is the engine's for the right ones.
+/// Fails if the engine's `subnets` do not fit the registered network `name`. `option` is put before
+/// the correct `--subnet` arguments in the error's hint.
 pub(super) fn require_subnets_in_network(
     ctx: &Context,
     name: &NetworkName,
     subnets: &[IpNetwork],
     option: &str,
 ) -> Result<()> {
-    let own = network::find(ctx, name)?.unwrap_or_default().subnets;
-    let Some(stray) = find_subnet_outside_network(&own, subnets) else {
+    let network_subnets = network::find(ctx, name)?.unwrap_or_default().subnets;
+    let Some(stray) = find_subnet_outside_network(&network_subnets, subnets) else {
         return Ok(());
     };
-    let own: Vec<_> = own.iter().map(|own| format!("--subnet {own}")).collect();
-    let why =
+
+    let subnet_args: Vec<_> = network_subnets
+        .iter()
+        .map(|subnet| format!("--subnet {subnet}"))
+        .collect();
+    let message =
         format!("containers would get addresses of {stray}, which network `{name}` does not have");
-    Err(Error::usage(why).with_hint(format!("pass {option}{}", own.join(" "))))
+    Err(Error::usage(message).with_hint(format!("pass {option}{}", subnet_args.join(" "))))
 }
 
-/// A subnet outside a network's `own`. One of a further address family may stand beside them.
-fn find_subnet_outside_network(own: &[IpNetwork], subnets: &[IpNetwork]) -> Option<IpNetwork> {
-    let is_in = |one: &IpNetwork| {
-        let mut own = own.iter();
-        own.any(|own| own.contains(one.network()) && own.prefix() <= one.prefix())
+/// Returns the first of `subnets` that lies outside `network_subnets`. A subnet of an address
+/// family that the network lacks is accepted if another subnet fits, or if the network has no
+/// subnets.
+fn find_subnet_outside_network(
+    network_subnets: &[IpNetwork],
+    subnets: &[IpNetwork],
+) -> Option<IpNetwork> {
+    let is_inside = |subnet: &IpNetwork| {
+        network_subnets
+            .iter()
+            .any(|outer| outer.contains(subnet.network()) && outer.prefix() <= subnet.prefix())
     };
-    let is_further = |one: &IpNetwork| own.iter().all(|own| own.is_ipv4() != one.is_ipv4());
-    let fits = own.is_empty() || subnets.iter().any(is_in);
-    let mut all = subnets.iter().copied();
-    all.find(|one| !(is_in(one) || fits && is_further(one)))
+    let is_other_family = |subnet: &IpNetwork| {
+        network_subnets
+            .iter()
+            .all(|outer| outer.is_ipv4() != subnet.is_ipv4())
+    };
+
+    let allows_other_family = network_subnets.is_empty() || subnets.iter().any(is_inside);
+    subnets
+        .iter()
+        .copied()
+        .find(|subnet| !(is_inside(subnet) || allows_other_family && is_other_family(subnet)))
 }
 
 #[cfg(test)]
@@ -248,11 +288,13 @@ mod tests {
 
     #[test]
     fn an_engines_subnets_are_those_of_the_network() {
-        let list = |text: &str| -> Vec<IpNetwork> {
-            let words = text.split_whitespace();
-            words.map(|word| word.parse().unwrap()).collect()
+        let parse_subnets = |text: &str| -> Vec<IpNetwork> {
+            text.split_whitespace()
+                .map(|word| word.parse().unwrap())
+                .collect()
         };
-        for (own, subnets, stray) in [
+
+        for (network_subnets, subnets, stray) in [
             ("10.7.0.0/24", "10.7.0.0/24 fd00::/64", ""),
             ("10.7.0.0/24", "10.7.0.128/25", ""),
             ("", "172.18.0.0/16", ""),
@@ -266,8 +308,15 @@ mod tests {
                 "fd00::/64",
             ),
         ] {
-            let found = super::find_subnet_outside_network(&list(own), &list(subnets));
-            assert_eq!(found, list(stray).pop(), "{subnets} in {own}");
+            let outside = super::find_subnet_outside_network(
+                &parse_subnets(network_subnets),
+                &parse_subnets(subnets),
+            );
+            assert_eq!(
+                outside,
+                parse_subnets(stray).pop(),
+                "{subnets} in {network_subnets}"
+            );
         }
     }
 }

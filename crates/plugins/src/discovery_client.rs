@@ -1,5 +1,6 @@
-//! Gives a container with the label `netpipe.discovery` its port before its first instruction, for the hook and for
-//! Podman's plugin. The agent cannot find out by itself, because the engine keeps a starting container locked.
+//! Opens the discovery API's port in a container labelled `netpipe.discovery` before the
+//! container's process starts. The OCI hook and the Podman plugin do this, because the agent cannot
+//! inspect a starting container: the engine keeps it locked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +16,19 @@ use netpipe_spec::BackendHealth;
 use netpipe_sys::firewall::L4Protocol;
 use netpipe_sys::{listeners, syslog};
 
-/// How long the start waits for the port, and the pause between two looks. No event tells of a new listener.
+/// How long a container's start waits for the discovery port. The port is polled, because the
+/// kernel sends no event for a new listener.
 const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Records that the container with this id asks. The agent then opens the port, and later completes the listing.
+/// Records that container `id` wants the discovery API. The agent then opens the port, and later
+/// fills in the container's details. A failure is only logged.
 pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
-    if let Some(Err(error)) = record
-        .is_discovery_candidate()
-        .then(|| register_and_await_port(ctx, id, record))
+    if record.is_discovery_candidate()
+        && let Err(error) = register_and_await_port(ctx, id, record)
     {
-        // The link is there, so the start goes on. Engines show the output of a hook or a plugin only if it fails.
+        // The container's link exists, so let the container start. Log to syslog, because engines
+        // show the output of a hook or plugin only if it fails.
         syslog::send_warning(&format!("{} has no discovery yet: {error}", record.owner));
     }
 }
@@ -39,19 +42,21 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
         asks: true,
         sidecars: Vec::new(),
     };
-    record_update::update_attachment_record_only(ctx, &record.owner, |it| {
-        it.listing = Some(listing);
+    record_update::update_attachment_record_only(ctx, &record.owner, |stored| {
+        stored.listing = Some(listing);
     })?;
+
     if !agent_watches_engine(ctx, record.engine.as_deref()) {
         let remedy = "start netpipe-agent.service, and for Podman also podman.socket";
         return Err(Error::failed(remedy));
     }
-    let place = ctx.resolve_target(&record.owner.target, None)?;
-    let deadline = ctx
+
+    let resolved_target = ctx.resolve_target(&record.owner.target, None)?;
+    let retry_timer = ctx
         .interrupt
         .retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
     let is_open =
         || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
-    while !place.netns.run_inside(is_open)? && deadline.sleep_before_retry()? {}
+    while !resolved_target.netns.run_inside(is_open)? && retry_timer.sleep_before_retry()? {}
     Ok(())
 }

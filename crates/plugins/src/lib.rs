@@ -1,5 +1,8 @@
-//! The protocols of container engines: each turns a call into a typed request, and returns the answer. It must not know
-//! the agent or the command line.
+//! The plugin protocols of container engines: Docker's network driver, CNI, netavark, the OCI hook
+//! and the Compose provider. Each module turns an engine's call into a typed request, and returns
+//! the response. This crate must not know the agent or the command line.
+//!
+//! Start reading at `handle_plugin_call`.
 
 mod bridge;
 mod builtin_driver_options;
@@ -16,21 +19,22 @@ use std::ffi::OsString;
 use netpipe_base::Error;
 use netpipe_context::WarningPrinter;
 
-/// A plugin's answer for standard output.
+/// The response that a CNI or netavark plugin prints to standard output.
 pub struct PluginReply {
     pub text: Option<String>,
     pub is_error: bool,
 }
 
-/// Answers an engine that runs the program as its plugin; none if the call is not an engine's.
-pub fn handle_plugin_call(words: &[OsString], warn: WarningPrinter<'_>) -> Option<PluginReply> {
-    if cni::is_cni_invocation(words) {
+/// Runs netpipe as a CNI or netavark plugin. Returns `None` if the process was not invoked as a
+/// plugin.
+pub fn handle_plugin_call(args: &[OsString], warn: WarningPrinter<'_>) -> Option<PluginReply> {
+    if cni::is_cni_invocation(args) {
         return Some(cni::run_plugin(warn));
     }
-    netavark::is_netavark_invocation(words).then(|| netavark::run_plugin(words, warn))
+    netavark::is_netavark_invocation(args).then(|| netavark::run_plugin(args, warn))
 }
 
-/// An error with its hints, for engines that show one line.
+/// Formats an error and its hints as one line, for engines that show only one.
 fn format_error_line(error: &Error) -> String {
     let hints = error.hints().iter().map(|hint| format!("; {hint}"));
     format!("{error}{}", hints.collect::<String>())

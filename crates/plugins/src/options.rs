@@ -1,4 +1,5 @@
-//! The options of an engine's network: a link, and the options of `netpipe attach` by their names.
+//! Parses the driver options of an engine's network: a link, plus the options of `netpipe attach`
+//! under the same names.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use netpipe_spec::{
     TunnelEncapOptions, escape_and_truncate,
 };
 
-/// The keys that name the link, each with the prefix that it stands for in a LINK.
+/// The option keys that name the link, each with the prefix that turns its value into a `LINK`
+/// argument.
 const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
     ("bridge", "bridge:"),
     ("link", ""),
@@ -20,10 +22,11 @@ const LINK_KEY_PREFIXES: [(&str, &str); 4] = [
     ("parent", ""),
 ];
 
-/// The options of `netpipe attach` that only a command can have.
+/// The options of `netpipe attach` that are valid only on the command line.
 pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 
-/// A network of CNI or netavark. No agent serves it, so it has the global options too.
+/// The options of a CNI or netavark network. These plugins run without the agent, so the global
+/// options are included.
 #[derive(Debug)]
 pub(super) struct PluginNetworkOptions {
     pub link: Option<LinkArg>,
@@ -32,26 +35,30 @@ pub(super) struct PluginNetworkOptions {
 }
 
 impl PluginNetworkOptions {
-    pub fn parse(all: BTreeMap<String, Value>) -> Result<Self> {
-        let mut given = DriverOptions::new(all);
-        let link = take_link_option(&mut given)?;
+    pub fn parse(option_map: BTreeMap<String, Value>) -> Result<Self> {
+        let mut driver_options = DriverOptions::new(option_map);
+        let link = take_link_option(&mut driver_options)?;
         let options = Self {
             link: link.as_deref().map(str::parse).transpose()?,
-            attach: take_attach_options(&mut given)?,
-            host: given.take_options()?,
+            attach: take_attach_options(&mut driver_options)?,
+            host: driver_options.take_options()?,
         };
-        // These change what a command prints, and mean nothing here.
-        given.take_flag("json")?;
-        given.take_flag("verbose")?;
-        if let Some(key) = given.first_present_key::<TunnelEncapOptions>() {
-            let why = format!("`{key}` is for a tunnel, which this engine's networks do not have");
+
+        // `json` and `verbose` only affect a command's output, so accept and ignore them.
+        driver_options.take_flag("json")?;
+        driver_options.take_flag("verbose")?;
+        if let Some(key) = driver_options.first_present_key::<TunnelEncapOptions>() {
+            let message =
+                format!("`{key}` is for a tunnel, which this engine's networks do not have");
             let hint = "create it first, with the network's bridge: netpipe tunnel add";
-            return Err(Error::usage(why).with_hint(hint));
+            return Err(Error::usage(message).with_hint(hint));
         }
-        given.reject_unknown().map(|()| options)
+
+        driver_options.reject_unknown().map(|()| options)
     }
 
-    /// The request for a container with these addresses; `hint` says how to name a missing link.
+    /// Builds the attach arguments for a container with `addresses`. If the network names no link,
+    /// fails with `hint`.
     pub fn build_attach_args(
         &self,
         addresses: Vec<AddressSpec>,
@@ -66,54 +73,58 @@ impl PluginNetworkOptions {
     }
 }
 
-pub(super) fn has_attach_point_option(all: &BTreeMap<String, Value>) -> bool {
+pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool {
     LINK_KEY_PREFIXES
         .iter()
-        .any(|(key, _)| all.contains_key(*key))
-        || all.contains_key("network")
+        .any(|(key, _)| options.contains_key(*key))
+        || options.contains_key("network")
 }
 
-/// Takes the link, as a LINK argument. `network` is the link only if no other key names one. The mode
-/// tells whether a `parent` carries a macvlan or an ipvlan.
-pub(super) fn take_link_option(given: &mut DriverOptions) -> Result<Option<String>> {
-    let mode = given
+/// Removes the option that names the link, and returns it as a `LINK` argument. `network` counts as
+/// the link only if no other key names one. For `parent`, the `mode` option selects macvlan or
+/// ipvlan.
+pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<String>> {
+    let mode = options
         .peek_text("mode")
         .and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
+
     let mut link = None;
     for (key, prefix) in LINK_KEY_PREFIXES {
-        let Some(name) = given.take_text(key)? else {
+        let Some(name) = options.take_text(key)? else {
             continue;
         };
-        let named = match mode {
+        let link_arg = match mode {
             Some(mode) if key == "parent" && !name.contains(':') => {
                 format!("{}:{name}", mode.link_kind())
             }
             _ => format!("{prefix}{name}"),
         };
-        if let Some(other) = link.replace(named) {
-            let why = format!(
+        if let Some(previous) = link.replace(link_arg) {
+            let message = format!(
                 "`{key}` names a second link beside `{}`",
-                escape_and_truncate(&other)
+                escape_and_truncate(&previous)
             );
-            return Err(Error::usage(why).with_hint("leave one of the two out"));
+            return Err(Error::usage(message).with_hint("leave one of the two out"));
         }
     }
+
     match link {
-        None => Ok(given
+        None => Ok(options
             .take_text("network")?
             .map(|name| format!("net:{name}"))),
         link => Ok(link),
     }
 }
 
-pub(super) fn take_attach_options(given: &mut DriverOptions) -> Result<AttachLinkOptions> {
+pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
     // `dry-run=false` is harmless.
-    if given.take_flag("dry-run")? {
+    if options.take_flag("dry-run")? {
         return Err(cli_only_option_error("dry-run"));
     }
-    match CLI_ONLY_OPTIONS.into_iter().find(|key| given.has(key)) {
+
+    match CLI_ONLY_OPTIONS.into_iter().find(|key| options.has(key)) {
         Some(key) => Err(cli_only_option_error(key)),
-        None => given.take_options(),
+        None => options.take_options(),
     }
 }
 
@@ -121,7 +132,8 @@ pub(super) fn cli_only_option_error(key: &str) -> Error {
     Error::usage(format!("--{key} is not for a container that starts"))
 }
 
-/// Sets an option to the engine's value for one container, unless the network has set it for all.
+/// Sets an option to the engine's per-container value. Fails if the network's options already set
+/// it.
 pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value: T) -> Result<()> {
     match option.replace(value) {
         None => Ok(()),
@@ -132,8 +144,8 @@ pub(super) fn set_or_fail_if_present<T>(key: &str, option: &mut Option<T>, value
     }
 }
 
-/// Adds an engine's further names for a container. Engines take names that DNS cannot have, so these
-/// must not stop its start.
+/// Appends the engine's extra names for a container to `aliases`. Engines accept names that are
+/// invalid in DNS; these only cause a warning, so that the container still starts.
 pub(super) fn push_valid_aliases(ctx: &Context, aliases: &mut Vec<DnsAlias>, names: &[String]) {
     for name in names {
         match name.parse() {
@@ -154,25 +166,27 @@ mod tests {
     use super::PluginNetworkOptions;
 
     fn parse_json_options(json: serde_json::Value) -> Result<PluginNetworkOptions, String> {
-        let all = serde_json::from_value(json).unwrap();
-        PluginNetworkOptions::parse(all)
+        let option_map = serde_json::from_value(json).unwrap();
+        PluginNetworkOptions::parse(option_map)
             .map_err(|error| format!("{error}; {}", error.hints().join("; ")))
     }
 
     #[test]
     fn they_are_those_of_attach_and_the_global_ones() {
-        let all = json!({
+        let json = json!({
             "bridge": "br0", "vlan": 10, "default-route": true, "no-probe": "false",
             "route": ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"], "mtu": [], "dry-run": false,
             "state-dir": "/x", "host-name": "h1", "verbose": true, "kv": "http://a:1,b:2",
             "kv-prefix": "/lab",
         });
-        let PluginNetworkOptions { link, attach, host } = parse_json_options(all).unwrap();
+
+        let PluginNetworkOptions { link, attach, host } = parse_json_options(json).unwrap();
         assert_eq!(link, "bridge:br0".parse().ok());
         assert_eq!((attach.vlan, attach.mtu), ("10".parse().ok(), None));
         assert!(attach.default_route && !attach.no_probe);
         let routes = ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"];
         assert_eq!(attach.routes, routes.map(|route| route.parse().unwrap()));
+
         let settings = host.load_settings().unwrap();
         assert_eq!(settings.state_dir.to_str(), Some("/x"));
         assert_eq!(settings.host_name.as_deref(), Some("h1"));
@@ -181,16 +195,17 @@ mod tests {
 
     #[test]
     fn a_network_is_the_link_or_has_the_addresses() {
-        let found = parse_json_options(json!({ "network": "lan" })).unwrap();
-        assert_eq!(found.link, "net:lan".parse().ok());
-        let found = parse_json_options(json!({ "network": "lan", "parent": "eth0" })).unwrap();
-        assert_eq!(found.link, "eth0".parse().ok());
-        assert_eq!(found.attach.network, "lan".parse().ok());
+        let options = parse_json_options(json!({ "network": "lan" })).unwrap();
+        assert_eq!(options.link, "net:lan".parse().ok());
+
+        let options = parse_json_options(json!({ "network": "lan", "parent": "eth0" })).unwrap();
+        assert_eq!(options.link, "eth0".parse().ok());
+        assert_eq!(options.attach.network, "lan".parse().ok());
     }
 
     #[test]
     fn every_other_one_is_refused() {
-        for (json, why) in [
+        for (json, message) in [
             (
                 json!({ "vlann": 1 }),
                 "there is no option `vlann`; did you mean `vlan`?",
@@ -224,9 +239,10 @@ mod tests {
                 "--wait is not for a container that starts; ",
             ),
         ] {
-            assert_eq!(parse_json_options(json).unwrap_err(), why);
+            assert_eq!(parse_json_options(json).unwrap_err(), message);
         }
-        let why = parse_json_options(json!({ "vni": 5 })).unwrap_err();
-        assert!(why.starts_with("`vni` is for a tunnel"), "{why}");
+
+        let message = parse_json_options(json!({ "vni": 5 })).unwrap_err();
+        assert!(message.starts_with("`vni` is for a tunnel"), "{message}");
     }
 }

@@ -1,4 +1,5 @@
-//! ADD: connects a container, or leaves nothing behind, at the plugin for addresses neither.
+//! The CNI ADD command. A failed ADD is rolled back, including addresses reserved by the IPAM
+//! plugin.
 
 use serde_json::{Value, json};
 
@@ -33,7 +34,7 @@ pub fn connect_container(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<Value, CniError> {
-    let mut adding = AddOperation {
+    let mut operation = AddOperation {
         ctx,
         call: cni_env,
         config,
@@ -43,9 +44,10 @@ pub fn connect_container(
         has_asked: false,
         is_served: false,
     };
-    adding.run().map_err(|refused| adding.roll_back(refused))
+    operation.run().map_err(|error| operation.roll_back(error))
 }
 
+/// The state of one ADD command, including what a rollback must undo.
 struct AddOperation<'a> {
     ctx: &'a Context,
     call: &'a CniEnvParameters,
@@ -53,7 +55,7 @@ struct AddOperation<'a> {
     network: CniNetworkOptions<'a>,
     delegate: Option<IpamDelegate<'a>>,
     is_connected: bool,
-    /// Whether the plugin for addresses may have reserved one.
+    /// Whether the IPAM plugin was called, and so may have reserved an address.
     has_asked: bool,
     /// Whether netpipe is the network's gateway.
     is_served: bool,
@@ -63,35 +65,46 @@ impl AddOperation<'_> {
     fn run(&mut self) -> Result<Value, CniError> {
         let ctx = self.ctx;
         let config = self.config;
-        let before = CniResult::parse_prev_result(config)?;
+        let prev_result = CniResult::parse_prev_result(config)?;
         for key in &self.network.keys.idle {
             ctx.warn(format!("`{key}` has no effect: it is for a bridge"));
         }
-        let (record, given) = self.connect()?;
+
+        let (record, ipam_result) = self.connect()?;
         let bridge = match record.kind {
             LinkKind::Bridge => links::find(&mut ctx.open_host_netlink()?, &record.link)?,
             _ => None,
         };
-        let mut answer = CniResult::from_attachment(
+
+        let mut result = CniResult::from_attachment(
             &record,
             &self.call.netns,
             bridge.as_ref().and_then(|link| link.mac),
         );
-        answer.copy_gateways_from(&given);
-        if let Some(gateway) = self.network.keys.gateway.filter(|_| !self.is_served) {
-            self.configure_host_as_gateway(&record, bridge.as_ref(), &answer, gateway)?;
+        result.copy_gateways_from(&ipam_result);
+        if !self.is_served
+            && let Some(gateway) = self.network.keys.gateway
+        {
+            self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway)?;
         }
-        let agent =
+
+        let agent_dns =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
-                .flatten();
-        let agent = agent.map(|server| json!({ "nameservers": [server] }));
-        let dns = config.dns.clone().into_iter().chain(given.dns).chain(agent);
-        Ok(answer
-            .merged_with_prev_result(before, dns)
+                .flatten()
+                .map(|server| json!({ "nameservers": [server] }));
+        let dns = config
+            .dns
+            .clone()
+            .into_iter()
+            .chain(ipam_result.dns)
+            .chain(agent_dns);
+        Ok(result
+            .merged_with_prev_result(prev_result, dns)
             .into_json(config.require_supported_version()?))
     }
 
-    /// Returns the record, and what came with its addresses.
+    /// Attaches the container. Returns the attachment record, and the IPAM result with its
+    /// gateways, routes and DNS settings.
     fn connect(&mut self) -> Result<(AttachmentRecord, CniResult), CniError> {
         let ctx = self.ctx;
         let config = self.config;
@@ -99,16 +112,21 @@ impl AddOperation<'_> {
         let (labels, role) =
             labels::read_container_labels(self.call, config, &|text| ctx.warn_once(text.into()))?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
-        let mut inside = None;
-        let CniAddressPlan { mut given, pool } = match self.delegate {
+
+        let mut netns_state = None;
+        let CniAddressPlan {
+            given: mut ipam_result,
+            pool,
+        } = match self.delegate {
             Some(_) => self.allocate_from_ipam_plugin(
-                inside.insert(engine_network::read_container_netns_snapshot(ctx, &target)?),
+                netns_state.insert(engine_network::read_container_netns_snapshot(ctx, &target)?),
                 &mut args,
             )?,
             None => self.network.fill_address_args(ctx, &mut args)?,
         };
+
         let gateway = self.network.keys.gateway;
-        let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut given)?;
+        let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
         self.is_served = network.is_managed();
         let _ports = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
@@ -118,42 +136,49 @@ impl AddOperation<'_> {
             &network,
             &mut args.options,
         )?;
-        // The reference plugin gives no route that its configuration does not name.
+
+        // Like the reference `bridge` plugin, add only the routes that the configuration names.
         let has_own_routes = self.is_served
             && (self.network.keys.masquerades || cni_ipmasq::is_ipmasq_network(ctx, &name)?);
-        // A link that is there already does not look for a router by itself.
+        // A link that was created before the IPAM call does not discover a router by itself.
         let needs_router = self.is_connected && args.options.default_route;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
-            given.add_default_routes();
+            ipam_result.add_default_routes();
         }
-        let inside = match inside {
-            None if self.is_served || !given.routes.is_empty() => {
+
+        let netns_state = match netns_state {
+            None if self.is_served || !ipam_result.routes.is_empty() => {
                 engine_network::read_container_netns_snapshot(ctx, &target)?
             }
-            inside => inside.unwrap_or_default(),
+            netns_state => netns_state.unwrap_or_default(),
         };
-        let behind = multihomed::metric_after_default_routes(&inside);
+
+        let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
         if network.has_outbound_nat()
             && !has_own_routes
             && !args.options.default_route
-            && behind.is_some()
+            && fallback_metric.is_some()
         {
-            args.options.metric = args.options.metric.or(behind);
+            args.options.metric = args.options.metric.or(fallback_metric);
             args.options.default_route = true;
         }
-        let defaults = routes::merge_ipam_routes_into_options(&given, &inside, &mut args.options)?;
+
+        let default_routes =
+            routes::merge_ipam_routes_into_options(&ipam_result, &netns_state, &mut args.options)?;
         let mut request = self.network.build_attach_request(ctx, args)?;
-        request.routes.extend(defaults);
+        request.routes.extend(default_routes);
         request.own_routes = has_own_routes;
-        if behind.is_some() {
+        if fallback_metric.is_some() {
             multihomed::add_reply_routes_to_request(&mut request, &network);
         }
+
         if let Some(pool) = pool {
             let gateways = pool.gateways.into_iter();
             request.exclude = pool.exclude;
             request.exclude.extend(gateways.map(AddressRange::from));
             request.ranges = pool.ranges;
         }
+
         let mut record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
@@ -162,75 +187,95 @@ impl AddOperation<'_> {
         )?;
         drop(lock);
         save_compose_identity(ctx, &mut record, role);
-        Ok((record, given))
+        Ok((record, ipam_result))
     }
 
-    /// Creates the link, or completes the one that is there, with the services and ports of the container's labels.
+    /// Creates the container's link, or adds addresses and routes if it was already created. Also
+    /// registers the services and ports in the container's labels.
     fn attach_with_services(
         &mut self,
         mut request: AttachRequest,
         network: &NetworkSpec,
-        labelled: &ServicesAndPorts,
+        offer: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
-        // No call tells whether the container gets further networks.
-        let others = service_labels::add_services_and_ports_to_request(
+        // CNI does not say whether the container will join more networks, so treat this as the last.
+        let other_links = service_labels::add_services_and_ports_to_request(
             ctx,
-            labelled,
+            offer,
             &mut request,
             network,
             true,
         )?;
+
         let record = if self.is_connected {
             engine_network::add_addresses_and_routes(ctx, &request)?
         } else {
             engine_network::attach_for_plugin_call(ctx, &request)?.record
         };
         self.is_connected = true;
-        service_labels::deregister_other_links_as_backends(ctx, &record, &others);
+
+        service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
         Ok(record)
     }
 
-    /// The network of the container's addresses, with the NAT that `ipMasq` asks for and the lock that
-    /// keeps it. Gives the addresses their gateways where netpipe or the host is that.
+    /// Resolves the container's network, and sets up NAT if `ipMasq` is set. Also fills in the
+    /// gateways of `ipam_result` if netpipe or the host is the gateway. The returned lock keeps the
+    /// NAT network from being removed.
     fn resolve_network_and_ensure_nat(
         &self,
         args: &AttachLinkArgs,
-        given: &mut CniResult,
+        ipam_result: &mut CniResult,
     ) -> Result<(NetworkName, NetworkSpec, Option<FileLock>), CniError> {
         let ctx = self.ctx;
         let keys = &self.network.keys;
-        let is_bare = args.addresses.iter().all(|it| *it == AddressSpec::None);
-        if is_bare && args.options.port_security {
-            let why = "port security passes only known addresses, and this network assigns none";
-            return Err(Error::usage(why)
+        let has_no_addresses = args
+            .addresses
+            .iter()
+            .all(|address| *address == AddressSpec::None);
+        if has_no_addresses && args.options.port_security {
+            let message =
+                "port security passes only known addresses, and this network assigns none";
+            return Err(Error::usage(message)
                 .with_hint("add `ipam`, or leave `macspoofchk` out")
                 .into());
         }
-        let masquerades = keys.masquerades && !is_bare;
-        let lock = masquerades
-            .then(|| cni_ipmasq::lock_ipmasq_networks(ctx))
-            .transpose()?;
+
+        let masquerades = keys.masquerades && !has_no_addresses;
+        let lock = if masquerades {
+            Some(cni_ipmasq::lock_ipmasq_networks(ctx)?)
+        } else {
+            None
+        };
         let (link, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
-        for ip in &mut given.ips {
-            let served = network
+
+        for ip in &mut ipam_result.ips {
+            let managed_gateway = network
                 .gateway_for(ip.address)
                 .filter(|_| network.is_managed());
-            let first = (keys.gateway.is_some() || masquerades)
+            let default_gateway = (keys.gateway.is_some() || masquerades)
                 .then(|| allocation::default_gateway_for_subnet(ip.address));
-            ip.gateway = served.or(ip.gateway).or(first);
+            ip.gateway = managed_gateway.or(ip.gateway).or(default_gateway);
         }
+
         if masquerades {
             managed_network::check_link_supports_nat(&link, &network, false)?;
             if network.tenant.is_none() {
-                managed_network::ensure_nat_network(ctx, keys, &name, &link.link.name, given)?;
+                managed_network::ensure_nat_network(
+                    ctx,
+                    keys,
+                    &name,
+                    &link.link.name,
+                    ipam_result,
+                )?;
                 network = self.network.resolve_link_and_network(ctx, args)?.2;
             }
         }
+
         Ok((name, network, lock))
     }
 
-    /// Gets the addresses from another plugin.
+    /// Allocates the container's addresses by calling ADD on the IPAM plugin.
     fn allocate_from_ipam_plugin(
         &mut self,
         netns_state: &NetnsSnapshot,
@@ -239,34 +284,46 @@ impl AddOperation<'_> {
         let Some(delegate) = &self.delegate else {
             return Ok(CniAddressPlan::default());
         };
+
         let masquerades = self.network.keys.masquerades;
         let (link, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
         if masquerades {
             managed_network::check_link_supports_nat(&link, &network, delegate.is_dhcp())?;
         }
-        // After a refusal, DEL would free the addresses of the interface that is there.
+
+        // Check for an existing interface before calling IPAM: the rollback's DEL would free that
+        // interface's addresses.
         let target = self.call.container_target()?;
         let ifname = self.call.parse_ifname()?;
         if netns_state.link(&ifname).is_some() {
             return Err(Error::conflict(format!("`{target}` has `{ifname}` already")).into());
         }
-        // A link in a served network is made with its addresses, and has no server to ask for them.
+
+        // Some IPAM plugins, such as `dhcp`, need the link first. In a managed network, though, a
+        // link is created together with its addresses, and there is no server to query.
         if delegate.needs_existing_link() && !masquerades && !network.is_managed() {
             let request = self
                 .network
                 .build_attach_request(self.ctx, args_without_addresses(args))?;
             engine_network::attach_for_plugin_call(self.ctx, &request)?;
             self.is_connected = true;
-            // A network interface that has moved is no longer found by its MAC.
+            // Once a NIC has moved into the container, the host cannot find it by its MAC.
             if matches!(args.link, LinkArg::Nic(..)) {
                 args.link = LinkArg::Link(request.link);
             }
         }
+
         self.has_asked = true;
-        let given = delegate.call_add()?;
-        let addresses = given.ips.iter().map(|ip| ip_to_address_spec(ip.address));
-        args.addresses = addresses.collect::<Result<_>>()?;
-        Ok(CniAddressPlan { given, pool: None })
+        let ipam_result = delegate.call_add()?;
+        args.addresses = ipam_result
+            .ips
+            .iter()
+            .map(|ip| ip_to_address_spec(ip.address))
+            .collect::<Result<_>>()?;
+        Ok(CniAddressPlan {
+            given: ipam_result,
+            pool: None,
+        })
     }
 
     /// Makes the host the gateway of the container's addresses.
@@ -274,33 +331,34 @@ impl AddOperation<'_> {
         &self,
         record: &AttachmentRecord,
         bridge: Option<&Link>,
-        answer: &CniResult,
-        asked: HostGatewayOptions,
+        result: &CniResult,
+        gateway_options: HostGatewayOptions,
     ) -> Result<(), CniError> {
-        let gateways = answer.gateways();
+        let gateways = result.gateways();
         let is_leased = !record.leasing.asks.is_empty()
             || self.delegate.as_ref().is_some_and(IpamDelegate::is_dhcp);
-        let untagged = match &record.vlan {
+        let untagged_vlan = match &record.vlan {
             Some(PortVlanMode::Trunk(trunk)) if let Some(id) = trunk.native() => {
                 Some(PortVlanMode::Access(id))
             }
             vlan => vlan.clone(),
         };
-        let obstacle = match bridge {
+
+        let unsupported_hint = match bridge {
             Some(_) if is_leased => "the DHCP server names another router: leave the key out",
-            Some(link) if !is_host_in_vlan(untagged.as_ref(), link) => {
+            Some(link) if !is_host_in_vlan(untagged_vlan.as_ref(), link) => {
                 "give the host the gateway's address in the VLAN first: netpipe vlan add"
             }
             Some(_) => {
-                let served = gateway::configure_host_as_gateway(
+                let configured = gateway::configure_host_as_gateway(
                     self.ctx,
                     &record.link,
                     &gateways,
-                    asked.replaces,
+                    gateway_options.replaces,
                 );
-                return Ok(served.map_err(|error| {
+                return Ok(configured.map_err(|error| {
                     let error = error.with_prefix("`isGateway`");
-                    if error.kind() == ErrorKind::Conflict && !asked.replaces {
+                    if error.kind() == ErrorKind::Conflict && !gateway_options.replaces {
 error.with_hint(
                             "name another `gateway`, or replace a bridge's own address with `forceAddress`",
                         )
@@ -311,28 +369,37 @@ error
             }
             None => "netpipe gives the gateway's address to a Linux bridge only: leave the key out",
         };
-        let held = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
-        if gateways
-            .iter()
-            .all(|ip| held.iter().any(|held| held.ip.ip() == ip.ip()))
-        {
+
+        let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
+        if gateways.iter().all(|ip| {
+            host_addresses
+                .iter()
+                .any(|address| address.ip.ip() == ip.ip())
+        }) {
             Ok(gateway::enable_forwarding_then(
                 self.ctx,
                 &gateways,
                 || Ok(()),
             )?)
         } else {
-            Err(CniError::unsupported_field("isGateway", true, obstacle))
+            Err(CniError::unsupported_field(
+                "isGateway",
+                true,
+                unsupported_hint,
+            ))
         }
     }
 
-    fn roll_back(&self, mut refused: CniError) -> CniError {
-        // This comes first, because a lease is returned over the link.
-        if let Some(delegate) = self.delegate.as_ref().filter(|_| self.has_asked)
-            && let Err(why) = delegate.call("DEL")
+    fn roll_back(&self, mut error: CniError) -> CniError {
+        // Call the IPAM plugin before detaching, because a DHCP lease is released over the link.
+        if self.has_asked
+            && let Some(delegate) = &self.delegate
+            && let Err(undo_error) = delegate.call("DEL")
         {
-            refused = refused.with_failed_undo_hint("the plugin for addresses may keep one", &why);
+            error =
+                error.with_failed_undo_hint("the plugin for addresses may keep one", &undo_error);
         }
+
         let disconnect = || -> Result<(), CniError> {
             Ok(engine_network::detach_for_plugin_call(
                 &self.ctx.to_uninterruptible(),
@@ -340,13 +407,17 @@ error
                 &self.call.parse_ifname()?,
             )?)
         };
-        if let Some(Err(why)) = self.is_connected.then(disconnect) {
-            refused = refused.with_failed_undo_hint("the interface stays", &why);
+        if self.is_connected
+            && let Err(undo_error) = disconnect()
+        {
+            error = error.with_failed_undo_hint("the interface stays", &undo_error);
         }
-        let sweep = || cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible());
-        match self.network.keys.masquerades.then(sweep) {
-            Some(Err(why)) => refused.with_failed_undo_hint("the network stays", &why.into()),
-            _ => refused,
+        if self.network.keys.masquerades
+            && let Err(undo_error) =
+                cni_ipmasq::unregister_unused_networks(&self.ctx.to_uninterruptible())
+        {
+            error = error.with_failed_undo_hint("the network stays", &undo_error.into());
         }
+        error
     }
 }

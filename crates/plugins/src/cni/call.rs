@@ -1,4 +1,4 @@
-//! A call of a CNI runtime: its parameters, and how it is refused.
+//! The environment parameters of a CNI invocation, and CNI's error format.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -9,10 +9,10 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::{Context, WarningPrinter};
 use netpipe_spec::{IfName, Target};
 
-/// The versions of the specification, oldest first.
+/// The supported versions of the CNI specification, oldest first.
 pub const SUPPORTED_VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// An error as CNI has it, with one of its codes.
+/// An error with its numeric CNI error code.
 #[derive(Debug)]
 pub struct CniError {
     code: u32,
@@ -24,7 +24,8 @@ impl CniError {
         Self { code: 1, error }
     }
 
-    /// A key that netpipe cannot follow. The specification wants its value in the message too.
+    /// Builds the error for an unsupported configuration key. The CNI specification requires the
+    /// value in the message too.
     pub fn unsupported_field(key: &str, value: impl std::fmt::Display, hint: &str) -> Self {
         let value = netpipe_spec::escape_and_truncate(&value.to_string());
         let error = Error::usage(format!("`{key}`: {value} is not supported")).with_hint(hint);
@@ -35,9 +36,9 @@ impl CniError {
         Self { code: 6, error }
     }
 
-    pub fn invalid_environment(why: &str) -> Self {
+    pub fn invalid_environment(message: &str) -> Self {
         let error =
-            Error::usage(why).with_hint("container runtimes call this, with CNI's environment");
+            Error::usage(message).with_hint("container runtimes call this, with CNI's environment");
         Self { code: 4, error }
     }
 
@@ -45,31 +46,34 @@ impl CniError {
         Self { code: 7, error }
     }
 
-    /// Adds what could not be undone after this error.
-    pub fn with_failed_undo_hint(self, what: &str, why: &Self) -> Self {
+    /// Adds a hint that names what the rollback failed to undo, and why.
+    pub fn with_failed_undo_hint(self, leftover: &str, undo_error: &Self) -> Self {
         let error = self
             .error
-            .with_hint(format!("{what} until DEL: {}", why.error));
+            .with_hint(format!("{leftover} until DEL: {}", undo_error.error));
         Self { error, ..self }
     }
 
-    /// The error of another plugin.
+    /// Wraps an error that a delegated plugin reported, keeping its code.
     pub fn from_other_plugin(code: u32, message: &str) -> Self {
         let error = Error::failed(message);
         Self { code, error }
     }
 
-    /// The same as the answer to STATUS: the plugin cannot add containers.
+    /// Converts the error for STATUS, whose codes 50 and 51 mean that the plugin cannot add
+    /// containers.
     pub fn into_status_command_error(self) -> Self {
         let code = match self.code {
-            // It has no room, but can serve the containers that it has.
+            // Keep a delegated plugin's code 51, which adds that existing containers may have
+            // limited connectivity.
             51 => 51,
             _ => 50,
         };
         Self { code, ..self }
     }
 
-    /// The answer to a configuration of that version, if it could be read.
+    /// Builds the JSON error response. `version` is the configuration's `cniVersion`, or `None` if
+    /// it could not be read.
     pub fn to_json(&self, version: Option<&str>) -> Value {
         json!({
             "cniVersion": version.unwrap_or(SUPPORTED_VERSIONS[SUPPORTED_VERSIONS.len() - 1]),
@@ -84,7 +88,7 @@ impl From<Error> for CniError {
     fn from(error: Error) -> Self {
         let code = match error.kind() {
             ErrorKind::Usage => 7,
-            // Try again later.
+            // CNI code 11 means "try again later".
             ErrorKind::Unreachable | ErrorKind::Interrupted(_) => 11,
             _ => 100,
         };
@@ -92,7 +96,7 @@ impl From<Error> for CniError {
     }
 }
 
-/// [`Context::run_final_operation`] for work whose errors keep their codes.
+/// Runs `work` through [`Context::run_final_operation`], and preserves the CNI code of its error.
 pub fn run_keeping_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,
@@ -100,16 +104,17 @@ pub fn run_keeping_error_code<T>(
 ) -> Result<T, CniError> {
     let mut code = 0;
     let work = |ctx: &Context| {
-        work(ctx).map_err(|refused| {
-            code = refused.code;
-            refused.error
+        work(ctx).map_err(|cni_error| {
+            code = cni_error.code;
+            cni_error.error
         })
     };
-    let done = ctx.run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work));
-    done.map_err(|error| CniError { code, error })
+
+    let result = ctx.run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work));
+    result.map_err(|error| CniError { code, error })
 }
 
-/// The parameters in the environment.
+/// The `CNI_*` environment variables of an invocation. An unset variable is empty.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Default))]
 pub(crate) struct CniEnvParameters {
@@ -122,18 +127,19 @@ pub(crate) struct CniEnvParameters {
 
 impl CniEnvParameters {
     pub fn from_env() -> Result<Self, CniError> {
-        let get = |name: &str| match env::var(name) {
+        let read_var = |name: &str| match env::var(name) {
             Ok(value) => Ok(value),
             Err(env::VarError::NotPresent) => Ok(String::new()),
             Err(_) => Err(CniError::invalid_environment(&format!("{name} is no text"))),
         };
-        let args = get("CNI_ARGS")?;
+
+        let args = read_var("CNI_ARGS")?;
         let args = args.split(';').filter_map(|pair| pair.split_once('='));
         Ok(Self {
-            command: get("CNI_COMMAND")?,
-            container: get("CNI_CONTAINERID")?,
-            netns: get("CNI_NETNS")?,
-            ifname: get("CNI_IFNAME")?,
+            command: read_var("CNI_COMMAND")?,
+            container: read_var("CNI_CONTAINERID")?,
+            netns: read_var("CNI_NETNS")?,
+            ifname: read_var("CNI_IFNAME")?,
             args: args
                 .map(|(key, value)| (key.into(), value.into()))
                 .collect(),
@@ -141,26 +147,31 @@ impl CniEnvParameters {
     }
 
     pub fn parse_ifname(&self) -> Result<IfName, CniError> {
-        let ifname = self.ifname.parse();
-        ifname.map_err(|_| CniError::invalid_environment("CNI_IFNAME is no interface name"))
+        self.ifname
+            .parse()
+            .map_err(|_| CniError::invalid_environment("CNI_IFNAME is no interface name"))
     }
 
     pub fn get_cni_arg(&self, name: &str) -> Option<&str> {
-        let value = self.args.get(name).map(String::as_str);
-        value.filter(|value| !value.is_empty())
+        self.args
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
-    /// The name of the container in netpipe's records: that of a pod, or else the runtime's id.
+    /// Returns the container's name in netpipe's records: `<NAMESPACE>.<POD>` for a Kubernetes pod,
+    /// otherwise the runtime's container ID.
     pub fn container_target(&self) -> Result<Target, CniError> {
         let pod = self
             .get_cni_arg("K8S_POD_NAMESPACE")
             .zip(self.get_cni_arg("K8S_POD_NAME"));
         let name = match pod {
             Some((namespace, pod)) => format!("{namespace}.{pod}"),
-            // These are about a network, and none of its containers.
+            // GC and STATUS concern a whole network, so there is no container to name.
             None if ["GC", "STATUS"].contains(&self.command.as_str()) => "none".to_owned(),
             None => self.container.clone(),
         };
+
         match name.parse() {
             Ok(target @ Target::Container(_)) => Ok(target),
             _ => Err(CniError::invalid_environment(
@@ -170,10 +181,11 @@ impl CniEnvParameters {
     }
 
     pub fn netns_target(&self) -> Result<Target, CniError> {
-        let path = self.netns.starts_with('/').then(|| self.netns.parse());
-        match path {
-            Some(Ok(sandbox)) => Ok(sandbox),
-            _ => Err(CniError::invalid_environment("CNI_NETNS is no path")),
+        if self.netns.starts_with('/')
+            && let Ok(sandbox) = self.netns.parse()
+        {
+            return Ok(sandbox);
         }
+        Err(CniError::invalid_environment("CNI_NETNS is no path"))
     }
 }

@@ -1,4 +1,5 @@
-//! A network's configuration as the runtime passes it, with the wishes for one container.
+//! The CNI network configuration that the runtime passes on standard input, including its
+//! per-container settings.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,10 @@ use super::call::{CniEnvParameters, CniError, SUPPORTED_VERSIONS};
 use netpipe_base::{Error, Result, file};
 use netpipe_spec::escape_and_truncate;
 
-/// The most bytes of a configuration.
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
-/// The keys of the specification and of the reference plugins. Those are written in Go, which reads
-/// a key in any case, and an empty text as no value.
+/// The keys of the CNI specification and of the reference plugins. The reference plugins are
+/// written in Go, which matches JSON keys case-insensitively and treats an empty string as unset.
 const CASE_INSENSITIVE_KEYS: &str =
     "advmss aliases args bcqueuelen bridge capabilities cniVersion containerPort dataDir
     device deviceID disableContainerInterface dns dst enabledad forceAddress gateway gw hairpinMode
@@ -24,12 +24,13 @@ const CASE_INSENSITIVE_KEYS: &str =
     promiscMode rangeEnd ranges rangeStart resolvConf routes runtimeConfig scope subnet table type
     vlan vlanId vlanTrunk";
 
-/// The keys that runtimes and meta plugins keep for themselves, and those that people use for remarks.
+/// Keys that netpipe ignores: they belong to runtimes and meta plugins, or are commonly used for
+/// comments.
 const IGNORED_KEYS: &str =
     "capabilities cniVersions comment description deviceID disableCheck disableGC
     loadOnlyInlinedPlugins nerdctlID nerdctlLabels plugins";
 
-/// Keys with their values.
+/// The keys and values of one section of a CNI configuration.
 pub type CniConfigMap = BTreeMap<String, Value>;
 
 #[derive(Debug, Deserialize)]
@@ -49,17 +50,17 @@ pub struct CniConfig {
     args: ArgsSection,
     #[serde(rename = "cni.dev/valid-attachments", default)]
     valid: Vec<GcValidAttachment>,
-    /// The name in the first edition of version 1.1.0. libcni sends both.
+    /// The key for valid attachments in the first edition of CNI 1.1.0. libcni sends both keys.
     #[serde(rename = "cni.dev/attachments", default)]
     also_valid: Vec<GcValidAttachment>,
     #[serde(flatten)]
     others: CniConfigMap,
-    /// The configuration as it came, for other plugins.
+    /// The raw configuration, to pass unchanged to a delegated IPAM plugin.
     #[serde(skip)]
     pub text: Vec<u8>,
 }
 
-/// The wishes for one container.
+/// The runtime's settings for one container, from `runtimeConfig` or `args.cni`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct CniRuntimeConfig {
@@ -71,7 +72,8 @@ pub(crate) struct CniRuntimeConfig {
     #[serde(rename = "deviceID")]
     pub device: Option<String>,
     labels: Option<Value>,
-    /// Those of a pod, which containerd passes for the capability of this name.
+    /// A pod's annotations, which containerd passes if the configuration enables the capability of
+    /// this name.
     #[serde(rename = "io.kubernetes.cri.pod-annotations")]
     pub annotations: Option<Value>,
 }
@@ -89,24 +91,28 @@ struct GcValidAttachment {
     ifname: String,
 }
 
-/// A value with its keys spelled as [`CASE_INSENSITIVE_KEYS`] has them, and without those that have no value. An empty
-/// `master` stays, because it tells that the link is on a network interface.
+/// Rewrites keys to their spelling in [`CASE_INSENSITIVE_KEYS`], recursively, and drops keys
+/// without a value. An empty `master` is kept, because it shows that the link is on a NIC.
 fn normalize_like_go_json(value: Value) -> Value {
-    let entry = |(key, value): (String, Value)| {
-        let mut known = CASE_INSENSITIVE_KEYS.split_whitespace();
-        let known = known.find(|known| known.eq_ignore_ascii_case(&key));
-        let is_empty = known.is_some_and(|key| key != "master") && value == "";
-        let key = known.map_or(key, str::to_owned);
+    let normalize_entry = |(key, value): (String, Value)| {
+        let known_key = CASE_INSENSITIVE_KEYS
+            .split_whitespace()
+            .find(|known_key| known_key.eq_ignore_ascii_case(&key));
+        let is_empty = known_key.is_some_and(|key| key != "master") && value == "";
+        let key = known_key.map_or(key, str::to_owned);
         (!value.is_null() && !is_empty).then(|| (key, normalize_like_go_json(value)))
     };
+
     match value {
-        Value::Object(all) => Value::Object(all.into_iter().filter_map(entry).collect()),
-        Value::Array(all) => all.into_iter().map(normalize_like_go_json).collect(),
+        Value::Object(object) => {
+            Value::Object(object.into_iter().filter_map(normalize_entry).collect())
+        }
+        Value::Array(items) => items.into_iter().map(normalize_like_go_json).collect(),
         value => value,
     }
 }
 
-/// Reads the value of a key.
+/// Deserializes `value`. The error names `key`.
 pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| {
         Error::usage(format!(
@@ -116,23 +122,30 @@ pub fn deserialize_json_value_of_key<T: DeserializeOwned>(key: &str, value: Valu
     })
 }
 
-/// Takes a key out of a section.
-pub fn take_typed_key<T: DeserializeOwned>(all: &mut CniConfigMap, key: &str) -> Result<Option<T>> {
-    all.remove(key)
+/// Removes `key` from a configuration section, and deserializes its value.
+pub fn take_typed_key<T: DeserializeOwned>(
+    section: &mut CniConfigMap,
+    key: &str,
+) -> Result<Option<T>> {
+    section
+        .remove(key)
         .map(|value| deserialize_json_value_of_key(key, value))
         .transpose()
 }
 
-/// The keys that are meant for netpipe.
-fn without_ignored_keys(all: &CniConfigMap) -> CniConfigMap {
-    let is_others = |key: &str| {
+/// Returns a copy of `section` with only the keys that are meant for netpipe.
+fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
+    let is_ignored = |key: &str| {
         key.contains('.')
             || key.starts_with(['_', '#', '/'])
-            || IGNORED_KEYS.split_whitespace().any(|other| other == key)
+            || IGNORED_KEYS
+                .split_whitespace()
+                .any(|ignored| ignored == key)
     };
-    let mut all = all.clone();
-    all.retain(|key, _| !is_others(key));
-    all
+
+    let mut section = section.clone();
+    section.retain(|key, _| !is_ignored(key));
+    section
 }
 
 impl CniConfig {
@@ -157,89 +170,102 @@ impl CniConfig {
         }
     }
 
-    /// Its version, if netpipe has it.
+    /// Returns the configuration's `cniVersion`. Fails if netpipe does not support that version.
     pub fn require_supported_version(&self) -> Result<&'static str, CniError> {
         let version = self.cni_version.as_deref().unwrap_or("0.1.0");
-        let known = SUPPORTED_VERSIONS
+        let supported = SUPPORTED_VERSIONS
             .into_iter()
-            .find(|known| *known == version);
-        known.ok_or_else(|| {
-            let why = format!(
+            .find(|supported| *supported == version);
+
+        supported.ok_or_else(|| {
+            let message = format!(
                 "version {} of CNI is not supported",
                 escape_and_truncate(version)
             );
             let hint = format!("those that are: {}", SUPPORTED_VERSIONS.join(", "));
-            CniError::incompatible_version(Error::usage(why).with_hint(hint))
+            CniError::incompatible_version(Error::usage(message).with_hint(hint))
         })
     }
 
-    /// The plugin that `ipam` names.
+    /// Returns the name of the IPAM plugin, from `ipam.type`.
     pub fn ipam_type(&self) -> Option<&str> {
         self.ipam.as_ref()?.get("type")?.as_str()
     }
 
-    /// The keys beside `ipam`.
+    /// Returns the top-level keys that are meant for netpipe, without the `ipam` section.
     pub fn top_level_options(&self) -> CniConfigMap {
         without_ignored_keys(&self.others)
     }
 
-    /// The keys with a dot. They are for other programs, unless they are labels of netpipe's. A value that is no
-    /// text is kept as an empty one, so that an access list of another type is refused and not lost.
+    /// Returns the keys that contain a dot. These belong to other programs, unless they are netpipe
+    /// labels. A non-string value becomes an empty string, so that an access list of the wrong type
+    /// is rejected instead of ignored.
     pub fn dotted_keys_as_labels(&self) -> BTreeMap<String, String> {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let all = self.others.iter().filter(|(key, _)| key.contains('.'));
-        all.map(|(key, value)| (key.clone(), text(value))).collect()
+        self.others
+            .iter()
+            .filter(|(key, _)| key.contains('.'))
+            .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
+            .collect()
     }
 
-    /// The container's labels in `args.cni`.
+    /// Returns the container's labels from `args.cni`.
     pub fn labels(&self) -> Option<Value> {
         self.args.cni.labels.clone()
     }
 
-    /// The keys below `ipam`.
+    /// Returns the keys of the `ipam` section, except `name`, `type` and ignored keys.
     pub fn ipam_options(&self) -> CniConfigMap {
-        let mut all = self
+        let mut options = self
             .ipam
             .as_ref()
             .map(without_ignored_keys)
             .unwrap_or_default();
-        all.retain(|key, _| !["name", "type"].contains(&key.as_str()));
-        all
+        options.retain(|key, _| !["name", "type"].contains(&key.as_str()));
+        options
     }
 
-    /// Whether `ipam` names the plugin that makes the link.
+    /// Returns whether `ipam.type` names the same plugin that creates the link.
     pub fn uses_same_plugin_for_ipam(&self) -> bool {
         self.ipam_type() == Some(self.kind.as_str())
     }
 
-    /// The addresses that were asked for this container. For each family, the first source that names
-    /// one decides: nerdctl passes `--ip` in one and `--ip6` in another.
+    /// Returns the addresses requested for this container. For each address family, the first
+    /// source that has an address wins, because nerdctl passes `--ip` and `--ip6` in different
+    /// sources.
     pub fn requested_ips(&self, cni_env: &CniEnvParameters) -> Vec<String> {
-        let of_args = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
-        let sources = [&self.runtime_config.ips, &self.args.cni.ips, &of_args];
-        let of_family = |v6: bool| {
-            let mut each = sources.into_iter().map(|source| {
-                let all = source
-                    .iter()
-                    .flat_map(|text| text.split(','))
-                    .map(str::trim);
-                let all = all.filter(|text| !text.is_empty() && text.contains(':') == v6);
-                all.map(str::to_owned).collect::<Vec<_>>()
-            });
-            each.find(|ips| !ips.is_empty()).unwrap_or_default()
+        let env_ips = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
+        let sources = [&self.runtime_config.ips, &self.args.cni.ips, &env_ips];
+
+        let ips_of_family = |is_ipv6: bool| {
+            sources
+                .into_iter()
+                .map(|source| {
+                    source
+                        .iter()
+                        .flat_map(|text| text.split(','))
+                        .map(str::trim)
+                        .filter(|text| !text.is_empty() && text.contains(':') == is_ipv6)
+                        .map(str::to_owned)
+                        .collect::<Vec<_>>()
+                })
+                .find(|ips| !ips.is_empty())
+                .unwrap_or_default()
         };
-        [of_family(false), of_family(true)].concat()
+        [ips_of_family(false), ips_of_family(true)].concat()
     }
 
     pub fn requested_mac<'c>(&'c self, cni_env: &'c CniEnvParameters) -> Option<&'c str> {
-        let asked = [&self.runtime_config.mac, &self.args.cni.mac];
-        let asked = asked.into_iter().find_map(Option::as_deref);
-        asked.or_else(|| cni_env.get_cni_arg("MAC"))
+        [&self.runtime_config.mac, &self.args.cni.mac]
+            .into_iter()
+            .find_map(Option::as_deref)
+            .or_else(|| cni_env.get_cni_arg("MAC"))
     }
 
-    /// Whether the runtime still has the container in this network, in a call of GC.
+    /// Returns whether a GC call lists this container interface as still attached to the network.
     pub fn is_in_valid_attachments(&self, container: &str, ifname: &str) -> bool {
-        let mut valid = self.valid.iter().chain(&self.also_valid);
-        valid.any(|one| one.container == container && one.ifname == ifname)
+        self.valid
+            .iter()
+            .chain(&self.also_valid)
+            .any(|attachment| attachment.container == container && attachment.ifname == ifname)
     }
 }

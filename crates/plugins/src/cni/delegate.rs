@@ -1,4 +1,5 @@
-//! Another plugin that gives the addresses of netpipe's links.
+//! Calls another CNI plugin, such as `host-local` or `dhcp`, to allocate addresses for netpipe's
+//! links.
 
 use std::env;
 use std::io::Write;
@@ -13,7 +14,7 @@ use super::result::CniResult;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::escape_and_truncate;
 
-/// The plugins that are known not to look at the container's interface.
+/// IPAM plugins that are known to work before the container's interface exists.
 const IPAM_PLUGINS_NEEDING_NO_LINK: [&str; 3] = ["host-local", "static", "whereabouts"];
 
 pub(crate) struct IpamDelegate<'a> {
@@ -31,7 +32,8 @@ struct PluginErrorResponse {
 }
 
 impl<'a> IpamDelegate<'a> {
-    /// The plugin that a configuration names, unless that is netpipe.
+    /// Returns the IPAM plugin that `config` names, or `None` if there is none or it is netpipe
+    /// itself.
     pub fn from_config(config: &'a CniConfig) -> Option<Self> {
         let kind = config
             .ipam_type()
@@ -40,13 +42,13 @@ impl<'a> IpamDelegate<'a> {
         Some(Self { kind, config })
     }
 
-    /// Whether the interface has to be there while the plugin runs, as for `dhcp`. The others are asked
-    /// first, so that link and addresses take one transaction.
+    /// Returns whether the plugin needs the container's interface to exist, as `dhcp` does. Other
+    /// plugins are called first, so that the link and its addresses are created in one transaction.
     pub fn needs_existing_link(&self) -> bool {
         !IPAM_PLUGINS_NEEDING_NO_LINK.contains(&self.kind)
     }
 
-    /// Whether its gateway is a router that is there already.
+    /// Returns whether this is the `dhcp` plugin, whose gateway is an existing router.
     pub fn is_dhcp(&self) -> bool {
         self.kind == "dhcp"
     }
@@ -54,7 +56,7 @@ impl<'a> IpamDelegate<'a> {
     pub fn call_add(&self) -> Result<CniResult, CniError> {
         let kind = escape_and_truncate(self.kind);
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
-            Ok(answer) if !answer.ips.is_empty() => Ok(answer),
+            Ok(result) if !result.ips.is_empty() => Ok(result),
             Ok(_) => Err(CniError::from_other_plugin(
                 100,
                 &format!("`{kind}` gave no address"),
@@ -66,21 +68,28 @@ impl<'a> IpamDelegate<'a> {
         }
     }
 
-    /// Calls it with the environment of this call.
+    /// Runs the IPAM plugin with `command` and the current CNI environment, and returns its
+    /// standard output.
     pub fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
         let kind = escape_and_truncate(self.kind);
         let name = Path::new(self.kind).file_name().unwrap_or_default();
         let path = env::var_os("CNI_PATH").unwrap_or_default();
-        let mut found = env::split_paths(&path).map(|directory| directory.join(name));
-        let missing = || {
-            CniError::from_other_plugin(100, &format!("there is no plugin `{kind}` in CNI_PATH"))
-        };
-        let program = found.find(|path| path.is_file()).ok_or_else(missing)?;
-        let done = self.execute_program(&program, command)?;
-        if done.status.success() {
-            return Ok(done.stdout);
+        let program = env::split_paths(&path)
+            .map(|directory| directory.join(name))
+            .find(|path| path.is_file())
+            .ok_or_else(|| {
+                CniError::from_other_plugin(
+                    100,
+                    &format!("there is no plugin `{kind}` in CNI_PATH"),
+                )
+            })?;
+
+        let output = self.execute_program(&program, command)?;
+        if output.status.success() {
+            return Ok(output.stdout);
         }
-        Err(match serde_json::from_slice(&done.stdout) {
+
+        Err(match serde_json::from_slice(&output.stdout) {
             Ok(PluginErrorResponse { code, msg, details }) if details.is_empty() => {
                 CniError::from_other_plugin(code, &format!("{kind}: {msg}"))
             }
@@ -98,7 +107,8 @@ impl<'a> IpamDelegate<'a> {
             .stdout(Stdio::piped())
             .spawn()
             .or_file_error("run", program)?;
-        // It may end without reading.
+
+        // Ignore write errors: the plugin may exit without reading its input.
         let _ = child
             .stdin
             .take()

@@ -1,4 +1,5 @@
-//! The keys of `host-local` below `ipam`, where netpipe has taken its place.
+//! Interprets the `host-local` plugin's keys in the `ipam` section, for configurations in which
+//! netpipe replaces that plugin.
 
 use std::fs;
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, escape_and_truncate};
 /// Where `host-local` keeps a directory for each network, unless `dataDir` says otherwise.
 const DEFAULT_DATA_DIR: &str = "/var/lib/cni/networks";
 
-/// The most bytes that are read of `resolvConf`.
+/// The maximum number of bytes read from the `resolvConf` file.
 const MAX_RESOLV_CONF_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Clone, Deserialize)]
@@ -29,7 +30,7 @@ struct IpamRange {
     range_start: Option<IpAddr>,
     range_end: Option<IpAddr>,
     gateway: Option<IpAddr>,
-    /// nerdctl's note of its `--ip-range`, beside the start and the end.
+    /// nerdctl records its `--ip-range` here, in addition to `rangeStart` and `rangeEnd`. Ignored.
     #[serde(rename = "ipRange")]
     _note: Option<String>,
 }
@@ -52,9 +53,10 @@ impl IpamRange {
         let range = self.address_range();
         let is_inside = subnet.contains(range.first) && subnet.contains(range.last);
         if !is_inside || range.first > range.last {
-            let why = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");
-            return Err(Error::usage(why));
+            let message = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");
+            return Err(Error::usage(message));
         }
+
         if self.gateway().is_ipv4() == subnet.is_ipv4() {
             Ok(())
         } else {
@@ -65,7 +67,7 @@ impl IpamRange {
     }
 }
 
-/// Adds the ranges of a set that are in one subnet to a pool.
+/// Adds `subnet` to `pool`, with the ranges and gateways that `set` has in that subnet.
 fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwork) {
     pool.subnets.push(subnet);
     for range in set.iter().filter(|range| range.subnet == subnet) {
@@ -76,22 +78,24 @@ fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwo
 
 #[derive(Debug, Default)]
 pub(crate) struct HostLocalConfig {
-    /// A container gets one address of each set, from the first range that has a free one.
+    /// The range sets. A container gets one address per set, from the set's first range that has a
+    /// free address.
     sets: Vec<Vec<IpamRange>>,
     pub routes: Vec<CniRoute>,
     resolv_conf: Option<PathBuf>,
-    /// The directory in which `host-local` has a file for each address that it gave out.
+    /// The directory in which `host-local` keeps one file per allocated address.
     earlier: PathBuf,
 }
 
 impl HostLocalConfig {
-    /// Takes `host-local`'s keys out of `ipam`. A `subnet` that is a list stays, as netpipe's option.
+    /// Removes the `host-local` keys from `ipam`, and parses them. A `subnet` that is a list is
+    /// left in place, because that form is netpipe's own option.
     pub fn take_from_ipam_section(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<Self> {
-        let of_runtime = config.runtime_config.ip_ranges.clone();
-        let of_runtime = of_runtime
-            .map(|sets| deserialize_json_value_of_key("ipRanges", sets))
-            .transpose()?;
-        let mut sets: Vec<Vec<IpamRange>> = of_runtime.unwrap_or_default();
+        let mut sets: Vec<Vec<IpamRange>> = match config.runtime_config.ip_ranges.clone() {
+            Some(runtime_sets) => deserialize_json_value_of_key("ipRanges", runtime_sets)?,
+            None => Vec::new(),
+        };
+
         let subnet = ipam.get("subnet").and_then(Value::as_str);
         if let Some(subnet) = subnet.filter(|subnet| !subnet.contains(',')) {
             let subnet = netpipe_spec::parse_subnet(subnet)?;
@@ -104,9 +108,13 @@ impl HostLocalConfig {
                 _note: None,
             }]);
         }
+
         sets.extend(take_typed_key::<Vec<Vec<IpamRange>>>(ipam, "ranges")?.unwrap_or_default());
         sets.retain(|set| !set.is_empty());
-        sets.iter().flatten().try_for_each(IpamRange::validate)?;
+        for range in sets.iter().flatten() {
+            range.validate()?;
+        }
+
         let directory: Option<PathBuf> = take_typed_key(ipam, "dataDir")?;
         let name = Path::new(&config.name).file_name().unwrap_or_default();
         Ok(Self {
@@ -123,98 +131,109 @@ impl HostLocalConfig {
         self.sets.is_empty()
     }
 
-    /// The gateway of the range that has an address, or else of the first in its subnet.
+    /// Returns the gateway of the range that contains `ip`, or else of the first range whose subnet
+    /// contains it.
     pub fn gateway_for(&self, ip: IpAddr) -> Option<IpAddr> {
-        let all = || self.sets.iter().flatten();
-        let own = all().find(|range| range.address_range().contains(ip));
-        let near = own.or_else(|| all().find(|range| range.subnet.contains(ip)));
-        near.map(IpamRange::gateway)
+        let ranges = || self.sets.iter().flatten();
+        ranges()
+            .find(|range| range.address_range().contains(ip))
+            .or_else(|| ranges().find(|range| range.subnet.contains(ip)))
+            .map(IpamRange::gateway)
     }
 
-    /// The addresses of containers that `host-local` served before, which may be running still.
+    /// Returns the addresses that `host-local` allocated before netpipe replaced it. Their
+    /// containers may still be running.
     fn read_existing_allocations(&self) -> Vec<AddressRange> {
         let files = fs::read_dir(&self.earlier).into_iter().flatten().flatten();
-        let ips = files.filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok());
-        ips.map(AddressRange::from).collect()
+        files
+            .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
+            .map(AddressRange::from)
+            .collect()
     }
 
-    /// One subnet of each set, with its ranges: that of a wanted address, or else the first with room.
+    /// Builds a pool with one subnet from each range set: the subnet of a requested address, or
+    /// else the first subnet with a free address.
     pub fn build_address_pool(
         &self,
         ctx: &Context,
         name: &NetworkName,
         network: &NetworkSpec,
-        wanted: &[IpAddr],
+        requested_ips: &[IpAddr],
     ) -> Result<NetworkSpec> {
-        let empty = NetworkSpec {
+        let empty_pool = NetworkSpec {
             exclude: self.read_existing_allocations(),
             ..NetworkSpec::default()
         };
-        let mut pool = empty.clone();
+
+        let mut pool = empty_pool.clone();
         for set in &self.sets {
-            let is_wanted = |range: &&IpamRange| wanted.iter().any(|ip| range.subnet.contains(*ip));
-            let mut subnets: Vec<_> = match set.iter().find(is_wanted) {
+            let is_requested =
+                |range: &&IpamRange| requested_ips.iter().any(|ip| range.subnet.contains(*ip));
+            let mut subnets: Vec<_> = match set.iter().find(is_requested) {
                 Some(range) => vec![range.subnet],
                 None => set.iter().map(|range| range.subnet).collect(),
             };
             subnets.dedup();
+
             while let [subnet, _, ..] = subnets[..] {
-                let mut one = empty.clone();
-                add_subnet_to_pool(&mut one, set, subnet);
+                let mut candidate = empty_pool.clone();
+                add_subnet_to_pool(&mut candidate, set, subnet);
                 match engine_host::require_pool_not_full(
                     ctx,
                     name,
-                    &network.clone().with_pool(&one),
+                    &network.clone().with_pool(&candidate),
                 ) {
                     Err(error) if error.kind() == ErrorKind::Conflict => subnets.remove(0),
-                    room => {
-                        room?;
+                    result => {
+                        result?;
                         break;
                     }
                 };
             }
             add_subnet_to_pool(&mut pool, set, subnets[0]);
         }
+
         let subnets = NetworkSpec {
             subnets: pool.subnets.clone(),
             ..NetworkSpec::default()
         };
         subnets.validated()?;
-        match wanted.iter().find(|ip| pool.gateways.contains(ip)) {
+        match requested_ips.iter().find(|ip| pool.gateways.contains(ip)) {
             Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
             None => Ok(pool),
         }
     }
 
-    /// The routes and the DNS settings, as an answer without addresses.
+    /// Builds a CNI result with the configured routes and DNS settings, and no addresses.
     pub fn build_routes_and_dns_result(&self) -> Result<CniResult> {
-        let mut answer = CniResult::default();
-        answer.routes.clone_from(&self.routes);
+        let mut result = CniResult::default();
+        result.routes.clone_from(&self.routes);
         if let Some(path) = &self.resolv_conf {
             let name = escape_and_truncate(&path.to_string_lossy());
             let text = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES)
                 .or_fail_with(|| format!("`resolvConf`: cannot read `{name}`"))?;
-            answer.dns = Some(resolv_conf_to_json(&String::from_utf8_lossy(&text)));
+            result.dns = Some(resolv_conf_to_json(&String::from_utf8_lossy(&text)));
         }
-        Ok(answer)
+        Ok(result)
     }
 }
 
-/// The `dns` of a result, from the text of a resolv.conf.
+/// Converts the text of a resolv.conf to the `dns` object of a CNI result.
 fn resolv_conf_to_json(text: &str) -> Value {
-    let lines = |key: &'static str| {
+    let values_by_line = |key: &'static str| {
         text.lines().filter_map(move |line| {
             let mut words = line.split_whitespace();
             (words.next() == Some(key)).then_some(words)
         })
     };
-    let firsts = |key| lines(key).filter_map(|mut words| words.next());
+    let first_values = |key| values_by_line(key).filter_map(|mut words| words.next());
+
     let mut dns = json!({
-        "nameservers": firsts("nameserver").collect::<Vec<_>>(),
-        "search": lines("search").flatten().collect::<Vec<_>>(),
-        "options": lines("options").flatten().collect::<Vec<_>>(),
+        "nameservers": first_values("nameserver").collect::<Vec<_>>(),
+        "search": values_by_line("search").flatten().collect::<Vec<_>>(),
+        "options": values_by_line("options").flatten().collect::<Vec<_>>(),
     });
-    if let Some(domain) = firsts("domain").next_back() {
+    if let Some(domain) = first_values("domain").next_back() {
         dns["domain"] = domain.into();
     }
     dns

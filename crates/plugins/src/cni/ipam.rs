@@ -1,4 +1,4 @@
-//! netpipe as the plugin for addresses, while another plugin makes the link.
+//! netpipe as a CNI IPAM plugin: it allocates addresses, while another plugin creates the link.
 
 use std::env;
 use std::net::IpAddr;
@@ -18,53 +18,59 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ipam;
 
-/// Whether netpipe is asked for the addresses alone.
+/// Returns whether netpipe was invoked only as the IPAM plugin of another plugin.
 pub fn is_invoked_as_ipam(config: &CniConfig) -> bool {
     let program = env::args_os().next().unwrap_or_default();
-    let own = Path::new(&program).file_name().unwrap_or_default();
-    config.ipam_type().is_some_and(|kind| own == kind) && !config.uses_same_plugin_for_ipam()
+    let program_name = Path::new(&program).file_name().unwrap_or_default();
+    config.ipam_type().is_some_and(|kind| program_name == kind)
+        && !config.uses_same_plugin_for_ipam()
 }
 
-/// The addresses that were asked for the container. Their subnets tell the lengths.
+/// Parses the addresses requested for the container. Prefix lengths are dropped, because the
+/// subnets determine them.
 pub fn parse_requested_ips(cni_env: &CniEnvParameters, config: &CniConfig) -> Result<Vec<IpAddr>> {
-    let all = config.requested_ips(cni_env).into_iter();
-    all.map(|ip| netpipe_spec::parse_ip(ip.split('/').next().unwrap_or_default()))
+    config
+        .requested_ips(cni_env)
+        .into_iter()
+        .map(|ip| netpipe_spec::parse_ip(ip.split('/').next().unwrap_or_default()))
         .collect()
 }
 
-/// The link of the host that the other plugin uses, and the VLAN.
+/// Returns the host link and the VLAN that the main plugin's configuration uses.
 fn link_and_vlan_from_config(config: &CniConfig) -> (Option<IfName>, Option<VlanId>) {
     let keys = config.top_level_options();
     let name = ["bridge", "master"]
         .iter()
-        .find_map(|key| keys.get(*key)?.as_str());
-    let name = name.or((config.kind == "bridge").then_some("cni0"));
+        .find_map(|key| keys.get(*key)?.as_str())
+        .or((config.kind == "bridge").then_some("cni0"));
     let vlan = ["vlan", "vlanId"]
         .iter()
-        .find_map(|key| keys.get(*key)?.as_u64());
-    let vlan = vlan.and_then(|id| VlanId::new(id.try_into().ok()?));
+        .find_map(|key| keys.get(*key)?.as_u64())
+        .and_then(|id| VlanId::new(id.try_into().ok()?));
     (name.and_then(|name| name.parse().ok()), vlan)
 }
 
-/// A call for the addresses of one network.
+/// The inputs of one IPAM invocation.
 struct IpamCall<'a> {
     call: &'a CniEnvParameters,
     config: &'a CniConfig,
     name: NetworkName,
+    /// The owner of the reservations, as `<NETWORK>/<CONTAINER>/<IFNAME>`.
     holder: String,
 }
 
 impl IpamCall<'_> {
-    /// The registered network, with the ranges of the configuration if it has any.
+    /// Returns the registered network, restricted to the configuration's ranges if there are any.
     fn build_address_pool(
         &self,
         ctx: &Context,
         ranges: &HostLocalConfig,
-        wanted: &[IpAddr],
+        requested_ips: &[IpAddr],
     ) -> Result<NetworkSpec> {
         if ranges.has_no_ranges() {
             return ipam::get_network_spec_or_fail(ctx, &self.name);
         }
+
         let network = ipam::network::find(ctx, &self.name)?.unwrap_or_else(|| {
             let (bridge, vlan) = link_and_vlan_from_config(self.config);
             NetworkSpec {
@@ -73,7 +79,7 @@ impl IpamCall<'_> {
                 ..NetworkSpec::default()
             }
         });
-        let pool = ranges.build_address_pool(ctx, &self.name, &network, wanted)?;
+        let pool = ranges.build_address_pool(ctx, &self.name, &network, requested_ips)?;
         Ok(network.with_pool(&pool))
     }
 
@@ -82,28 +88,31 @@ impl IpamCall<'_> {
         ctx: &Context,
         ranges: &HostLocalConfig,
     ) -> Result<Value, CniError> {
-        let mut answer = ranges.build_routes_and_dns_result()?;
-        let mut wanted = parse_requested_ips(self.call, self.config)?;
-        let mut pool = self.build_address_pool(ctx, ranges, &wanted)?;
-        if !ranges.has_no_ranges() && wanted.len() < pool.subnets.len() {
-            // Each set gives an address, also those of which none is wanted.
-            for ip in std::mem::take(&mut wanted) {
+        let mut result = ranges.build_routes_and_dns_result()?;
+        let mut requested_ips = parse_requested_ips(self.call, self.config)?;
+        let mut pool = self.build_address_pool(ctx, ranges, &requested_ips)?;
+        if !ranges.has_no_ranges() && requested_ips.len() < pool.subnets.len() {
+            // Each range set must yield an address, even a set without a requested one. So narrow
+            // the requested addresses to single-address ranges, and allocate from all sets.
+            for ip in std::mem::take(&mut requested_ips) {
                 let subnet = ipam::address_with_subnet_prefix(&pool, &self.name, ip)?;
                 pool.ranges.retain(|range| !subnet.contains(range.first));
                 pool.ranges.push(ip.into());
             }
         }
-        let ips = ipam::get_or_reserve_addresses(ctx, &self.name, &pool, &wanted, &self.holder)?;
+
+        let ips =
+            ipam::get_or_reserve_addresses(ctx, &self.name, &pool, &requested_ips, &self.holder)?;
         for ip in ips {
             let gateway = ranges.gateway_for(ip.ip()).or(pool.gateway_for(ip));
-            answer.ips.push(CniIpConfig::new(ip, gateway));
+            result.ips.push(CniIpConfig::new(ip, gateway));
         }
-        Ok(answer.into_json(self.config.require_supported_version()?))
+        Ok(result.into_json(self.config.require_supported_version()?))
     }
 
     fn free_stale_addresses(&self, ctx: &Context) -> Result<()> {
-        let begin = format!("{}/", self.config.name);
-        ipam::release_stale_reservations(ctx, &self.name, &begin, |rest| {
+        let owner_prefix = format!("{}/", self.config.name);
+        ipam::release_stale_reservations(ctx, &self.name, &owner_prefix, |rest| {
             let parts = rest.split_once('/');
             parts.is_some_and(|(container, ifname)| {
                 self.config.is_in_valid_attachments(container, ifname)
@@ -118,24 +127,27 @@ pub fn run_ipam_command(
     warn: WarningPrinter<'_>,
 ) -> Result<Option<Value>, CniError> {
     let mut keys = config.ipam_options();
-    let named: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
+    let network_name: Option<NetworkName> = take_typed_key(&mut keys, "network")?;
     let ranges = HostLocalConfig::take_from_ipam_section(&mut keys, config);
-    let mut given = DriverOptions::new(keys);
-    let purpose = match cni_env.command.as_str() {
+    let mut options = DriverOptions::new(keys);
+
+    let access_mode = match cni_env.command.as_str() {
         // STATUS must fail while no new address can be given out.
         "STATUS" => StoreAccessMode::Claim,
         _ => StoreAccessMode::RESTORE,
     };
-    let ctx = given
+    let ctx = options
         .take_options::<HostGlobalOptions>()?
-        .build_context(purpose, Interrupt::install_handlers()?)?;
-    // A mistake in the other keys must not keep DEL and GC from cleaning up.
+        .build_context(access_mode, Interrupt::install_handlers()?)?;
+
+    // Defer errors in the remaining keys: a bad configuration must not keep DEL and GC from
+    // cleaning up.
     let ranges =
         ranges.and_then(|ranges| {
-            given.take_flag("json")?;
-            given.take_flag("verbose")?;
-            given.reject_unknown()?;
-            if ranges.has_no_ranges() && named.is_none() {
+            options.take_flag("json")?;
+            options.take_flag("verbose")?;
+            options.reject_unknown()?;
+            if ranges.has_no_ranges() && network_name.is_none() {
                 Err(Error::usage("`ipam` names no network and no subnet").with_hint(
                 "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it",
             ))
@@ -143,34 +155,37 @@ pub fn run_ipam_command(
                 Ok(ranges)
             }
         });
-    // Without a name, the addresses are among those that `attach` gives out on the same link.
-    let name = match (named, link_and_vlan_from_config(config)) {
+
+    // Without a `network` key, share the address pool that `netpipe attach` uses on the same link.
+    let name = match (network_name, link_and_vlan_from_config(config)) {
         (Some(name), _) => name,
         (None, (Some(link), vlan)) => NetworkName::default_for_link(&link, vlan),
         (None, (None, _)) => config.name.parse()?,
     };
-    let holder = format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname);
-    let own = IpamCall {
+    let owner = format!("{}/{}/{}", config.name, cni_env.container, cni_env.ifname);
+    let ipam_call = IpamCall {
         call: cni_env,
         config,
         name,
-        holder,
+        holder: owner,
     };
+
     let ranges = match cni_env.command.as_str() {
         "DEL" | "CHECK" | "GC" => HostLocalConfig::default(),
         _ => ranges?,
     };
+
     call::run_keeping_error_code(ctx, warn, |ctx| {
         match cni_env.command.as_str() {
-            "ADD" => return own.allocate_addresses(ctx, &ranges).map(Some),
-            "DEL" => ipam::release_addresses_of_owner(ctx, &own.name, &own.holder)?,
-            "CHECK" if ipam::has_reserved_address(ctx, &own.name, &own.holder)? => {}
+            "ADD" => return ipam_call.allocate_addresses(ctx, &ranges).map(Some),
+            "DEL" => ipam::release_addresses_of_owner(ctx, &ipam_call.name, &ipam_call.holder)?,
+            "CHECK" if ipam::has_reserved_address(ctx, &ipam_call.name, &ipam_call.holder)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
-            "GC" => own.free_stale_addresses(ctx)?,
+            "GC" => ipam_call.free_stale_addresses(ctx)?,
             _ => engine_host::require_pool_not_full(
                 ctx,
-                &own.name,
-                &own.build_address_pool(ctx, &ranges, &[])?,
+                &ipam_call.name,
+                &ipam_call.build_address_pool(ctx, &ranges, &[])?,
             )?,
         }
         Ok(None)

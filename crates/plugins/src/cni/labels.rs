@@ -1,4 +1,4 @@
-//! The access lists, services and ports that a runtime gives for one container.
+//! Reads a container's access lists, services and ports from the labels that a CNI runtime passes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use netpipe_spec::labels::{
 };
 use netpipe_spec::{AccessLists, ComposeIdentity, ContainerLabels};
 
-/// A label as CNI's conventions have it.
+/// A label in the format of CNI's conventions for `args.cni.labels`.
 #[derive(Deserialize)]
 struct Label {
     key: String,
@@ -22,17 +22,19 @@ struct Label {
     value: String,
 }
 
-/// The places where runtimes put labels, in the order of their precedence.
+/// Returns the labels from each place where runtimes put them, highest precedence first.
 fn collect_label_maps_by_precedence(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<[BTreeMap<String, String>; 4]> {
     let annotations = config.runtime_config.annotations.clone();
-    let annotations = annotations.map(|all| deserialize_json_value_of_key("pod-annotations", all));
+    let annotations =
+        annotations.map(|json| deserialize_json_value_of_key("pod-annotations", json));
     let labels = config
         .labels()
-        .map(|all| deserialize_json_value_of_key("args.cni.labels", all));
+        .map(|json| deserialize_json_value_of_key("args.cni.labels", json));
     let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
+
     let args = cni_env.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
             "NETPIPE_IN" => IN_LABEL,
@@ -43,52 +45,61 @@ fn collect_label_maps_by_precedence(
         };
         (key.to_owned(), value.clone())
     });
+
     Ok([
         annotations.transpose()?.unwrap_or_default(),
-        labels.into_iter().map(|it| (it.key, it.value)).collect(),
+        labels
+            .into_iter()
+            .map(|label| (label.key, label.value))
+            .collect(),
         args.collect(),
         config.dotted_keys_as_labels(),
     ])
 }
 
-/// For each label, the first source that has it decides. The keys `in` and `out` come after all sources.
+/// Merges the container's labels from all sources; for each label, the first source that has it
+/// wins. The configuration keys `in` and `out` rank below all of these sources.
 pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
     warn: &dyn Fn(&str),
 ) -> Result<(ContainerLabels, Option<Box<ComposeIdentity>>)> {
-    let podmans = find_container_if_podman_calls(&cni_env.container, warn)
+    let podman_container = find_container_if_podman_calls(&cni_env.container, warn)
         .transpose()?
         .unwrap_or_default();
     let mut sources = Vec::from(collect_label_maps_by_precedence(cni_env, config)?);
-    // Podman's labels come before the configuration's.
-    sources.insert(3, BTreeMap::clone(&podmans.labels));
+    // Podman's labels take precedence over the configuration's dotted keys.
+    sources.insert(3, BTreeMap::clone(&podman_container.labels));
+
     // A mistake in an access list is an error even if another source overrides that list.
     let lists = sources
         .iter()
-        .try_fold(AccessLists::default(), |first, source| {
-            Ok(first.with_defaults(ContainerLabels::parse(source).lists?))
+        .try_fold(AccessLists::default(), |merged, source| {
+            Ok(merged.with_defaults(ContainerLabels::parse(source).lists?))
         });
-    let mut all = sources.into_iter().rev().flatten().collect();
-    let entry = if podmans.id.is_empty() {
+
+    let mut labels = sources.into_iter().rev().flatten().collect();
+    let entry_point = if podman_container.id.is_empty() {
         AttachEntryPointKind::Cni
     } else {
         AttachEntryPointKind::Podman
     };
-    remove_unsupported_and_warn(&mut all, entry, warn);
-    let role = podmans
+    remove_unsupported_and_warn(&mut labels, entry_point, warn);
+
+    let identity = podman_container
         .compose_identity()
-        .or_else(|| ComposeIdentity::parse(&all, false).map(Box::new));
+        .or_else(|| ComposeIdentity::parse(&labels, false).map(Box::new));
     Ok((
         ContainerLabels {
             lists,
-            ..ContainerLabels::parse(&all)
+            ..ContainerLabels::parse(&labels)
         },
-        role,
+        identity,
     ))
 }
 
-/// Refuses lists where another plugin makes the link.
+/// Fails if access lists are set, because netpipe cannot enforce them on a link that another plugin
+/// creates.
 pub(super) fn reject_access_lists_in_ipam_mode(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -101,7 +112,8 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     {
         return Ok(());
     }
-    let why = "access lists cannot be enforced, because another plugin creates the link";
-    Err(Error::usage(why)
+
+    let message = "access lists cannot be enforced, because another plugin creates the link";
+    Err(Error::usage(message)
         .with_hint("write `\"type\": \"netpipe\"`, and specify a tenant's `network`"))
 }

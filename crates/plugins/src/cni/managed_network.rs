@@ -1,5 +1,5 @@
-//! What a configuration has to do with served networks: `ipMasq`, and the capabilities `portMappings`
-//! and `aliases`.
+//! The parts of a CNI configuration that concern managed networks: `ipMasq`, and the capabilities
+//! `portMappings` and `aliases`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -35,38 +35,44 @@ struct CniPortMapping {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum CniAliases {
-    /// As CNI's conventions have them.
+    /// A plain list of aliases, as in CNI's conventions.
     All(Vec<String>),
-    /// As Podman and nerdctl have them.
+    /// Aliases per network name, as Podman and nerdctl send them.
     ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
-/// The ports that the runtime wants published for the container.
+/// Returns the container ports that the runtime wants published.
 fn parse_port_mappings(config: &CniConfig) -> Result<Vec<PortMapping>> {
-    let Some(all) = config.runtime_config.port_mappings.clone() else {
+    let Some(mappings) = config.runtime_config.port_mappings.clone() else {
         return Ok(Vec::new());
     };
+
     let mut ports = Vec::new();
-    // Kubernetes lists the container's other ports too, without one of the host.
-    let all = deserialize_json_value_of_key::<Vec<CniPortMapping>>("portMappings", all)?;
-    for one in all.into_iter().filter(|one| one.host_port != 0) {
-        let protocol = one.protocol.as_deref().unwrap_or("tcp");
+    // Skip entries without a host port: Kubernetes also lists the container's unpublished ports.
+    let mappings = deserialize_json_value_of_key::<Vec<CniPortMapping>>("portMappings", mappings)?;
+    for mapping in mappings
+        .into_iter()
+        .filter(|mapping| mapping.host_port != 0)
+    {
+        let protocol = mapping.protocol.as_deref().unwrap_or("tcp");
         ports.push(PortMapping {
             fabric: false,
-            address: one.address,
-            host: one.host_port,
-            port: one.container_port,
+            address: mapping.address,
+            host: mapping.host_port,
+            port: mapping.container_port,
             count: 1,
             protocol: protocol.to_ascii_lowercase().parse()?,
         });
     }
+
     Ok(PortMapping::restrict_overlaps_to_ipv4(
         PortMapping::merge_into_ranges(ports),
     ))
 }
 
-/// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
-/// which a runtime may connect at the same time, from taking the same ports.
+/// Adds the container's published ports and aliases from the runtime to `options`. The returned
+/// lock keeps the container's other networks, which a runtime may connect concurrently, from
+/// publishing the same ports.
 pub(super) fn lock_and_fill_port_and_alias_options(
     ctx: &Context,
     cni_env: &CniEnvParameters,
@@ -76,7 +82,7 @@ pub(super) fn lock_and_fill_port_and_alias_options(
     options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
     let mut lock = None;
-    if parse_port_mappings(config).is_ok_and(|all| all.is_empty()) {
+    if parse_port_mappings(config).is_ok_and(|mappings| mappings.is_empty()) {
         // There is nothing to publish.
     } else if network.has_outbound_nat() {
         lock = Some(lock::acquire_exclusive(
@@ -96,21 +102,24 @@ pub(super) fn lock_and_fill_port_and_alias_options(
         )?;
         options.publish.extend(ports);
     } else if network.internal {
-        // Not an error, for another network of the container may publish them.
+        // Only warn: another network of the container may publish the ports.
         ctx.warn(format!(
             "`portMappings`: network `{name}` is internal, so it publishes no ports"
         ));
     } else {
-        // Not an error, for `portmap` may follow.
+        // Only warn: the `portmap` plugin may follow in the chain.
         ctx.warn(format!(
             "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
              `ipMasq`, or let the plugin `portmap` follow"
         ));
     }
+
     if let Some(aliases) = config.runtime_config.aliases.clone() {
         let names = match deserialize_json_value_of_key("aliases", aliases)? {
             CniAliases::All(names) => names,
-            CniAliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),
+            CniAliases::ByNetwork(mut by_network) => {
+                by_network.remove(&config.name).unwrap_or_default()
+            }
         };
         push_valid_aliases(ctx, &mut options.aliases, &names);
     }
@@ -121,7 +130,7 @@ fn ip_masq_unsupported_error_with_hint(hint: &str) -> CniError {
     CniError::unsupported_field("ipMasq", true, hint)
 }
 
-/// Refuses `ipMasq` on a link where the host cannot be the gateway.
+/// Fails if `ipMasq` cannot work on the request's link, because the host cannot be its gateway.
 pub(super) fn check_link_supports_nat(
     request: &AttachRequest,
     network: &NetworkSpec,
@@ -146,15 +155,15 @@ pub(super) fn check_link_supports_nat(
     Err(ip_masq_unsupported_error_with_hint(hint))
 }
 
-/// Makes the request's network one with NAT for the given addresses.
+/// Creates or extends the NAT network `name` for the subnets in `ipam_result`.
 pub(super) fn ensure_nat_network(
     ctx: &Context,
     keys: &ReferencePluginOptions,
     name: &NetworkName,
     bridge: &IfName,
-    given: &CniResult,
+    ipam_result: &CniResult,
 ) -> Result<(), CniError> {
-    let gateways = given.gateways();
+    let gateways = ipam_result.gateways();
     if gateways.is_empty() {
         let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
         return Err(ip_masq_unsupported_error_with_hint(hint));
@@ -164,12 +173,13 @@ pub(super) fn ensure_nat_network(
                     set `isGateway`";
         return Err(ip_masq_unsupported_error_with_hint(hint));
     }
-    let done = cni_ipmasq::create_or_extend_network(ctx, name, bridge, &gateways);
-    Ok(done.map_err(|error| error.with_prefix("`ipMasq`"))?)
+
+    let result = cni_ipmasq::create_or_extend_network(ctx, name, bridge, &gateways);
+    Ok(result.map_err(|error| error.with_prefix("`ipMasq`"))?)
 }
 
-/// Whether the host may have the gateways' addresses unasked. On someone else's bridge they may be
-/// those of a router.
+/// Returns whether the host may use the gateway addresses although `isGateway` is not set. On a
+/// bridge that netpipe did not create, they may belong to a router.
 fn may_host_take_gateway_ips(
     ctx: &Context,
     bridge: &IfName,
@@ -179,7 +189,10 @@ fn may_host_take_gateway_ips(
     if links::find(&mut host, bridge)?.is_none_or(|link| is_created_by_netpipe(&link)) {
         return Ok(true);
     }
-    let held = links::list_addresses(&mut host)?;
-    let is_held = |ip: &IpNetwork| held.iter().any(|held| held.ip.ip() == ip.ip());
-    Ok(gateways.iter().all(is_held))
+    let host_addresses = links::list_addresses(&mut host)?;
+    Ok(gateways.iter().all(|gateway| {
+        host_addresses
+            .iter()
+            .any(|address| address.ip.ip() == gateway.ip())
+    }))
 }

@@ -1,6 +1,5 @@
-//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad: the command is in the
-//! environment, the network's configuration on standard input (the specification's versions 0.3.0 to
-//! 1.1.0).
+//! netpipe as a CNI plugin, for containerd, nerdctl, Kubernetes and Nomad. The command arrives in
+//! the environment, and the network configuration on standard input. Supports CNI 0.3.0 to 1.1.0.
 
 mod add;
 mod call;
@@ -35,8 +34,8 @@ use netpipe_sys::signal::Interrupt;
 use network::CniNetworkOptions;
 use result::CniResult;
 
-pub(super) fn is_cni_invocation(words: &[OsString]) -> bool {
-    words.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
+pub(super) fn is_cni_invocation(args: &[OsString]) -> bool {
+    args.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
 }
 
 pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
@@ -44,23 +43,25 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     let version = config
         .as_ref()
         .ok()
-        .and_then(|all| all.require_supported_version().ok());
-    let answer = CniEnvParameters::from_env().and_then(|call| match call.command.as_str() {
-        // Any configuration may ask this, or none.
+        .and_then(|config| config.require_supported_version().ok());
+
+    let result = CniEnvParameters::from_env().and_then(|cni_env| match cni_env.command.as_str() {
+        // VERSION must work with any configuration, and without one.
         "VERSION" => Ok(Some(json!({
             "cniVersion": version.or(SUPPORTED_VERSIONS.last().copied()),
             "supportedVersions": SUPPORTED_VERSIONS,
         }))),
         "STATUS" => {
-            dispatch_command(&call, &config?, warn).map_err(CniError::into_status_command_error)
+            dispatch_command(&cni_env, &config?, warn).map_err(CniError::into_status_command_error)
         }
-        "ADD" | "DEL" | "CHECK" | "GC" => dispatch_command(&call, &config?, warn),
+        "ADD" | "DEL" | "CHECK" | "GC" => dispatch_command(&cni_env, &config?, warn),
         _ => Err(CniError::invalid_environment(
             "CNI_COMMAND is no command of CNI",
         )),
     });
-    let is_error = answer.is_err();
-    let body = answer.unwrap_or_else(|refused| Some(refused.to_json(version)));
+
+    let is_error = result.is_err();
+    let body = result.unwrap_or_else(|error| Some(error.to_json(version)));
     let text = body.map(|body| format!("{body:#}"));
     PluginReply { text, is_error }
 }
@@ -77,7 +78,9 @@ fn dispatch_command(
         }
         return ipam::run_ipam_command(cni_env, config, warn);
     }
-    // Only ADD and STATUS read the other keys: runtimes call DEL after a refused ADD, until it succeeds.
+
+    // Parse only the global options here. Runtimes retry DEL after a failed ADD until it succeeds,
+    // so only ADD and STATUS validate the other keys.
     let host = DriverOptions::new(network::top_level_and_ipam_options(config)).take_options();
     let plugin = CniPlugin {
         call: cni_env,
@@ -85,6 +88,7 @@ fn dispatch_command(
         host: host.map_err(CniError::invalid_config)?,
         warn,
     };
+
     match cni_env.command.as_str() {
         "ADD" => plugin.handle_add().map(Some),
         "DEL" => plugin.handle_del().map(|()| None),
@@ -94,7 +98,7 @@ fn dispatch_command(
     }
 }
 
-/// A call for one network.
+/// The inputs of one CNI invocation.
 struct CniPlugin<'a> {
     call: &'a CniEnvParameters,
     config: &'a CniConfig,
@@ -109,14 +113,15 @@ impl CniPlugin<'_> {
 
     fn build_context(
         &self,
-        purpose: StoreAccessMode,
+        access_mode: StoreAccessMode,
         sandbox: Option<Target>,
     ) -> Result<Context, CniError> {
         let ctx = self
             .host
-            .build_context(purpose, Interrupt::install_handlers()?)?;
+            .build_context(access_mode, Interrupt::install_handlers()?)?;
+
         let target = self.call.container_target()?;
-        let call = sandbox.map(|sandbox| NetworkDriverCall {
+        let driver_call = sandbox.map(|sandbox| NetworkDriverCall {
             target,
             sandbox: Some(sandbox),
             network: EngineNetworkMembership {
@@ -128,7 +133,8 @@ impl CniPlugin<'_> {
             // Podman, nerdctl and CRI-O bind the published ports themselves.
             binds_ports: true,
         });
-        Ok(ctx.for_origin(call.map(RequestOrigin::Driver).unwrap_or_default()))
+
+        Ok(ctx.for_origin(driver_call.map(RequestOrigin::Driver).unwrap_or_default()))
     }
 
     fn handle_add(&self) -> Result<Value, CniError> {
@@ -139,18 +145,20 @@ impl CniPlugin<'_> {
         })
     }
 
-    /// Passes the command on to the plugin that gives the addresses, if there is one.
+    /// Forwards `command` to the IPAM plugin, if the configuration names one.
     fn call_ipam_plugin(&self, command: &str) -> Result<(), CniError> {
         let delegate = IpamDelegate::from_config(self.config);
         delegate.map_or(Ok(()), |delegate| delegate.call(command).map(drop))
     }
 
     fn handle_del(&self) -> Result<(), CniError> {
-        // A lease is returned over the link. Any other address is free only once its link is gone.
+        // A DHCP lease is released over the link, so call the IPAM plugin before detaching. Any
+        // other address may be freed only after its link is deleted.
         if IpamDelegate::from_config(self.config).is_some_and(|delegate| delegate.is_dhcp()) {
-            let told = self.call_ipam_plugin("DEL");
-            return self.disconnect().and(told);
+            let ipam_result = self.call_ipam_plugin("DEL");
+            return self.disconnect().and(ipam_result);
         }
+
         self.disconnect()?;
         self.call_ipam_plugin("DEL")
     }
@@ -158,7 +166,8 @@ impl CniPlugin<'_> {
     fn disconnect(&self) -> Result<(), CniError> {
         let target = self.call.container_target()?;
         let ifname = self.call.parse_ifname()?;
-        // The runtime may leave out the namespace; the record has it.
+
+        // The runtime may omit `CNI_NETNS` on DEL; then use the namespace in the attachment record.
         let sandbox = if self.call.netns.is_empty() {
             engine_network::find_recorded_container_netns(
                 &self.build_context(StoreAccessMode::RESTORE, None)?,
@@ -168,12 +177,13 @@ impl CniPlugin<'_> {
         } else {
             Some(self.call.netns_target()?)
         };
-        let is_known = sandbox.is_some();
+
+        let has_netns = sandbox.is_some();
         run_keeping_error_code(
             self.build_context(StoreAccessMode::RESTORE, sandbox)?,
             self.warn,
             |ctx| {
-                if is_known {
+                if has_netns {
                     engine_network::detach_for_plugin_call(ctx, &target, &ifname)?;
                 }
                 Ok(cni_ipmasq::unregister_unused_networks(ctx)?)
@@ -185,56 +195,67 @@ impl CniPlugin<'_> {
         let ctx = self.build_context(StoreAccessMode::Report, Some(self.call.netns_target()?))?;
         let target = self.call.container_target()?;
         let ifname = self.call.parse_ifname()?;
-        let listed = CniResult::parse_prev_result(self.config)?
-            .map(|all| all.addresses_and_routes_of(ifname.as_str()));
+        let expected = CniResult::parse_prev_result(self.config)?
+            .map(|prev_result| prev_result.addresses_and_routes_of(ifname.as_str()));
+
         ctx.run_final_operation(self.warn, |ctx| {
-            engine_network::check_link_matches_record(ctx, &target, &ifname, listed.as_ref())
+            engine_network::check_link_matches_record(ctx, &target, &ifname, expected.as_ref())
         })?;
         self.call_ipam_plugin("CHECK")
     }
 
     fn handle_gc(&self) -> Result<(), CniError> {
         let ctx = self.build_context(StoreAccessMode::RESTORE, None)?;
-        let is_valid = |own: &EngineNetworkMembership, ifname: &IfName| {
+        let is_valid = |membership: &EngineNetworkMembership, ifname: &IfName| {
             self.config
-                .is_in_valid_attachments(&own.container, ifname.as_str())
+                .is_in_valid_attachments(&membership.container, ifname.as_str())
         };
-        let collected = engine_network::detach_containers_gone_from_engine(
+
+        let gc_result = engine_network::detach_containers_gone_from_engine(
             &ctx,
             &self.network_name(),
             is_valid,
         );
-        let collected = collected.and(cni_ipmasq::unregister_unused_networks(&ctx));
-        ctx.records.refresh_local_copy(&collected);
-        let told = self.call_ipam_plugin("GC");
-        collected?;
-        told
+        let gc_result = gc_result.and(cni_ipmasq::unregister_unused_networks(&ctx));
+        ctx.records.refresh_local_copy(&gc_result);
+
+        let ipam_result = self.call_ipam_plugin("GC");
+        gc_result?;
+        ipam_result
     }
 
-    /// Fails unless a new container could be connected.
+    /// Handles STATUS: fails unless a new container could be connected.
     fn handle_status(&self) -> Result<(), CniError> {
         let network = CniNetworkOptions::from_config(self.call, self.config)?;
+
         run_keeping_error_code(
             self.build_context(StoreAccessMode::Report, None)?,
             self.warn,
             |ctx| {
                 ctx.records.kv()?;
                 ctx.records.outage_error().map_or(Ok(()), Err)?;
+
                 let mut args = network.build_attach_args(
                     ctx,
                     labels::read_container_labels(self.call, self.config, &|_| ())?
                         .0
                         .lists?,
                 )?;
-                let (bare, _, spec) = network.resolve_link_and_network(ctx, &args)?;
-                engine_host::check_link_exists_or_is_creatable(ctx, &bare)?;
+                let (bare_request, _, spec) = network.resolve_link_and_network(ctx, &args)?;
+                engine_host::check_link_exists_or_is_creatable(ctx, &bare_request)?;
+
                 if let Some(delegate) = IpamDelegate::from_config(self.config) {
                     return if network.keys.masquerades {
-                        managed_network::check_link_supports_nat(&bare, &spec, delegate.is_dhcp())
+                        managed_network::check_link_supports_nat(
+                            &bare_request,
+                            &spec,
+                            delegate.is_dhcp(),
+                        )
                     } else {
                         Ok(())
                     };
                 }
+
                 let pool = network.fill_address_args(ctx, &mut args)?.pool;
                 let request = network.build_attach_request(ctx, args)?;
                 if network.keys.masquerades && request.addresses != [AddressSpec::None] {
@@ -248,6 +269,7 @@ impl CniPlugin<'_> {
                 Ok(())
             },
         )?;
+
         self.call_ipam_plugin("STATUS")
     }
 }

@@ -1,4 +1,5 @@
-//! A network whose links netpipe makes: from its configuration to the request for one container.
+//! Turns the configuration of a CNI network whose links netpipe creates into the attach request for
+//! one container.
 
 use std::net::IpAddr;
 
@@ -31,11 +32,12 @@ pub struct CniNetworkOptions<'a> {
     options: PluginNetworkOptions,
     pub keys: ReferencePluginOptions,
     ranges: HostLocalConfig,
-    /// The value of `address`.
+    /// The entries of the configuration's `address` key.
     addresses: Vec<String>,
 }
 
-/// A container's addresses before the attach: those that are known, and the pool from which `auto` chooses.
+/// A container's addressing before the attach: the addresses already known, and the pool from which
+/// `auto` allocates.
 #[derive(Default)]
 pub struct CniAddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
@@ -43,16 +45,17 @@ pub struct CniAddressPlan {
     pub pool: Option<NetworkSpec>,
 }
 
-/// The keys for netpipe. Those of its own addresses may stand below `ipam`.
+/// Returns the keys that are meant for netpipe. If netpipe is also the IPAM plugin, the keys of
+/// `ipam` are included.
 pub(crate) fn top_level_and_ipam_options(config: &CniConfig) -> CniConfigMap {
-    let mut all = config.top_level_options();
+    let mut options = config.top_level_options();
     if config.uses_same_plugin_for_ipam() {
-        all.extend(config.ipam_options());
+        options.extend(config.ipam_options());
     }
-    all
+    options
 }
 
-/// The same link without addresses, and without the options that need them.
+/// Returns a copy of `args` without addresses, and without the options that need addresses.
 pub fn args_without_addresses(args: &AttachLinkArgs) -> AttachLinkArgs {
     AttachLinkArgs {
         link: args.link.clone(),
@@ -83,30 +86,32 @@ impl<'a> CniNetworkOptions<'a> {
         cni_env: &'a CniEnvParameters,
         config: &'a CniConfig,
     ) -> Result<Self, CniError> {
-        let mut all = config.top_level_options();
+        let mut key_map = config.top_level_options();
         let mut ipam = config.ipam_options();
         let mut ranges = HostLocalConfig::default();
+
         if config.uses_same_plugin_for_ipam() {
-            // Without `routes`, this is netpipe's option too, which makes the default route.
+            // Without `routes`, `gateway` also acts as netpipe's option of that name, which adds a
+            // default route.
             let gateway = ipam.get("gateway").filter(|_| !ipam.contains_key("routes"));
             let gateway = gateway.and_then(|ip| ip.as_str()?.parse().ok());
             ranges = HostLocalConfig::take_from_ipam_section(&mut ipam, config)?;
-            let is_taken = !ipam.contains_key("gateway");
-            ranges
-                .routes
-                .extend(gateway.filter(|_| is_taken).map(CniRoute::default_via));
-            all.extend(ipam);
+            let gateway_consumed = !ipam.contains_key("gateway");
+            if gateway_consumed {
+                ranges.routes.extend(gateway.map(CniRoute::default_via));
+            }
+            key_map.extend(ipam);
         } else if let (None, Some(key)) = (config.ipam_type(), ipam.keys().next()) {
-            let why = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
-            return Err(Error::usage(why)
+            let message = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
+            return Err(Error::usage(message)
                 .with_hint("add `\"type\": \"netpipe\"`")
                 .into());
         }
-        let addresses: Vec<String> = match all.remove("address") {
-            Some(Value::String(one)) => vec![one],
-            other => other.map_or(Ok(Vec::new()), |list| {
-                deserialize_json_value_of_key("address", list)
-            })?,
+
+        let addresses: Vec<String> = match key_map.remove("address") {
+            Some(Value::String(address)) => vec![address],
+            Some(list) => deserialize_json_value_of_key("address", list)?,
+            None => Vec::new(),
         };
         if !addresses.is_empty()
             && config.ipam_type().is_some()
@@ -115,11 +120,12 @@ impl<'a> CniNetworkOptions<'a> {
             let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
             return Err(error.with_hint("leave one of the two out").into());
         }
+
         let keys = ReferencePluginOptions::take_from_config(
-            &mut all,
+            &mut key_map,
             config.runtime_config.device.as_deref(),
         )?;
-        let options = PluginNetworkOptions::parse(all).map_err(CniError::invalid_config)?;
+        let options = PluginNetworkOptions::parse(key_map).map_err(CniError::invalid_config)?;
         let addresses = addresses.iter().flat_map(|text| text.split(','));
         Ok(Self {
             call: cni_env,
@@ -150,28 +156,30 @@ impl<'a> CniNetworkOptions<'a> {
         }
     }
 
-    /// Whether `ipam` is there and names no plugin.
+    /// Returns whether the `ipam` section exists but names no plugin.
     fn has_empty_ipam(&self) -> bool {
         self.config.ipam.is_some() && self.config.ipam_type().is_none()
     }
 
-    /// The arguments for the container, with the access lists of its labels and without addresses.
+    /// Builds the container's attach arguments, with the access lists from its labels but without
+    /// addresses.
     pub fn build_attach_args(
         &self,
         ctx: &Context,
-        labelled: AccessLists,
+        label_lists: AccessLists,
     ) -> Result<AttachLinkArgs> {
         let mut options = self.options.attach.clone();
-        let lists = labelled.with_defaults(options.access_lists());
+        let lists = label_lists.with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // A container may be in one subnet twice, as with the reference plugins.
         options.same_subnet = true;
         if let Some(mac) = self.config.requested_mac(self.call) {
             options.mac = Some(mac.parse()?);
         }
+
         if !self.call.ifname.is_empty() {
             set_or_fail_if_present("ifname", &mut options.ifname, self.call.ifname.parse()?)?;
-            // The reference plugins leave it to the kernel to follow a LAN's routers.
+            // Like the reference plugins, let the kernel accept router advertisements on a LAN.
             let key = format!("net/ipv6/conf/{}/accept_ra", self.call.ifname);
             if (self.keys.is_on_lan || self.has_empty_ipam())
                 && !self.addresses.iter().any(|text| text == "slaac")
@@ -182,6 +190,7 @@ impl<'a> CniNetworkOptions<'a> {
                 options.sysctls.push(Sysctl::new(key, "1"));
             }
         }
+
         let link = self.resolve_link(ctx)?;
         let addresses = Vec::new();
         Ok(AttachLinkArgs {
@@ -201,7 +210,8 @@ impl<'a> CniNetworkOptions<'a> {
         Ok(request)
     }
 
-    /// The request for the link alone, and the network that these addresses are in.
+    /// Returns a request for the bare link plus the addresses of `args`, and the name and spec of
+    /// the network that these addresses are in.
     pub fn resolve_link_and_network(
         &self,
         ctx: &Context,
@@ -213,48 +223,52 @@ impl<'a> CniNetworkOptions<'a> {
         Ok((request, name, spec))
     }
 
-    /// Puts netpipe's own addresses into the arguments: the container's, those of `address`, or `auto`.
+    /// Fills `args.addresses` when netpipe does the IPAM: with the addresses requested for the
+    /// container, else with the `address` key, else with `auto`.
     pub fn fill_address_args(
         &self,
         ctx: &Context,
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
-        let asked = self.config.requested_ips(self.call);
-        let texts = if asked.is_empty() {
+        let requested = self.config.requested_ips(self.call);
+        let texts = if requested.is_empty() {
             &self.addresses
         } else {
-            &asked
+            &requested
         };
+
         let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
-        // Among several networks on a bridge, an address selects its own.
-        let ips = texts
+        // If a bridge carries several networks, a given address selects the network that contains
+        // it.
+        request.addresses = texts
             .iter()
-            .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok());
-        request.addresses = ips
+            .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok())
             .filter_map(|ip| ip_to_address_spec(ip.into()).ok())
             .collect();
-        request
-            .addresses
-            .extend(texts.is_empty().then_some(AddressSpec::Auto));
+        if texts.is_empty() {
+            request.addresses.push(AddressSpec::Auto);
+        }
         let (name, mut network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
+
         let mut pool = NetworkSpec {
             subnets: std::mem::take(&mut args.options.subnets),
             ..NetworkSpec::default()
         };
         if !self.ranges.has_no_ranges() {
-            let wanted = parse_requested_ips(self.call, self.config)?;
-            let more = pool.subnets;
+            let requested_ips = parse_requested_ips(self.call, self.config)?;
+            let option_subnets = pool.subnets;
             pool = self
                 .ranges
-                .build_address_pool(ctx, &name, &network, &wanted)?;
-            pool.subnets.extend(more);
+                .build_address_pool(ctx, &name, &network, &requested_ips)?;
+            pool.subnets.extend(option_subnets);
         }
         let is_inline = !pool.subnets.is_empty();
         if is_inline {
             network = network.with_pool(&pool);
         }
+
         for text in texts {
-            let known = |ip| {
+            let with_prefix = |ip| {
                 ipam::address_with_subnet_prefix(
                     &self.with_static_address_subnets(&network),
                     &name,
@@ -262,45 +276,52 @@ impl<'a> CniNetworkOptions<'a> {
                 )
             };
             args.addresses.push(match text.parse::<IpAddr>() {
-                Ok(ip) => ip_to_address_spec(known(ip)?)?,
+                Ok(ip) => ip_to_address_spec(with_prefix(ip)?)?,
                 Err(_) => text.parse().map_err(|error: Error| {
                     error.with_prefix(&format!("address `{}`", escape_and_truncate(text)))
                 })?,
             });
         }
-        let own: Vec<_> = args
+
+        let static_ips: Vec<_> = args
             .addresses
             .iter()
             .filter_map(ip_if_static_address)
             .collect();
-        // Each of the configuration's subnets gives an address, also if another has the wanted one.
-        if !asked.is_empty() {
+        // Every configured subnet yields an address, so use `auto` for the subnets that contain no
+        // requested address.
+        if !requested.is_empty() {
             pool.subnets
-                .retain(|subnet| own.iter().all(|ip| !subnet.contains(ip.ip())));
-            args.addresses
-                .extend((!pool.subnets.is_empty()).then_some(AddressSpec::Auto));
+                .retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
+            if !pool.subnets.is_empty() {
+                args.addresses.push(AddressSpec::Auto);
+            }
         }
+
         if args.addresses.is_empty() {
             let has_source =
                 is_inline || request.network.is_some() || self.config.uses_same_plugin_for_ipam();
-            let is_bare = !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
-            if is_bare && self.config.ipam.is_none() {
+            let gets_no_address =
+                !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
+            if gets_no_address && self.config.ipam.is_none() {
                 ctx.warn(format!("there is no `ipam`, and network `{name}` has no subnet: the interface gets no address"));
             }
-            args.addresses.push(if is_bare {
+            args.addresses.push(if gets_no_address {
                 AddressSpec::None
             } else {
                 AddressSpec::Auto
             });
         }
+
         if !is_inline {
             pool.subnets.clone_from(&network.subnets);
         }
         if !args.addresses.contains(&AddressSpec::Auto) {
             pool.subnets.clear();
         }
-        let mut given = self.ranges.build_routes_and_dns_result()?;
-        for ip in own.iter().chain(&pool.subnets) {
+
+        let mut ipam_result = self.ranges.build_routes_and_dns_result()?;
+        for ip in static_ips.iter().chain(&pool.subnets) {
             let gateway = self
                 .ranges
                 .gateway_for(ip.ip())
@@ -310,23 +331,33 @@ impl<'a> CniNetworkOptions<'a> {
                 .gateway
                 .map(|_| allocation::default_gateway_for_subnet(*ip)));
             pool.gateways.extend(gateway);
-            given.ips.push(CniIpConfig::new(*ip, gateway));
+            ipam_result.ips.push(CniIpConfig::new(*ip, gateway));
         }
+
         if is_inline {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(CniAddressPlan { given, pool })
+        Ok(CniAddressPlan {
+            given: ipam_result,
+            pool,
+        })
     }
 
-    /// The network with the subnets of `address`, which tell the length of a wanted address too.
+    /// Returns the subnets of `network` plus those of the `address` key, which also supply the
+    /// prefix length for a requested address.
     fn with_static_address_subnets(&self, network: &NetworkSpec) -> NetworkSpec {
-        let own = self
+        let static_subnets = self
             .addresses
             .iter()
             .filter_map(|text| ip_if_static_address(&text.parse().ok()?));
         NetworkSpec {
-            subnets: network.subnets.iter().copied().chain(own).collect(),
+            subnets: network
+                .subnets
+                .iter()
+                .copied()
+                .chain(static_subnets)
+                .collect(),
             ..NetworkSpec::default()
         }
     }

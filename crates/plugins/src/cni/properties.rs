@@ -1,4 +1,4 @@
-//! What holds for every configuration and every result that a runtime or a plugin can send.
+//! Fuzz tests for any configuration or result that a runtime or another plugin can send.
 
 use serde_json::{Value, json};
 
@@ -28,19 +28,20 @@ const SAMPLE_RESULT: &str = r#"{"interfaces":[{"name":"eth0","sandbox":"/a","mtu
     "routes":[{"dst":"0.0.0.0/0"},{"dst":"10.1.0.0/16","gw":"10.0.0.2","priority":5,"table":9},
     {"dst":"fd01::/48","scope":253,"mtu":1400},{"dst":"0.0.0.0/0","gw":"10.0.0.3"}],"dns":{}}"#;
 
-/// A refusal has one of the codes for bad input (CNI 1.1, section 5, "Error"), and plain words.
-fn assert_bad_input_error(refused: &CniError) -> Value {
-    let told = refused.to_json(None);
+/// Asserts that the error has a code for bad input (CNI 1.1, section 5, "Error") and printable
+/// text. Returns the code.
+fn assert_bad_input_error(error: &CniError) -> Value {
+    let json = error.to_json(None);
     assert!(
-        [1, 2, 6, 7].map(Value::from).contains(&told["code"]),
-        "{told}"
+        [1, 2, 6, 7].map(Value::from).contains(&json["code"]),
+        "{json}"
     );
     assert_printable(&format!(
         "{} {}",
-        told["msg"].as_str().unwrap(),
-        told["details"].as_str().unwrap()
+        json["msg"].as_str().unwrap(),
+        json["details"].as_str().unwrap()
     ));
-    told["code"].clone()
+    json["code"].clone()
 }
 
 fn parse_and_validate_config(text: &[u8]) -> Result<(), CniError> {
@@ -55,19 +56,22 @@ fn configs_parse_or_fail_as_bad_input() {
     let samples = SAMPLE_CONFIGS.map(Vec::<u8>::from);
     for sample in &samples {
         assert_eq!(
-            parse_and_validate_config(sample).map_err(|why| why.to_json(None)),
+            parse_and_validate_config(sample).map_err(|error| error.to_json(None)),
             Ok(())
         );
     }
+
     netpipe_fuzz::fuzz_bytes(400, &samples, &|text| {
-        let outcome = parse_and_validate_config(text).map_err(|why| assert_bad_input_error(&why));
-        // A runtime adds keys of its own and writes the text anew: that changes nothing.
+        let outcome =
+            parse_and_validate_config(text).map_err(|error| assert_bad_input_error(&error));
+        // Runtimes add keys and re-serialize the configuration, which must not change the outcome.
         match serde_json::from_slice::<Value>(text) {
-            Ok(Value::Object(mut all)) => {
-                all.insert("cni.dev/other".into(), json!({ "a": null }));
-                let again = serde_json::to_vec_pretty(&all).unwrap();
+            Ok(Value::Object(mut object)) => {
+                object.insert("cni.dev/other".into(), json!({ "a": null }));
+                let rewritten = serde_json::to_vec_pretty(&object).unwrap();
                 assert_eq!(
-                    parse_and_validate_config(&again).map_err(|why| assert_bad_input_error(&why)),
+                    parse_and_validate_config(&rewritten)
+                        .map_err(|error| assert_bad_input_error(&error)),
                     outcome
                 );
             }
@@ -77,36 +81,41 @@ fn configs_parse_or_fail_as_bad_input() {
     });
 }
 
-/// A result is passed on with its addresses and routes, and no two of its routes collide.
+/// A result keeps its addresses and routes when re-serialized, and no two of its routes collide.
 #[test]
 fn results_round_trip_without_route_clashes() {
     netpipe_fuzz::fuzz_bytes(1500, &[SAMPLE_RESULT.into()], &|text| {
-        let read = || serde_json::from_slice::<CniResult>(text);
-        let Ok(given) = read() else {
+        let parse = || serde_json::from_slice::<CniResult>(text);
+        let Ok(original) = parse() else {
             return;
         };
+
         let version = SUPPORTED_VERSIONS[text.len() % SUPPORTED_VERSIONS.len()];
-        let told = read().unwrap().into_json(version);
-        let again: CniResult = serde_json::from_value(told.clone()).unwrap();
-        let parts = |all: &CniResult| {
-            let ips = all.ips.iter().map(|ip| (ip.address, ip.gateway));
-            (ips.collect::<Vec<_>>(), json!(all.routes))
+        let json = parse().unwrap().into_json(version);
+        let reparsed: CniResult = serde_json::from_value(json.clone()).unwrap();
+        let ips_and_routes = |result: &CniResult| {
+            let ips = result.ips.iter().map(|ip| (ip.address, ip.gateway));
+            (ips.collect::<Vec<_>>(), json!(result.routes))
         };
-        assert_eq!(parts(&again), parts(&given));
-        assert_eq!(again.into_json(version), told);
+        assert_eq!(ips_and_routes(&reparsed), ips_and_routes(&original));
+        assert_eq!(reparsed.into_json(version), json);
 
         let mut options = AttachLinkOptions::default();
-        let added =
-            routes::merge_ipam_routes_into_options(&given, &NetnsSnapshot::default(), &mut options);
-        let Ok(defaults) = added.map_err(|why| assert_bad_input_error(&why)) else {
+        let merged = routes::merge_ipam_routes_into_options(
+            &original,
+            &NetnsSnapshot::default(),
+            &mut options,
+        );
+        let Ok(default_routes) = merged.map_err(|error| assert_bad_input_error(&error)) else {
             return;
         };
-        let all: Vec<RouteSpec> = [options.routes, defaults].concat();
-        for (nth, route) in all.iter().enumerate() {
+
+        let all_routes: Vec<RouteSpec> = [options.routes, default_routes].concat();
+        for (index, route) in all_routes.iter().enumerate() {
             assert_eq!(route.to_string().parse::<RouteSpec>().unwrap(), *route);
-            let place = |one: &RouteSpec| (one.destination, one.table, one.metric);
-            let is_rival = |other: &RouteSpec| place(other) == place(route);
-            assert!(route.metric == Some(u32::MAX) || !all[..nth].iter().any(is_rival));
+            let route_key = |route: &RouteSpec| (route.destination, route.table, route.metric);
+            let collides = |other: &RouteSpec| route_key(other) == route_key(route);
+            assert!(route.metric == Some(u32::MAX) || !all_routes[..index].iter().any(collides));
         }
     });
 }

@@ -1,5 +1,5 @@
-//! The keys of the reference plugins `bridge`, `macvlan`, `ipvlan`, `vlan` and `host-device`. Each
-//! becomes an option of netpipe's, asks for nothing, or is refused.
+//! Translates the keys of the CNI reference plugins `bridge`, `macvlan`, `ipvlan`, `vlan` and
+//! `host-device`. Each key becomes a netpipe option, is ignored, or is rejected.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use super::config::{CniConfigMap, take_typed_key};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{BridgeOrPortFlag, LinkKind, NicSubinterfaceMode, escape_and_truncate};
 
-/// netpipe's own keys for the link.
+/// netpipe's own keys that name the link.
 const LINK_KEYS: [&str; 4] = ["bridge", "link", "ovs", "parent"];
 
-/// The keys that the `bridge` plugin has, and those for network interfaces do not.
+/// The keys of the `bridge` plugin that the NIC-based plugins do not have.
 const BRIDGE_PLUGIN_KEYS: [&str; 13] = [
     "disableContainerInterface",
     "enabledad",
@@ -32,7 +32,7 @@ const BRIDGE_PLUGIN_KEYS: [&str; 13] = [
     "vlanTrunk",
 ];
 
-/// The keys that only the plugins for links on a network interface have.
+/// The keys that only the NIC-based plugins (`macvlan`, `ipvlan`, `vlan`) have.
 const NIC_PLUGIN_KEYS: [&str; 5] = ["bcqueuelen", "linkInContainer", "master", "mode", "vlanId"];
 
 const BRIDGE_FLAG_KEYS: [(&str, BridgeOrPortFlag); 3] = [
@@ -41,7 +41,7 @@ const BRIDGE_FLAG_KEYS: [(&str, BridgeOrPortFlag); 3] = [
     ("promiscMode", BridgeOrPortFlag::Promiscuous),
 ];
 
-/// The switches that netpipe can only leave off, each with what to do instead.
+/// Boolean keys that netpipe supports only as `false`, each with the hint for its error.
 const UNSUPPORTED_FLAG_KEYS: [(&str, &str); 2] = [
     (
         "disableContainerInterface",
@@ -50,28 +50,30 @@ const UNSUPPORTED_FLAG_KEYS: [(&str, &str); 2] = [
     ("linkInContainer", "name a network interface of the host"),
 ];
 
-/// The kernel's length of a macvlan's queue for broadcasts (`MACVLAN_DEFAULT_BC_QUEUE_LEN` in
+/// The kernel's default length of a macvlan's broadcast queue (`MACVLAN_DEFAULT_BC_QUEUE_LEN` in
 /// drivers/net/macvlan.c).
 const MACVLAN_DEFAULT_BC_QUEUE_LEN: u32 = 1000;
 
-/// A link that the configuration does not call by its name.
+/// Selects a host interface that the configuration does not name directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum UplinkOrSysfsDeviceSelector {
     /// A link of this kind on the interface of the host's default route.
     OnUplink(LinkKind),
-    /// The interface of the device with this directory in sysfs, and the key that names it.
+    /// The interface of a device: the configuration key that names the device, and the device's
+    /// sysfs directory.
     OfDevice(&'static str, PathBuf),
 }
 
-/// The host as the containers' router.
+/// Settings for making the host the containers' gateway (`isGateway`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostGatewayOptions {
+    /// Whether containers also get a default route through the host (`isDefaultGateway`).
     pub is_default: bool,
-    /// Whether the bridge's other addresses make way.
+    /// Whether the gateway address replaces the bridge's other addresses (`forceAddress`).
     pub replaces: bool,
 }
 
-/// What the keys ask for beyond netpipe's options.
+/// The settings from reference-plugin keys that have no equivalent netpipe option.
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
     pub unnamed: Option<UplinkOrSysfsDeviceSelector>,
@@ -80,7 +82,7 @@ pub struct ReferencePluginOptions {
     pub flags: Vec<BridgeOrPortFlag>,
     pub gateway: Option<HostGatewayOptions>,
     pub masquerades: bool,
-    /// The keys that are set, and have no effect with the reference plugin either.
+    /// Keys that are set but have no effect, as with the reference plugin. ADD warns about each.
     pub idle: Vec<&'static str>,
 }
 
@@ -94,119 +96,133 @@ struct VlanTrunkEntry {
     last: Option<u16>,
 }
 
-fn take_bool_key(all: &mut CniConfigMap, key: &str) -> Result<bool> {
-    Ok(take_typed_key(all, key)?.unwrap_or(false))
+fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
+    Ok(take_typed_key(section, key)?.unwrap_or(false))
 }
 
 impl ReferencePluginOptions {
-    /// Takes the reference plugins' keys out of a section, and puts netpipe's options in. `device` is
-    /// the one that the runtime has chosen for the container.
+    /// Removes the reference plugins' keys from `section`, and inserts the equivalent netpipe
+    /// options. `device` is the device ID that the runtime chose for the container.
     pub fn take_from_config(
-        all: &mut CniConfigMap,
+        section: &mut CniConfigMap,
         device: Option<&str>,
     ) -> Result<Self, CniError> {
-        let numbers = ["mtu", "vlan", "vlanId"];
-        all.retain(|key, value| !(numbers.contains(&key.as_str()) && *value == 0));
+        let numeric_keys = ["mtu", "vlan", "vlanId"];
+        section.retain(|key, value| !(numeric_keys.contains(&key.as_str()) && *value == 0));
+
         let mut keys = Self::default();
-        keys.take_link_keys(all, device)?;
-        keys.masquerades = take_bool_key(all, "ipMasq")?;
+        keys.take_link_keys(section, device)?;
+        keys.masquerades = take_bool_key(section, "ipMasq")?;
         if keys.is_on_lan {
-            let is_set = |key: &&str| all.remove(*key).is_some_and(|value| value != false);
+            let is_set = |key: &&str| section.remove(*key).is_some_and(|value| value != false);
             keys.idle = BRIDGE_PLUGIN_KEYS.into_iter().filter(is_set).collect();
         }
+
         for (key, hint) in UNSUPPORTED_FLAG_KEYS {
-            if take_bool_key(all, key)? {
+            if take_bool_key(section, key)? {
                 return Err(CniError::unsupported_field(key, true, hint));
             }
         }
-        let queue = take_typed_key::<u32>(all, "bcqueuelen")?;
+
+        let queue_length = take_typed_key::<u32>(section, "bcqueuelen")?;
         if let Some(length) =
-            queue.filter(|length| ![0, MACVLAN_DEFAULT_BC_QUEUE_LEN].contains(length))
+            queue_length.filter(|length| ![0, MACVLAN_DEFAULT_BC_QUEUE_LEN].contains(length))
         {
             let hint = "the queue has the kernel's length of 1000: leave the key out";
             return Err(CniError::unsupported_field("bcqueuelen", length, hint));
         }
-        keys.take_bridge_keys(all)?;
-        rewrite_vlan_keys(all)?;
+
+        keys.take_bridge_keys(section)?;
+        rewrite_vlan_keys(section)?;
         Ok(keys)
     }
 
-    /// Without a link's name, the other keys tell whose configuration this was, and so which default
-    /// is meant.
-    fn take_link_keys(&mut self, all: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
-        let has = |keys: &[&str]| keys.iter().any(|key| all.contains_key(*key));
-        // `ptp` has the keys of NAT too, and a bridge would leave its containers without their gateway.
-        let tells = |key: &&str| !key.starts_with("ipMasq") && all.contains_key(*key);
-        let was_nic = has(&NIC_PLUGIN_KEYS);
-        let was_bridge = BRIDGE_PLUGIN_KEYS.iter().any(tells) || has(&["vlan"]);
-        let has_network = has(&["network"]);
-        let mode = all.get("mode").and_then(Value::as_str);
+    /// Translates the keys that select the link. If no link is named, the other keys reveal which
+    /// reference plugin the configuration was written for, and so which default link applies.
+    fn take_link_keys(&mut self, section: &mut CniConfigMap, device: Option<&str>) -> Result<()> {
+        let has_any = |keys: &[&str]| keys.iter().any(|key| section.contains_key(*key));
+        // `ipMasq` keys do not imply a bridge: `ptp` has them too, and a bridge would leave its
+        // containers without their gateway.
+        let implies_bridge = |key: &&str| !key.starts_with("ipMasq") && section.contains_key(*key);
+        let is_nic_config = has_any(&NIC_PLUGIN_KEYS);
+        let is_bridge_config = BRIDGE_PLUGIN_KEYS.iter().any(implies_bridge) || has_any(&["vlan"]);
+        let has_network = has_any(&["network"]);
+
+        let mode = section.get("mode").and_then(Value::as_str);
         let mode = mode.and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
         let kind = mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind);
-        let own = LINK_KEYS.into_iter().find(|key| all.contains_key(*key));
-        let mut named = own.map(|key| (key, None));
+        let netpipe_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
+        let mut named_link = netpipe_key.map(|key| (key, None));
         for (key, prefix) in [
             ("master", kind.as_str()),
             ("device", "phys"),
             ("hwaddr", "phys:mac"),
         ] {
-            let name = take_typed_key::<String>(all, key)?.filter(|name| !name.is_empty());
-            match (name, &named) {
+            let name = take_typed_key::<String>(section, key)?.filter(|name| !name.is_empty());
+            match (name, &named_link) {
                 (None, _) => {}
-                (Some(name), None) => named = Some((key, Some(format!("{prefix}:{name}")))),
-                // `host-device` takes the first.
+                (Some(name), None) => named_link = Some((key, Some(format!("{prefix}:{name}")))),
+                // Like `host-device`, prefer `device` over `hwaddr`.
                 (Some(_), Some(("device", _))) => {}
                 (Some(_), Some((other, _))) => {
-                    let why = format!("`{key}` names a second link beside `{other}`");
-                    return Err(Error::usage(why).with_hint("leave one of the two out"));
+                    let message = format!("`{key}` names a second link beside `{other}`");
+                    return Err(Error::usage(message).with_hint("leave one of the two out"));
                 }
             }
         }
+
         // Multus adds `pciBusID` to the configuration of any plugin that has a device.
-        let path = take_typed_key(all, "kernelpath")?
+        let path = take_typed_key(section, "kernelpath")?
             .map(|path| UplinkOrSysfsDeviceSelector::OfDevice("kernelpath", path));
-        let pci: Option<String> = take_typed_key(all, "pciBusID")?;
+        let pci: Option<String> = take_typed_key(section, "pciBusID")?;
         let pci = device
             .map(|id| ("deviceID", id))
             .or(pci.as_deref().map(|id| ("pciBusID", id)));
         let pci =
             pci.map(|(key, id)| UplinkOrSysfsDeviceSelector::OfDevice(key, device_sysfs_path(id)));
-        let link = match named {
+
+        let link = match named_link {
             Some((_, link)) => link,
             None if has_network => None,
             None => {
-                self.unnamed = was_nic
+                self.unnamed = is_nic_config
                     .then_some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
                     .or(path)
                     .or(pci);
                 None
             }
         };
+
         self.is_on_lan = link.is_some() || self.unnamed.is_some();
-        if !self.is_on_lan && own.is_none() && !has_network && was_bridge {
-            all.insert("bridge".into(), "cni0".into());
+        if !self.is_on_lan && netpipe_key.is_none() && !has_network && is_bridge_config {
+            section.insert("bridge".into(), "cni0".into());
         }
-        all.extend(link.map(|link| ("link".to_owned(), link.into())));
+        section.extend(link.map(|link| ("link".to_owned(), link.into())));
         Ok(())
     }
 
-    fn take_bridge_keys(&mut self, all: &mut CniConfigMap) -> Result<(), CniError> {
+    fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
         for (key, flag) in BRIDGE_FLAG_KEYS {
-            self.flags.extend(take_bool_key(all, key)?.then_some(flag));
+            self.flags
+                .extend(take_bool_key(section, key)?.then_some(flag));
         }
-        if take_bool_key(all, "macspoofchk")? {
-            all.insert("port-security".into(), true.into());
+        if take_bool_key(section, "macspoofchk")? {
+            section.insert("port-security".into(), true.into());
         }
+
         let gateway = HostGatewayOptions {
-            is_default: take_bool_key(all, "isDefaultGateway")?,
-            replaces: take_bool_key(all, "forceAddress")?,
+            is_default: take_bool_key(section, "isDefaultGateway")?,
+            replaces: take_bool_key(section, "forceAddress")?,
         };
-        self.gateway = (take_bool_key(all, "isGateway")? || gateway.is_default).then_some(gateway);
-        // It only says how to do what `ipMasq` asks for.
-        take_typed_key::<String>(all, "ipMasqBackend")?;
-        // netpipe asks the segment for an address before it uses it.
-        let probes = all.get("no-probe").is_none_or(|value| *value == false);
-        if take_bool_key(all, "enabledad")? && !probes {
+        self.gateway =
+            (take_bool_key(section, "isGateway")? || gateway.is_default).then_some(gateway);
+
+        // `ipMasqBackend` only selects how NAT is implemented, so check its type and ignore it.
+        take_typed_key::<String>(section, "ipMasqBackend")?;
+        // netpipe probes for duplicate addresses by default, so `enabledad` only conflicts with
+        // `no-probe`.
+        let probes = section.get("no-probe").is_none_or(|value| *value == false);
+        if take_bool_key(section, "enabledad")? && !probes {
             return Err(CniError::unsupported_field(
                 "enabledad",
                 true,
@@ -217,16 +233,17 @@ impl ReferencePluginOptions {
     }
 }
 
-/// Makes `vlan` of `vlanId`, and `trunk` of `vlanTrunk`.
-fn rewrite_vlan_keys(all: &mut CniConfigMap) -> Result<(), CniError> {
-    if let Some(id) = all.remove("vlanId")
-        && all.insert("vlan".into(), id).is_some()
+/// Rewrites `vlanId` to `vlan`, and `vlanTrunk` to `trunk`.
+fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
+    if let Some(id) = section.remove("vlanId")
+        && section.insert("vlan".into(), id).is_some()
     {
         let error = Error::usage("`vlanId` names a second VLAN beside `vlan`");
         return Err(error.with_hint("leave one of the two out").into());
     }
-    let is_other = all.get("vlan").is_some_and(|id| *id != 1);
-    if take_bool_key(all, "preserveDefaultVlan")? && is_other {
+
+    let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != 1);
+    if take_bool_key(section, "preserveDefaultVlan")? && has_non_default_vlan {
         let hint = "a port has one VLAN without a tag: write false";
         return Err(CniError::unsupported_field(
             "preserveDefaultVlan",
@@ -234,8 +251,9 @@ fn rewrite_vlan_keys(all: &mut CniConfigMap) -> Result<(), CniError> {
             hint,
         ));
     }
+
     let mut tagged = Vec::new();
-    for vlans in take_typed_key::<Vec<VlanTrunkEntry>>(all, "vlanTrunk")?.unwrap_or_default() {
+    for vlans in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
         tagged.extend(vlans.id.map(|id| id.to_string()));
         match (vlans.first, vlans.last) {
             (Some(first), Some(last)) => tagged.push(format!("{first}-{last}")),
@@ -243,10 +261,11 @@ fn rewrite_vlan_keys(all: &mut CniConfigMap) -> Result<(), CniError> {
             _ => return Err(Error::usage("`vlanTrunk` needs `minID` and `maxID` together").into()),
         }
     }
+
     if !tagged.is_empty() {
-        let native = take_typed_key::<u16>(all, "vlan")?.unwrap_or(1);
+        let native = take_typed_key::<u16>(section, "vlan")?.unwrap_or(1);
         let trunk = format!("{},native={native}", tagged.join(","));
-        if all.insert("trunk".into(), trunk.into()).is_some() {
+        if section.insert("trunk".into(), trunk.into()).is_some() {
             let error = Error::usage("`vlanTrunk` cannot be used with `trunk`");
             return Err(error.with_hint("leave one of the two out").into());
         }
@@ -254,25 +273,28 @@ fn rewrite_vlan_keys(all: &mut CniConfigMap) -> Result<(), CniError> {
     Ok(())
 }
 
-/// The directory of a device by its id. Those of PCI have colons, and auxiliary ones have none.
+/// Returns the sysfs directory of a device ID. PCI IDs contain colons; auxiliary bus IDs do not.
 fn device_sysfs_path(id: &str) -> PathBuf {
     let bus = if id.contains(':') { "pci" } else { "auxiliary" };
     format!("/sys/bus/{bus}/devices/{id}").into()
 }
 
-/// The name of a device's network interface. That of a virtio device is one directory further down.
+/// Returns the name of a device's network interface. For a virtio device, the interface is one
+/// directory level deeper.
 pub fn find_ifname_of_sysfs_device(key: &str, device: &Path) -> Result<String> {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-    let below =
+    let virtio_entries =
         entries(device).filter(|entry| entry.file_name().to_string_lossy().starts_with("virtio"));
-    let mut all = std::iter::once(device.to_owned()).chain(below.map(|entry| entry.path()));
-    let name = all.find_map(|one| {
-        entries(&one.join("net"))
+    let mut directories =
+        std::iter::once(device.to_owned()).chain(virtio_entries.map(|entry| entry.path()));
+    let name = directories.find_map(|directory| {
+        entries(&directory.join("net"))
             .next()?
             .file_name()
             .into_string()
             .ok()
     });
+
     name.ok_or_else(|| {
         let device = escape_and_truncate(&device.to_string_lossy());
         Error::not_found(format!(
@@ -289,7 +311,8 @@ mod tests {
     use super::super::config::CniConfig;
     use super::ReferencePluginOptions;
 
-    /// The keys of a reference plugin, and netpipe's options or a part of the refusal.
+    /// Test cases: a reference plugin's keys, then `=>`, then the expected netpipe options or part
+    /// of the error message.
     const TRANSLATION_CASES: &str = r#"
 "master": "eth0", "mode": "", "mtu": 0, "mac": null => {"link": "macvlan:eth0"}
 "Master": "eth0", "mode": "l3", "MTU": 1400 => {"link": "ipvlan:eth0", "mode": "l3", "mtu": 1400}
@@ -316,20 +339,21 @@ mod tests {
     #[test]
     fn each_key_is_translated_or_refused_by_its_name() {
         for line in TRANSLATION_CASES.trim().lines() {
-            let (keys, wanted) = line.split_once(" => ").unwrap();
-            let mut all = CniConfig::from_json_bytes(format!("{{{keys}}}").into())
+            let (keys, expected) = line.split_once(" => ").unwrap();
+            let mut section = CniConfig::from_json_bytes(format!("{{{keys}}}").into())
                 .unwrap()
                 .top_level_options();
+
             match (
-                ReferencePluginOptions::take_from_config(&mut all, None),
-                serde_json::from_str::<Value>(wanted),
+                ReferencePluginOptions::take_from_config(&mut section, None),
+                serde_json::from_str::<Value>(expected),
             ) {
-                (Ok(_), Ok(wanted)) => assert_eq!(serde_json::json!(all), wanted, "{line}"),
-                (taken, _) => {
-                    let refused = taken.expect_err(line).to_json(None);
+                (Ok(_), Ok(expected)) => assert_eq!(serde_json::json!(section), expected, "{line}"),
+                (result, _) => {
+                    let error = result.expect_err(line).to_json(None);
                     assert!(
-                        refused["msg"].as_str().unwrap().contains(wanted),
-                        "{line}: {refused}"
+                        error["msg"].as_str().unwrap().contains(expected),
+                        "{line}: {error}"
                     );
                 }
             }

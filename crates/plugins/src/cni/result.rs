@@ -28,7 +28,7 @@ pub struct CniResult {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CniIpConfig {
-    /// `4` or `6`, before version 1.0.0.
+    /// The IP version, `4` or `6`. Present only before CNI 1.0.0.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     version: Option<String>,
     pub address: IpNetwork,
@@ -43,7 +43,7 @@ pub struct CniRoute {
     pub dst: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gw: Option<IpAddr>,
-    /// What version 1.1.0 has added, such as its MTU.
+    /// The route attributes that CNI 1.1.0 added, such as `mtu`.
     #[serde(flatten)]
     pub others: Map<String, Value>,
 }
@@ -58,20 +58,22 @@ impl CniRoute {
     }
 
     fn from_spec(spec: &RouteSpec) -> Self {
-        let numbers = [
-            // A route without `gw` would be taken for one by the gateway.
+        let attributes = [
+            // Without an explicit link scope, a route that has no `gw` would be read as going via
+            // the gateway.
             ("scope", spec.via.is_none().then_some(RT_SCOPE_LINK)),
             ("priority", spec.metric),
             ("table", spec.table),
             ("mtu", spec.mtu.map(u32::from)),
             ("advmss", spec.advmss.map(u32::from)),
         ];
-        let told =
+
+        let to_entry =
             |(key, number): (&str, Option<u32>)| Some((key.to_owned(), Value::from(number?)));
         Self {
             dst: spec.destination,
             gw: spec.via,
-            others: numbers.into_iter().filter_map(told).collect(),
+            others: attributes.into_iter().filter_map(to_entry).collect(),
         }
     }
 }
@@ -88,49 +90,57 @@ impl CniIpConfig {
 }
 
 impl CniResult {
-    /// The result for an attachment in the namespace of that path. A Linux bridge comes first, with its
-    /// MAC: the plugin `firewall` takes the first interface for the bridge.
+    /// Builds the result for an attachment in the namespace at `netns`. A Linux bridge is listed
+    /// first, with its MAC, because the `firewall` plugin takes the first interface as the bridge.
     pub fn from_attachment(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
         let ifname = &record.owner.ifname;
         let mac = record.mac;
         let bridge = bridge.map(|mac| (&record.link, mac));
-        let on_host = bridge.into_iter().chain(record.host_end().ok());
-        let on_host = on_host.map(|(name, mac)| json!({ "name": name, "mac": mac }));
-        let mut interfaces: Vec<Value> = on_host.collect();
+        let mut interfaces: Vec<Value> = bridge
+            .into_iter()
+            .chain(record.host_end().ok())
+            .map(|(name, mac)| json!({ "name": name, "mac": mac }))
+            .collect();
         interfaces.push(json!({ "name": ifname, "mac": mac, "mtu": record.mtu, "sandbox": netns }));
-        let own = interfaces.len() - 1;
+
+        let container_index = interfaces.len() - 1;
         let gateways = || record.gateways.iter().copied();
         let ips = record
             .static_and_leased_addresses()
             .into_iter()
             .map(|ip| CniIpConfig {
-                interface: Some(own),
+                interface: Some(container_index),
                 ..CniIpConfig::new(ip, gateways().find(|gateway| ip.contains(*gateway)))
             });
-        let defaults = gateways().map(CniRoute::default_via);
+        let default_routes = gateways().map(CniRoute::default_via);
+
         Self {
             interfaces,
             ips: ips.collect(),
-            routes: defaults
+            routes: default_routes
                 .chain(record.routes.iter().map(CniRoute::from_spec))
                 .collect(),
             dns: None,
         }
     }
 
-    /// The first gateway of a family.
-    pub fn gateway_for_family(&self, v4: bool) -> Option<IpAddr> {
-        let mut all = self.ips.iter().filter_map(|ip| ip.gateway);
-        all.find(|gateway| gateway.is_ipv4() == v4)
+    /// Returns the first IPv4 or IPv6 gateway.
+    pub fn gateway_for_family(&self, is_ipv4: bool) -> Option<IpAddr> {
+        self.ips
+            .iter()
+            .filter_map(|ip| ip.gateway)
+            .find(|gateway| gateway.is_ipv4() == is_ipv4)
     }
 
-    /// The gateways, each with the prefix length of its address.
+    /// Returns the gateways, each with the prefix length of the address that it belongs to.
     pub fn gateways(&self) -> Vec<IpNetwork> {
-        let ips = self.ips.iter();
-        let all = ips.filter_map(|ip| IpNetwork::new(ip.gateway?, ip.address.prefix()).ok());
-        let mut all: Vec<_> = all.collect();
-        all.dedup();
-        all
+        let mut gateways: Vec<_> = self
+            .ips
+            .iter()
+            .filter_map(|ip| IpNetwork::new(ip.gateway?, ip.address.prefix()).ok())
+            .collect();
+        gateways.dedup();
+        gateways
     }
 
     /// Adds a default route for each family that has a gateway and no such route.
@@ -151,62 +161,74 @@ impl CniResult {
         }
     }
 
-    /// Takes the gateways from the addresses, or the subnets, that were given.
-    pub fn copy_gateways_from(&mut self, given: &Self) {
+    /// Sets each address's gateway from the entry of `source` that has the same address, or else
+    /// whose subnet contains it.
+    pub fn copy_gateways_from(&mut self, source: &Self) {
         for ip in &mut self.ips {
-            let same = given.ips.iter().find(|one| one.address == ip.address);
-            let near = same.or_else(|| {
-                given
+            let exact = source.ips.iter().find(|entry| entry.address == ip.address);
+            let matching = exact.or_else(|| {
+                source
                     .ips
                     .iter()
-                    .find(|one| one.address.contains(ip.address.ip()))
+                    .find(|entry| entry.address.contains(ip.address.ip()))
             });
-            ip.gateway = near.and_then(|near| near.gateway).or(ip.gateway);
+            ip.gateway = matching
+                .and_then(|matching| matching.gateway)
+                .or(ip.gateway);
         }
     }
 
-    /// What it says of the container's interface of that name.
+    /// Returns the addresses of the container interface `ifname`, and the destinations of all
+    /// routes.
     pub fn addresses_and_routes_of(&self, ifname: &str) -> CniPrevResult {
-        let is_own = |ip: &&CniIpConfig| {
-            let interface = ip.interface.and_then(|nth| self.interfaces.get(nth));
-            interface.is_some_and(|one| one["name"] == ifname && one["sandbox"].is_string())
+        let is_on_interface = |ip: &&CniIpConfig| {
+            let interface = ip.interface.and_then(|index| self.interfaces.get(index));
+            interface.is_some_and(|interface| {
+                interface["name"] == ifname && interface["sandbox"].is_string()
+            })
         };
         CniPrevResult {
             addresses: self
                 .ips
                 .iter()
-                .filter(is_own)
+                .filter(is_on_interface)
                 .map(|ip| ip.address)
                 .collect(),
             routes: self.routes.iter().map(|route| route.dst).collect(),
         }
     }
 
-    /// This result after that of the plugins before it, with the first of these DNS settings that says
-    /// something, or else the earlier ones.
+    /// Appends this result to the result of the preceding plugins. The DNS settings are the first
+    /// non-empty entry of `dns`, or else those of `prev_result`.
     pub fn merged_with_prev_result(
         self,
-        before: Option<Self>,
+        prev_result: Option<Self>,
         dns: impl Iterator<Item = Value>,
     ) -> Self {
-        // The reference plugins drop the result of `loopback`, and later ones would take `lo` for the
-        // bridge and 127.0.0.1 for the container's address.
+        // Drop the result of `loopback`, as the reference plugins do. Later plugins would mistake
+        // `lo` for the bridge, and 127.0.0.1 for the container's address.
         let is_loopback =
-            |all: &Self| matches!(&all.interfaces[..], [only] if only["name"] == "lo");
-        let mut all = before.filter(|all| !is_loopback(all)).unwrap_or_default();
-        let others = all.interfaces.len();
-        all.interfaces.extend(self.interfaces);
-        all.ips.extend(self.ips.into_iter().map(|ip| CniIpConfig {
-            interface: ip.interface.map(|own| own + others),
-            ..ip
-        }));
-        all.routes.extend(self.routes);
-        let is_told = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
-        all.dns = dns.chain(all.dns.take()).find(is_told);
-        all
+            |result: &Self| matches!(&result.interfaces[..], [only] if only["name"] == "lo");
+        let mut merged = prev_result
+            .filter(|merged| !is_loopback(merged))
+            .unwrap_or_default();
+
+        let index_offset = merged.interfaces.len();
+        merged.interfaces.extend(self.interfaces);
+        merged
+            .ips
+            .extend(self.ips.into_iter().map(|ip| CniIpConfig {
+                interface: ip.interface.map(|index| index + index_offset),
+                ..ip
+            }));
+        merged.routes.extend(self.routes);
+
+        let is_non_empty = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
+        merged.dns = dns.chain(merged.dns.take()).find(is_non_empty);
+        merged
     }
 
-    /// The result in the form of that version.
+    /// Serializes the result in the format of CNI `version`.
     pub fn into_json(mut self, version: &str) -> Value {
         for ip in &mut self.ips {
             let family = if ip.address.is_ipv4() { "4" } else { "6" };
@@ -217,16 +239,20 @@ impl CniResult {
                 interface.remove("mtu");
             }
         }
+
         self.dns.get_or_insert_with(|| json!({}));
-        let mut all = json!(self);
-        all["cniVersion"] = version.into();
-        all
+        let mut object = json!(self);
+        object["cniVersion"] = version.into();
+        object
     }
 
-    /// The result of the plugins before this one, or of the whole chain for CHECK.
+    /// Parses `prevResult`: the result of the preceding plugins, or of the whole chain for CHECK.
     pub fn parse_prev_result(config: &CniConfig) -> Result<Option<Self>, CniError> {
-        let before = config.prev_result.clone().map(serde_json::from_value);
-        let before = before.transpose();
-        before.map_err(|error| CniError::from_other_plugin(6, &format!("`prevResult`: {error}")))
+        config
+            .prev_result
+            .clone()
+            .map(serde_json::from_value)
+            .transpose()
+            .map_err(|error| CniError::from_other_plugin(6, &format!("`prevResult`: {error}")))
     }
 }

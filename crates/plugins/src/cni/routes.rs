@@ -1,7 +1,7 @@
-//! Turns the routes that come with a container's addresses into those of its request.
+//! Converts the routes of an IPAM result into routes of the container's attach request.
 //!
-//! The reference plugins append each route behind those that the container has, so a further network
-//! takes nothing from an earlier one. netpipe gets the same order with metrics.
+//! The reference plugins append each route after the container's existing routes, so a later
+//! network never overrides an earlier network. netpipe achieves that order with metrics.
 
 use std::net::IpAddr;
 
@@ -16,11 +16,11 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_spec::{AttachLinkOptions, RouteSpec, escape_and_truncate};
 use netpipe_sys::route;
 
-/// The main table, and the usual scope of a route (linux/rtnetlink.h).
+/// The main routing table and the default route scope (linux/rtnetlink.h).
 const RT_TABLE_MAIN: u32 = 254;
 const RT_SCOPE_UNIVERSE: u32 = 0;
 
-/// What no two routes can share: table, destination and metric.
+/// The table, destination and metric of a route. No two routes can share all three.
 type RouteKey = (Option<u32>, IpNetwork, u32);
 
 fn route_to_table_dest_and_metric(spec: RouteSpec) -> RouteKey {
@@ -31,37 +31,44 @@ fn route_to_table_dest_and_metric(spec: RouteSpec) -> RouteKey {
     )
 }
 
-/// A route as netpipe has it. One without a next hop takes `near`, the gateway of its family.
-fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec, CniError> {
-    let mut others = route.others.clone();
-    let mut number = |key: &str| -> Result<Option<u32>> {
-        let number = others
+/// Converts a CNI route to a `RouteSpec`. A route without `gw` goes via `family_gateway`, unless it
+/// has link scope.
+fn cni_route_to_spec(
+    route: &CniRoute,
+    family_gateway: Option<IpAddr>,
+) -> Result<RouteSpec, CniError> {
+    let mut attributes = route.others.clone();
+    let mut take_number = |key: &str| -> Result<Option<u32>> {
+        let number = attributes
             .remove(key)
             .map(|value: Value| deserialize_json_value_of_key(key, value));
         Ok(number.transpose()?.filter(|number| *number != 0))
     };
-    let via = match (number("scope")?.unwrap_or(RT_SCOPE_UNIVERSE), route.gw) {
+
+    let via = match (take_number("scope")?.unwrap_or(RT_SCOPE_UNIVERSE), route.gw) {
         (RT_SCOPE_UNIVERSE | RT_SCOPE_LINK, Some(gw)) if gw.is_unspecified() => None,
-        (RT_SCOPE_UNIVERSE, gw) => gw.or(near),
+        (RT_SCOPE_UNIVERSE, gw) => gw.or(family_gateway),
         (RT_SCOPE_LINK, None) => None,
         (scope, _) => {
             let hint = "a route has scope 0, or 253 if it has no `gw`";
             return Err(CniError::unsupported_field("scope", scope, hint));
         }
     };
+
     let parts = [
         ("via", via.map(|via| via.to_string())),
-        ("metric", number("priority")?.map(|n| n.to_string())),
+        ("metric", take_number("priority")?.map(|n| n.to_string())),
         (
             "table",
-            number("table")?
+            take_number("table")?
                 .filter(|n| *n != RT_TABLE_MAIN)
                 .map(|n| n.to_string()),
         ),
-        ("mtu", number("mtu")?.map(|n| n.to_string())),
-        ("advmss", number("advmss")?.map(|n| n.to_string())),
+        ("mtu", take_number("mtu")?.map(|n| n.to_string())),
+        ("advmss", take_number("advmss")?.map(|n| n.to_string())),
     ];
-    if let Some((key, value)) = others.iter().next() {
+
+    if let Some((key, value)) = attributes.iter().next() {
         let hint = "a route has dst, gw, priority, table, mtu, advmss and scope";
         return Err(CniError::unsupported_field(
             &escape_and_truncate(key),
@@ -69,99 +76,113 @@ fn cni_route_to_spec(route: &CniRoute, near: Option<IpAddr>) -> Result<RouteSpec
             hint,
         ));
     }
-    // The grammar has the checks, and a record must pass it when it is read.
+
+    // Build the spec by parsing its text form: the parser does the validation, and the stored
+    // record must pass it when read back.
     let parts = parts
         .into_iter()
         .filter_map(|(key, value)| Some(format!(",{key}={}", value?)));
-    let to = format!("{}/{}", route.dst.network(), route.dst.prefix());
-    let spec = format!("{to}{}", parts.collect::<String>()).parse();
-    Ok(spec.map_err(|error: Error| error.with_prefix(&format!("the route to {to}")))?)
+    let destination = format!("{}/{}", route.dst.network(), route.dst.prefix());
+    let spec = format!("{destination}{}", parts.collect::<String>()).parse();
+    Ok(spec.map_err(|error: Error| error.with_prefix(&format!("the route to {destination}")))?)
 }
 
-/// The places of the container's routes, and of those that the request and its addresses bring.
+/// Returns the keys of the container's existing routes, and of the routes that the request and its
+/// addresses will add.
 fn list_used_route_keys(
-    given: &CniResult,
+    ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,
     options: &AttachLinkOptions,
 ) -> Vec<RouteKey> {
-    let main = netns_state.routes.iter().map(|route| (None, route));
-    let others = netns_state
+    let main_routes = netns_state.routes.iter().map(|route| (None, route));
+    let policy_routes = netns_state
         .policy
         .routes
         .iter()
-        .map(|one| (Some(one.table), &one.route));
-    let there = main
-        .chain(others)
+        .map(|entry| (Some(entry.table), &entry.route));
+    let existing = main_routes
+        .chain(policy_routes)
         .map(|(table, route)| (table, route.destination, route.metric));
-    let subnets = given.ips.iter().filter_map(|ip| {
+
+    let subnets = ipam_result.ips.iter().filter_map(|ip| {
         let subnet = IpNetwork::new(ip.address.network(), ip.address.prefix()).ok()?;
         Some((None, subnet, 0))
     });
+
     let gateways = options.gateways.iter().map(|gateway| {
         let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
         default.metric = options.metric;
         route_to_table_dest_and_metric(default)
     });
-    let own = options
+    let requested = options
         .routes
         .iter()
         .copied()
         .map(route_to_table_dest_and_metric)
         .chain(gateways);
-    there.chain(subnets).chain(own).collect()
+    existing.chain(subnets).chain(requested).collect()
 }
 
-/// Adds the given routes to the options. Returns the default routes that no option can express.
+/// Adds the routes of `ipam_result` to `options`. Returns the default routes that no option can
+/// express.
 pub fn merge_ipam_routes_into_options(
-    given: &CniResult,
+    ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
-    let mut taken = list_used_route_keys(given, netns_state, options);
+    let mut used_keys = list_used_route_keys(ipam_result, netns_state, options);
     let mut seen = Vec::new();
-    let mut defaults = Vec::new();
-    for route in &given.routes {
-        let mut spec = cni_route_to_spec(route, given.gateway_for_family(route.dst.is_ipv4()))?;
+    let mut default_routes = Vec::new();
+
+    for route in &ipam_result.routes {
+        let mut spec =
+            cni_route_to_spec(route, ipam_result.gateway_for_family(route.dst.is_ipv4()))?;
         if seen.contains(&spec) {
             continue;
         }
         seen.push(spec);
-        let (table, to, mut metric) = route_to_table_dest_and_metric(spec);
+
+        let (table, destination, mut metric) = route_to_table_dest_and_metric(spec);
         let is_default = spec.is_default() && table.is_none();
-        let rivals = taken
+        let highest_metric = used_keys
             .iter()
-            .filter(|other| (other.0, other.1) == (table, to));
-        let last = rivals.map(|other| other.2).max();
-        // netpipe's own options say where the default route is to stand.
+            .filter(|key| (key.0, key.1) == (table, destination))
+            .map(|key| key.2)
+            .max();
+
+        // With `default-route` or `metric`, netpipe's options decide the default route's priority.
         let has_gateway = options
             .gateways
             .iter()
-            .any(|ip| ip.is_ipv4() == to.is_ipv4());
-        let is_placed = (options.default_route || options.metric.is_some()) && !has_gateway;
+            .any(|ip| ip.is_ipv4() == destination.is_ipv4());
+        let has_default_route_options =
+            (options.default_route || options.metric.is_some()) && !has_gateway;
         if let Some(via) = spec.via
             && is_default
             && spec.has_no_extra_options()
-            && (is_placed || last.is_none())
+            && (has_default_route_options || highest_metric.is_none())
         {
             options.gateways.push(via);
-            taken.push((table, to, options.metric.unwrap_or(metric)));
+            used_keys.push((table, destination, options.metric.unwrap_or(metric)));
             continue;
         }
+
         if is_default && spec.metric.is_none() {
-            metric = metric.max(last.unwrap_or(0));
+            metric = metric.max(highest_metric.unwrap_or(0));
         }
-        while taken.contains(&(table, to, metric)) && metric < u32::MAX {
+        while used_keys.contains(&(table, destination, metric)) && metric < u32::MAX {
             metric += 1;
             spec.metric = Some(metric);
         }
-        taken.push((table, to, metric));
+
+        used_keys.push((table, destination, metric));
         if is_default {
-            defaults.push(spec)
+            default_routes.push(spec)
         } else {
             options.routes.push(spec)
         }
     }
-    Ok(defaults)
+    Ok(default_routes)
 }
 
 #[cfg(test)]
@@ -169,7 +190,8 @@ mod tests {
     use netpipe_lookup::NetnsSnapshot;
     use netpipe_spec::{AttachLinkOptions, RouteSpec};
 
-    /// The container's routes, the given ones, and the gateways and routes that come of them.
+    /// Test cases, in three columns: the container's existing routes, the IPAM routes, and the
+    /// expected gateways and routes or error.
     const ROUTE_CASES: &str = r#"
  | {"dst": "0.0.0.0/0"}, {"dst": "0.0.0.0/0", "gw": "10.0.0.1"} | 10.0.0.1
 0.0.0.0/0 | {"dst": "0.0.0.0/0"} | 0.0.0.0/0,via=10.0.0.1,metric=1
@@ -187,22 +209,23 @@ mod tests {
     #[test]
     fn a_route_stands_behind_those_of_its_destination() {
         for line in ROUTE_CASES.lines().skip(1) {
-            let [there, routes, wanted] = line.split(" | ").collect::<Vec<_>>()[..] else {
+            let [existing, routes, expected] = line.split(" | ").collect::<Vec<_>>()[..] else {
                 panic!("{line}")
             };
-            let there = there.split_whitespace();
-            let inside = NetnsSnapshot {
-                routes: there
+            let existing = existing.split_whitespace();
+            let netns_state = NetnsSnapshot {
+                routes: existing
                     .map(|text| text.parse::<RouteSpec>().unwrap().into())
                     .collect(),
                 ..NetnsSnapshot::default()
             };
             let ips = r#"[{"address": "10.0.0.5/24", "gateway": "10.0.0.1"}]"#;
-            let given = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
+            let ipam_result = format!(r#"{{"ips": {ips}, "routes": [{routes}]}}"#);
             let mut options = AttachLinkOptions::default();
-            let found = match super::merge_ipam_routes_into_options(
-                &serde_json::from_str(&given).unwrap(),
-                &inside,
+
+            let actual = match super::merge_ipam_routes_into_options(
+                &serde_json::from_str(&ipam_result).unwrap(),
+                &netns_state,
                 &mut options,
             ) {
                 Ok(defaults) => {
@@ -214,9 +237,10 @@ mod tests {
                         .map(ToString::to_string);
                     gateways.chain(routes).collect::<Vec<_>>().join(" ")
                 }
-                Err(refused) => refused.to_json(None)["msg"].as_str().unwrap().to_owned(),
+                Err(error) => error.to_json(None)["msg"].as_str().unwrap().to_owned(),
             };
-            assert_eq!(found, wanted, "{line}");
+
+            assert_eq!(actual, expected, "{line}");
         }
     }
 }

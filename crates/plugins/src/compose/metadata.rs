@@ -1,12 +1,12 @@
-//! The options of the provider, for which Compose may ask first (docs/extension.md of Compose).
-//! They come from the definition of the command line.
+//! The provider's `metadata` response, which lists its options for Compose (docs/extension.md in
+//! Compose). It is generated from the clap definition.
 
 use clap::{Arg, ArgAction, Args};
 use serde::Serialize;
 
 use super::options::ProviderOptions;
 
-/// One option. Compose silently drops undeclared options.
+/// The declaration of one provider option. Compose silently drops undeclared options.
 #[derive(Serialize)]
 struct Parameter {
     name: String,
@@ -22,12 +22,13 @@ impl From<&Arg> for Parameter {
     fn from(arg: &Arg) -> Self {
         let value = arg.get_value_names().and_then(|names| names.first());
         let defaults = arg.get_default_values().first();
+
         Self {
             name: arg.get_long().unwrap_or_default().to_owned(),
             description: arg.get_help().map(ToString::to_string).unwrap_or_default(),
             required: arg.is_required_set(),
             kind: match value.map(|name| name.as_str()) {
-                // An option that may be a list is text, whatever its values are.
+                // Declare a list option as a string, whatever the type of its values.
                 _ if matches!(arg.get_action(), ArgAction::Append) => "string",
                 Some("N") => "integer",
                 Some("BOOL") => "boolean",
@@ -41,7 +42,9 @@ impl From<&Arg> for Parameter {
 pub fn describe_all_options_as_json() -> String {
     let definition = ProviderOptions::augment_args(clap::Command::new("up"));
     let parameters: Vec<_> = definition.get_arguments().map(Parameter::from).collect();
-    // `down` and `stop` need no options: the records have all that `up` created.
+
+    // `down` and `stop` need no options, because the service's record lists everything that `up`
+    // created.
     let metadata = serde_json::json!({
         "description": "Bridges, networks, tunnels and reserved addresses by netpipe",
         "up": { "parameters": parameters },

@@ -1,4 +1,5 @@
-//! netpipe as a provider of Docker Compose (docs/extension.md of Compose): options in, messages out.
+//! netpipe as a Docker Compose provider (docs/extension.md in Compose): takes a service's options,
+//! and returns messages for Compose.
 
 pub mod metadata;
 mod option_names;
@@ -16,16 +17,17 @@ use netpipe_spec::{
 use netpipe_tenants::compose_provider;
 use netpipe_tenants::object_claims::NetworkBridgeOrTunnelName;
 
-/// One line for Compose.
+/// One line of the provider's output to Compose.
 pub enum ProviderMessage {
     Info(String),
     Error(String),
-    /// `NAME=VALUE`, for the services that depend on this one.
+    /// An environment variable, as `NAME=VALUE`, for the services that depend on the provider's
+    /// service.
     SetEnv(String),
 }
 
 impl ProviderMessage {
-    /// An error with its hints on one line: Compose shows no more.
+    /// Formats an error and its hints as one line, because Compose shows only one.
     pub fn error(message: &str, hints: &[String]) -> Self {
         Self::Error(if hints.is_empty() {
             message.to_owned()
@@ -34,7 +36,7 @@ impl ProviderMessage {
         })
     }
 
-    /// The fields `type` and `message`.
+    /// Returns the `type` and `message` fields of the JSON line.
     pub fn type_and_text(&self) -> (&str, &str) {
         match self {
             Self::Info(text) => ("info", text),
@@ -44,69 +46,77 @@ impl ProviderMessage {
     }
 }
 
-/// Creates what is missing. The variables are set on every call: dependents need them each time.
+/// Handles `up`: creates the missing resources. The environment variables are returned on every
+/// call, because dependent services need them each time.
 pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
-    wanted: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Result<Vec<ProviderMessage>> {
-    if let Some(known) = compose_provider::find_service_record(ctx, project, service)?
-        && compose_provider::has_changed_options(&known, wanted)
-        && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &known)
+    if let Some(record) = compose_provider::find_service_record(ctx, project, service)?
+        && compose_provider::has_changed_options(&record, declared)
+        && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &record)
     {
         ctx.warn(format!(
             "cannot release the attachments of removed containers: {error}"
         ));
     }
-    let up = compose_provider::ensure_service_network_objects(
+
+    let outcome = compose_provider::ensure_service_network_objects(
         ctx,
         &ClapOptionParserAndNetworkUpdater,
         project,
         service,
-        wanted,
+        declared,
     )?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
-    let mut all: Vec<_> = build_info_message_per_resource("removed", &up.removed)
-        .chain(build_info_message_per_resource("changed", &up.changed))
-        .chain(build_info_message_per_resource("made", &up.made))
+    let mut messages: Vec<_> = build_info_message_per_resource("removed", &outcome.removed)
+        .chain(build_info_message_per_resource("changed", &outcome.changed))
+        .chain(build_info_message_per_resource("made", &outcome.made))
         .collect();
-    let mut set =
-        |name: &str, value: String| all.push(ProviderMessage::SetEnv(format!("{name}={value}")));
-    let bridge = wanted.bridge_name();
-    bridge
-        .iter()
-        .for_each(|bridge| set("BRIDGE", bridge.to_string()));
-    if let Some((name, spec)) = &wanted.network {
-        set("NETWORK", name.to_string());
-        set("SUBNET", comma_list_or_dash(wanted.subnets()));
+
+    let mut set_env = |name: &str, value: String| {
+        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")))
+    };
+    let bridge = declared.bridge_name();
+    if let Some(bridge) = &bridge {
+        set_env("BRIDGE", bridge.to_string());
+    }
+    if let Some((name, spec)) = &declared.network {
+        set_env("NETWORK", name.to_string());
+        set_env("SUBNET", comma_list_or_dash(declared.subnets()));
         if !spec.gateways.is_empty() {
-            set("GATEWAY", comma_list_or_dash(&spec.gateways));
+            set_env("GATEWAY", comma_list_or_dash(&spec.gateways));
         }
     }
-    match (&wanted.network, bridge) {
-        (Some((name, _)), Some(_)) => set("LINK", format!("net:{name}")),
-        (None, Some(bridge)) => set("LINK", bridge.to_string()),
+
+    match (&declared.network, bridge) {
+        (Some((name, _)), Some(_)) => set_env("LINK", format!("net:{name}")),
+        (None, Some(bridge)) => set_env("LINK", bridge.to_string()),
         (_, None) => {}
     }
-    let tunnel = wanted.tunnel.iter().map(|tunnel| &tunnel.name);
-    wanted
-        .vlan
-        .iter()
-        .for_each(|vlan| set("VLAN", vlan.to_string()));
-    tunnel.for_each(|name| set("TUNNEL", name.to_string()));
-    up.mtu.iter().for_each(|mtu| set("MTU", mtu.to_string()));
-    for (nth, (label, ip)) in (1..).zip(&up.addresses) {
-        set(&format!("ADDRESS_{nth}"), ip.to_string());
+    if let Some(vlan) = &declared.vlan {
+        set_env("VLAN", vlan.to_string());
+    }
+    if let Some(tunnel) = &declared.tunnel {
+        set_env("TUNNEL", tunnel.name.to_string());
+    }
+    if let Some(mtu) = &outcome.mtu {
+        set_env("MTU", mtu.to_string());
+    }
+
+    for (number, (label, ip)) in (1..).zip(&outcome.addresses) {
+        set_env(&format!("ADDRESS_{number}"), ip.to_string());
         if let Some(label) = label {
-            set(
+            set_env(
                 &format!("ADDRESS_{}", reservation_label_to_env_name(label)),
                 ip.to_string(),
             );
         }
     }
-    Ok(all)
+    Ok(messages)
 }
 
 pub fn handle_down(
@@ -114,21 +124,24 @@ pub fn handle_down(
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Vec<ProviderMessage>> {
-    let done = compose_provider::remove_service_network_objects(ctx, project, service)?;
+    let outcome = compose_provider::remove_service_network_objects(ctx, project, service)?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
-    let all = build_info_message_per_resource("removed", &done.removed)
-        .chain(build_info_message_per_resource("left", &done.left));
-    Ok(all
-        .chain(build_info_message_per_resource("goes later:", &done.stays))
+    Ok(build_info_message_per_resource("removed", &outcome.removed)
+        .chain(build_info_message_per_resource("left", &outcome.left))
+        .chain(build_info_message_per_resource(
+            "goes later:",
+            &outcome.stays,
+        ))
         .collect())
 }
 
-/// The netpipe commands equivalent to `down`.
+/// Returns the netpipe commands equivalent to `down`.
 pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<String>> {
     let mut commands = Vec::new();
     for NetworkAndIp { network, ip } in compose_provider::list_reserved_addresses(ctx, record)? {
         commands.push(format!("netpipe ip release {network} {ip}"));
     }
+
     for object in compose_provider::list_objects_down_would_remove(ctx, record)? {
         commands.push(match object {
             NetworkBridgeOrTunnelName::Tunnel(name) => format!("netpipe tunnel del {name}"),
@@ -153,9 +166,9 @@ pub fn build_stop_reply(
 
 fn build_info_message_per_resource(
     verb: &str,
-    things: &[String],
+    resources: &[String],
 ) -> impl Iterator<Item = ProviderMessage> {
-    things
+    resources
         .iter()
-        .map(move |thing| ProviderMessage::Info(format!("{verb} {thing}")))
+        .map(move |resource| ProviderMessage::Info(format!("{verb} {resource}")))
 }

@@ -1,5 +1,5 @@
-//! The options of `bridge add`, `network add` and `tunnel add` as a provider's service spells them.
-//! An option that is not mentioned here has the same name and help as in its command.
+//! Maps the options of `bridge add`, `network add` and `tunnel add` to their names in a Compose
+//! provider service. An option that is not listed here keeps its command-line name and help.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,12 @@ use netpipe_spec::{
     collect_given_option_values,
 };
 
-/// An option's name in its command, its name in a service, and its help there.
+/// An option's command-line name, its name in a Compose service, and its help text there.
 type OptionRename = (&'static str, &'static str, &'static str);
 
 pub(super) trait CliToComposeOptionRenames: SettableOptions + Serialize {
-    /// The options that a service lacks, or that it declares itself.
+    /// Space-separated options that a Compose service does not offer, or that `ProviderOptions`
+    /// declares itself.
     const OMITTED_OPTIONS: &str = "";
     const RENAMED_OPTIONS: &[OptionRename] = &[];
 }
@@ -61,21 +62,23 @@ impl CliToComposeOptionRenames for TunnelBridgeAndIpOptions {
     ];
 }
 
-/// The options of `T` among those of a service.
+/// The command-line options `T`, parsed from the options of a Compose service.
 #[derive(Debug, Clone)]
 pub(super) struct CliOptionsParsedFromCompose<T> {
     pub options: T,
-    /// The given options as the service's record has them: `name=value`.
+    /// The options that were set, as `name=value`, in the form stored in the service's record.
     pub asked: Vec<String>,
 }
 
-/// Each option of `T` that a service has: its declaration, and the service's form of it.
+/// Returns each option of `T` that a service offers, as a pair of its command-line `Arg` and its
+/// Compose `Arg`.
 fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
     let find_row = |arg: &Arg| {
         T::RENAMED_OPTIONS
             .iter()
             .position(|row| arg.get_long() == Some(row.0))
     };
+
     let command = T::augment_args(Command::new("up"));
     let mut declared = Vec::from_iter(command.get_arguments());
     declared.retain(|arg| {
@@ -85,7 +88,7 @@ fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
     });
     declared.sort_by_key(|arg| find_row(arg).unwrap_or(usize::MAX));
 
-    let respell = |declared: &Arg| {
+    let pair_with_compose_arg = |declared: &Arg| {
         let mut arg = declared.clone().display_order(None);
         if let Some((_, name, help)) = find_row(declared).map(|row| T::RENAMED_OPTIONS[row]) {
             arg = arg.id(name).long(name).help(help);
@@ -95,12 +98,12 @@ fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
             arg = arg.action(ArgAction::Set).value_name("BOOL");
             arg = arg.value_parser(BoolishValueParser::new());
         } else if declared.get_id() == "mtu" {
-            // By this name, the metadata declares a number.
+            // The value name `N` makes the provider's metadata declare the option as an integer.
             arg = arg.value_name("N");
         }
         (declared.clone(), arg)
     };
-    declared.into_iter().map(respell).collect()
+    declared.into_iter().map(pair_with_compose_arg).collect()
 }
 
 impl<T: CliToComposeOptionRenames> Args for CliOptionsParsedFromCompose<T> {
@@ -122,6 +125,7 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
         let args = build_renamed_clap_args::<T>();
         let mut values = BTreeMap::new();
         let mut names = BTreeMap::new();
+
         for (declared, arg) in &args {
             let id = arg.get_id().as_str();
             let Some(texts) = matches.get_raw(id) else {
@@ -136,20 +140,26 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
             values.insert(key.to_owned(), value);
             names.insert(key, arg.get_long().unwrap_or_default());
         }
-        let options = DriverOptions::new(values).take_options::<T>();
-        let options = options.map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
+        let options = DriverOptions::new(values)
+            .take_options::<T>()
+            .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
 
-        let mut asked = Vec::new();
+        let mut option_pairs = Vec::new();
         for option in collect_given_option_values(&options) {
             match names.get(option.key.as_str()) {
                 Some(name) if option.is_switch => {
-                    asked.push(format!("{name}={}", !option.values.is_empty()));
+                    option_pairs.push(format!("{name}={}", !option.values.is_empty()));
                 }
-                Some(name) => asked.extend(option.values.iter().map(|it| format!("{name}={it}"))),
+                Some(name) => {
+                    option_pairs.extend(option.values.iter().map(|value| format!("{name}={value}")))
+                }
                 None => {}
             }
         }
-        Ok(Self { options, asked })
+        Ok(Self {
+            options,
+            asked: option_pairs,
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -1,4 +1,5 @@
-//! The options of a `provider:` service, and what they mean.
+//! The options of a Compose `provider:` service, and their conversion to the network resources that
+//! they declare.
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -47,7 +48,7 @@ pub struct ProviderOptions {
     learning: Option<bool>,
     #[command(flatten)]
     tunnel_link: CliOptionsParsedFromCompose<TunnelBridgeAndIpOptions>,
-    // Compose drops options that are not declared, so these two would be ignored in silence.
+    // Declare `in` and `out` only to reject them: Compose silently drops undeclared options.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
     inbound: Vec<String>,
@@ -68,58 +69,60 @@ impl ProviderOptions {
         (!self.trunk.is_empty()).then(|| self.trunk.join(","))
     }
 
-    /// The given options as `name=value`. `up` compares them with those that any release has recorded.
+    /// Returns the options that were set, as `name=value`. The format must stay stable, because
+    /// `up` compares it with records written by other releases.
     fn to_name_value_pairs(&self) -> Result<Vec<String>> {
-        let mut asked = format_name_value_pairs("vlan", self.vlan);
-        asked.extend(format_name_value_pairs("address", &self.address));
+        let mut option_pairs = format_name_value_pairs("vlan", self.vlan);
+        option_pairs.extend(format_name_value_pairs("address", &self.address));
 
-        let mut of_tunnel = [&self.ends.asked[..], &self.tunnel_link.asked].concat();
-        of_tunnel.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
-        of_tunnel.extend(format_name_value_pairs("learning", self.learning));
-        // The record of each tunnel has these two, as the kernel's numbers.
-        of_tunnel.retain(|word| !word.starts_with("ttl=") && !word.starts_with("tos="));
+        let mut tunnel_pairs = [&self.ends.asked[..], &self.tunnel_link.asked].concat();
+        tunnel_pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
+        tunnel_pairs.extend(format_name_value_pairs("learning", self.learning));
+        // A tunnel's record always has `ttl` and `tos`, as the kernel's numeric values.
+        tunnel_pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
         if self.tunnel.is_some() {
-            of_tunnel.push(format!("kind={}", self.kind));
-            of_tunnel.push(format!("ttl={}", self.ends.options.ttl.0));
-            of_tunnel.push(format!("tos={}", self.ends.options.tos.0));
+            tunnel_pairs.push(format!("kind={}", self.kind));
+            tunnel_pairs.push(format!("ttl={}", self.ends.options.ttl.0));
+            tunnel_pairs.push(format!("tos={}", self.ends.options.tos.0));
         }
 
         let bridge = format_name_value_pairs("bridge", &self.bridge);
         let network = format_name_value_pairs("network", &self.network);
-        for (what, name, options) in [
+        for (resource, name, options) in [
             ("bridge", bridge, &self.bridge_part.asked),
             ("network", network, &self.network_part.asked),
             (
                 "tunnel",
                 format_name_value_pairs("tunnel", &self.tunnel),
-                &of_tunnel,
+                &tunnel_pairs,
             ),
         ] {
             if name.is_empty() && !options.is_empty() {
-                let text = format!("there are options of a {what}, but no name");
-                return Err(
-                    Error::usage(text).with_hint(format!("pass the option `{what}` as well"))
-                );
+                let message = format!("there are options of a {resource}, but no name");
+                return Err(Error::usage(message)
+                    .with_hint(format!("pass the option `{resource}` as well")));
             }
-            asked.extend(name);
-            asked.extend_from_slice(options);
+            option_pairs.extend(name);
+            option_pairs.extend_from_slice(options);
         }
-        Ok(asked)
+        Ok(option_pairs)
     }
 
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
-            let why = "access lists cannot be enforced: a provider's network belongs to no tenant";
-            return Err(Error::usage(why).with_hint(
+            let message =
+                "access lists cannot be enforced: a provider's network belongs to no tenant";
+            return Err(Error::usage(message).with_hint(
                 "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, in: LIST}`",
             ));
         }
+
         self.clone()
             .into_request(self.to_name_value_pairs()?)?
             .validated()
     }
 
-    fn into_request(self, asked: Vec<String>) -> Result<DeclaredNetworkResources> {
+    fn into_request(self, option_pairs: Vec<String>) -> Result<DeclaredNetworkResources> {
         let trunk = self.trunk_as_text().map(|text| text.parse()).transpose()?;
         let bridge = self.bridge.map(|link| ProviderBridge {
             link,
@@ -145,43 +148,50 @@ impl ProviderOptions {
             network,
             vlan: self.vlan,
             tunnel: tunnel
-                .map(|it| it.with_network_vlan(vlan, trunk))
+                .map(|tunnel| tunnel.with_network_vlan(vlan, trunk))
                 .transpose()?,
             addresses: self.address,
-            asked,
+            asked: option_pairs,
         })
     }
 }
 
-/// The netpipe commands equivalent to `up`, for a service's options and their segment.
+/// Returns the netpipe commands equivalent to `up`, for a service's options and the resources that
+/// they declare.
 pub fn format_commands_equivalent_to_up(
     service: &ProviderOptions,
-    segment: &DeclaredNetworkResources,
+    declared: &DeclaredNetworkResources,
 ) -> Vec<String> {
-    let mut all = Vec::new();
-    if let Some(bridge) = &segment.bridge {
+    let mut commands = Vec::new();
+    if let Some(bridge) = &declared.bridge {
         let options = format_as_shell_options(&bridge.options);
-        all.push(format!("netpipe bridge add {}{options}", bridge.link));
+        commands.push(format!("netpipe bridge add {}{options}", bridge.link));
     }
-    if let Some((name, spec)) = &segment.network {
-        all.push(spec.format_add_command(name));
+    if let Some((name, spec)) = &declared.network {
+        commands.push(spec.format_add_command(name));
     }
-    if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &segment.tunnel {
-        let ends = format_as_shell_options(&service.ends.options);
-        let link = format_as_shell_options(&TunnelBridgeAndIpOptions {
+
+    if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &declared.tunnel {
+        let encap_options = format_as_shell_options(&service.ends.options);
+        let link_options = format_as_shell_options(&TunnelBridgeAndIpOptions {
             no_learning: !tunnel.learning,
             bridge: tunnel.bridge.clone(),
             vlan: tunnel.vlan,
             trunk: tunnel.vlans.as_trunk(),
             ..service.tunnel_link.options.clone()
         });
-        all.push(format!("netpipe tunnel add {kind} {name}{ends}{link}"));
+        commands.push(format!(
+            "netpipe tunnel add {kind} {name}{encap_options}{link_options}"
+        ));
     }
-    if let Some((name, _)) = &segment.network {
-        for one in &segment.addresses {
-            let ip = one.ip.map_or_else(|| "auto".into(), |ip| ip.to_string());
-            all.push(format!("netpipe ip reserve {name} {ip}"));
+
+    if let Some((name, _)) = &declared.network {
+        for reservation in &declared.addresses {
+            let ip = reservation
+                .ip
+                .map_or_else(|| "auto".into(), |ip| ip.to_string());
+            commands.push(format!("netpipe ip reserve {name} {ip}"));
         }
     }
-    all
+    commands
 }

@@ -1,4 +1,5 @@
-//! The parts of a service's edit that concern its options' syntax and its containers.
+//! Support for changing a Compose provider service: parses its recorded options, and frees the
+//! attachments of its removed containers.
 
 use clap::Parser;
 
@@ -24,30 +25,32 @@ struct RecordedOptions {
 }
 
 impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
-    fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources> {
-        let unreadable = "cannot read the service's recorded options";
-        // These two are recorded as the kernel's numbers, which their options do not all accept.
-        let (numbers, words): (Vec<_>, Vec<_>) = asked
+    fn parse_options(&self, option_pairs: &[String]) -> Result<DeclaredNetworkResources> {
+        let message = "cannot read the service's recorded options";
+        // `ttl` and `tos` are recorded as the kernel's numeric values, some of which the option
+        // parsers reject.
+        let (numeric_pairs, other_pairs): (Vec<_>, Vec<_>) = option_pairs
             .iter()
-            .partition(|word| word.starts_with("ttl=") || word.starts_with("tos="));
-        let parsed = RecordedOptions::try_parse_from(words.iter().map(|word| format!("--{word}")));
+            .partition(|pair| pair.starts_with("ttl=") || pair.starts_with("tos="));
+        let parsed =
+            RecordedOptions::try_parse_from(other_pairs.iter().map(|pair| format!("--{pair}")));
         let parsed = parsed.map_err(|error| {
-            Error::failed(format!("{unreadable}: {}", error.kind()))
+            Error::failed(format!("{message}: {}", error.kind()))
                 .with_hint("run `docker compose down` first")
         })?;
 
-        let mut segment = parsed.options.to_validated_request()?;
-        if let Some(tunnel) = &mut segment.tunnel {
-            for (name, number) in numbers.iter().filter_map(|word| word.split_once('=')) {
+        let mut declared = parsed.options.to_validated_request()?;
+        if let Some(tunnel) = &mut declared.tunnel {
+            for (name, number) in numeric_pairs.iter().filter_map(|pair| pair.split_once('=')) {
                 let field = if name == "ttl" {
                     &mut tunnel.ttl
                 } else {
                     &mut tunnel.tos
                 };
-                *field = number.parse::<u8>().or_fail_with(|| unreadable.into())?;
+                *field = number.parse::<u8>().or_fail_with(|| message.into())?;
             }
         }
-        Ok(segment)
+        Ok(declared)
     }
 
     fn change_network(
@@ -61,8 +64,8 @@ impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
     }
 }
 
-/// Releases the attachments of removed containers from a service's bridge and network. The agent keeps them for a
-/// while, for containers that are recreated.
+/// Releases the attachments of removed containers from a service's bridge and network. The agent
+/// would keep them for a while, in case the containers are recreated.
 pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,
@@ -76,12 +79,12 @@ pub(super) fn free_attachments_of_deleted_containers(
         attachments.extend(registry.find_attachments(&[AttachmentFilter::Network(&claim.name)])?);
     }
 
-    for seen in attachments {
-        let is_of_other_project = seen
+    for attachment in attachments {
+        let is_in_other_project = attachment
             .compose_project_and_service()
             .is_some_and(|(project, _)| project != service.project.as_str());
-        if !is_of_other_project
-            && let Some(locked) = target_state::query_and_lock_attachment(ctx, &seen)?
+        if !is_in_other_project
+            && let Some(locked) = target_state::query_and_lock_attachment(ctx, &attachment)?
             && target_state::may_reclaim_addresses_and_ports(
                 ctx,
                 &locked.record,

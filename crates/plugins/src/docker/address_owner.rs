@@ -1,4 +1,5 @@
-//! The containers that hold Docker's addresses, as recorded in the reservations' notes.
+//! Tracks which Docker container owns each reserved address. The owner is stored in the
+//! reservation's `note`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,8 +16,8 @@ use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_spec::{NetworkName, escape_and_truncate};
 use netpipe_tenants::ipam::network;
 
-/// An address of one of this host's containers. Its methods change nothing if a link has the
-/// address, or if it has another holder by now.
+/// An address reserved for a container on this host. The methods change nothing if the address is
+/// attached to a link, or if its owner has changed meanwhile.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ContainerIpReservation {
     pub network: NetworkName,
@@ -25,16 +26,16 @@ pub struct ContainerIpReservation {
 }
 
 impl ContainerIpReservation {
-    /// Gives the address to another holder, and returns whether that worked.
+    /// Transfers the address to `new_owner`. Returns whether the transfer happened.
     pub fn transfer_to_owner(
         &self,
         ctx: &Context,
-        to: &DockerContainerReservation,
+        new_owner: &DockerContainerReservation,
     ) -> Result<bool> {
-        let before = self.holder.to_note(&ctx.host);
-        let after = to.to_note(&ctx.host);
+        let old_note = self.holder.to_note(&ctx.host);
+        let new_note = new_owner.to_note(&ctx.host);
         let registry = ctx.registry()?;
-        registry.replace_reservation_note(&self.network, self.ip, &before, &after)
+        registry.replace_reservation_note(&self.network, self.ip, &old_note, &new_note)
     }
 
     /// Keeps the address for its container's next start, or frees it if the container is unknown.
@@ -55,7 +56,7 @@ impl ContainerIpReservation {
             .map(drop)
     }
 
-    /// Whether a container in Docker's list has the address now.
+    /// Returns whether any of `containers` currently has the address.
     fn is_used_by_any_container(&self, containers: &[ListedContainer]) -> bool {
         let has_address = |container: &ListedContainer| container.addresses.contains(&self.ip);
         containers.iter().any(has_address)
@@ -71,9 +72,9 @@ fn list_reservations_in_networks(
     networks: &[NetworkName],
 ) -> Result<Vec<ContainerIpReservation>> {
     ctx.records.with_allocated_addresses(|addresses| {
-        let mut held = Vec::new();
+        let mut reservations = Vec::new();
         for name in networks {
-            held.extend(addresses.own_reservations(name).filter_map(|(ip, note)| {
+            reservations.extend(addresses.own_reservations(name).filter_map(|(ip, note)| {
                 let holder = DockerContainerReservation::from_note(&ctx.host, note)?;
                 let network = name.clone();
                 Some(ContainerIpReservation {
@@ -83,7 +84,7 @@ fn list_reservations_in_networks(
                 })
             }));
         }
-        held
+        reservations
     })
 }
 
@@ -92,7 +93,8 @@ pub(super) fn list_container_ip_reservations(ctx: &Context) -> Result<Vec<Contai
     list_reservations_in_networks(ctx, &names.collect::<Vec<_>>())
 }
 
-/// The token of an address whose pool is being replaced. Its container's next start gives it the new one.
+/// The pool token of an address whose pool is being replaced. The container's next start assigns
+/// the new pool's token.
 const NEXT_POOL_TOKEN: &str = "next";
 
 fn is_reservation_for_pool(holder: &DockerContainerReservation, token: &str) -> bool {
@@ -101,11 +103,11 @@ fn is_reservation_for_pool(holder: &DockerContainerReservation, token: &str) -> 
 
 /// Lets stopped containers keep their addresses while Docker's copy of a network is recreated.
 pub(super) fn retain_ips_for_replacement_pool(ctx: &Context, network: &NetworkName) -> Result<()> {
-    for held in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
-        if !held.holder.uses && held.holder.token != NEXT_POOL_TOKEN {
-            let mut holder = held.holder.clone();
+    for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
+        if !reservation.holder.uses && reservation.holder.token != NEXT_POOL_TOKEN {
+            let mut holder = reservation.holder.clone();
             holder.token = NEXT_POOL_TOKEN.into();
-            held.transfer_to_owner(ctx, &holder)?;
+            reservation.transfer_to_owner(ctx, &holder)?;
         }
     }
     Ok(())
@@ -115,27 +117,28 @@ pub(super) fn list_pool_reservations(
     ctx: &Context,
     pool: &DockerPool,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let mut held = list_reservations_in_networks(ctx, std::slice::from_ref(&pool.network))?;
-    held.retain(|held| {
-        is_reservation_for_pool(&held.holder, &pool.token) && pool.subnet.contains(held.ip)
+    let mut reservations = list_reservations_in_networks(ctx, std::slice::from_ref(&pool.network))?;
+    reservations.retain(|reservation| {
+        is_reservation_for_pool(&reservation.holder, &pool.token)
+            && pool.subnet.contains(reservation.ip)
     });
-    Ok(held)
+    Ok(reservations)
 }
 
 pub fn list_reservations_of_container(
     ctx: &Context,
     id: &str,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let mut held = list_container_ip_reservations(ctx)?;
-    held.retain(|held| held.belongs_to_container(id));
-    Ok(held)
+    let mut reservations = list_container_ip_reservations(ctx)?;
+    reservations.retain(|reservation| reservation.belongs_to_container(id));
+    Ok(reservations)
 }
 
-/// `ReleasePool`: frees the addresses kept for a removed network's containers.
+/// Handles `ReleasePool`: frees the addresses retained for the containers of a removed network.
 pub(super) fn free_ips_and_unregister_pool(ctx: &Context, pool: &DockerPool) -> Result<()> {
-    for held in list_pool_reservations(ctx, pool)? {
-        if held.holder.token != NEXT_POOL_TOKEN {
-            held.free(ctx)?;
+    for reservation in list_pool_reservations(ctx, pool)? {
+        if reservation.holder.token != NEXT_POOL_TOKEN {
+            reservation.free(ctx)?;
         }
     }
     pool.unregister(ctx)
@@ -147,56 +150,70 @@ pub(super) fn free_addresses_of_pools(
     network: &NetworkName,
     tokens: &[String],
 ) -> Result<()> {
-    let held = list_reservations_in_networks(ctx, std::slice::from_ref(network))?;
-    let mut own = held
-        .iter()
-        .filter(|held| tokens.contains(&held.holder.token));
-    own.try_for_each(|held| held.free(ctx))
+    for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
+        if tokens.contains(&reservation.holder.token) {
+            reservation.free(ctx)?;
+        }
+    }
+    Ok(())
 }
 
-/// Records an address's container, once Docker has reported it.
+/// Records `container` as the owner of an address, once Docker has reported the container.
 pub(super) fn record_container_as_owner(
     ctx: &Context,
-    space: &NetworkName,
+    network: &NetworkName,
     ip: IpAddr,
-    found: &Container,
+    container: &Container,
 ) -> Result<()> {
-    ctx.registry()?.edit_reservation_note(space, ip, |note| {
+    ctx.registry()?.edit_reservation_note(network, ip, |note| {
         let holder = DockerContainerReservation {
             uses: true,
-            id: found.id.get(..runc_init::SHORT_ID_LEN)?.into(),
-            name: found.name.clone(),
+            id: container.id.get(..runc_init::SHORT_ID_LEN)?.into(),
+            name: container.name.clone(),
             ..DockerContainerReservation::from_note(&ctx.host, note)?
         };
         Some(holder.to_note(&ctx.host))
     })?;
-    // Free its previous address: before Docker 28, that is unknown when the container starts.
-    let now = ctx.registry()?.address_record(space, ip)?;
-    let now = now.and_then(|held| DockerContainerReservation::from_note(&ctx.host, &held.note?));
-    let Some(now) = now else { return Ok(()) };
-    let is_old = |holder: &DockerContainerReservation| {
-        !holder.uses && holder.id == now.id && is_reservation_for_pool(holder, &now.token)
+    // Free the container's previous address. Before Docker 28, the container is not identified at
+    // its start, so it got a new address.
+    let record = ctx.registry()?.address_record(network, ip)?;
+    let Some(owner) =
+        record.and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
+    else {
+        return Ok(());
     };
-    let mut old = list_reservations_in_networks(ctx, std::slice::from_ref(space))?;
-    old.retain(|old| old.ip.is_ipv4() == ip.is_ipv4() && old.ip != ip && is_old(&old.holder));
-    old.iter().try_for_each(|old| old.free(ctx))
+
+    let is_previous = |holder: &DockerContainerReservation| {
+        !holder.uses && holder.id == owner.id && is_reservation_for_pool(holder, &owner.token)
+    };
+    for reservation in list_reservations_in_networks(ctx, std::slice::from_ref(network))? {
+        if reservation.ip.is_ipv4() == ip.is_ipv4()
+            && reservation.ip != ip
+            && is_previous(&reservation.holder)
+        {
+            reservation.free(ctx)?;
+        }
+    }
+    Ok(())
 }
 
-/// The holder of an address that Docker has just been given; none if a link has it already.
+/// Returns the owner of an address that was just allocated to Docker, or `None` if the address is
+/// already attached to a link.
 pub(super) fn find_owner_of_unattached_address(
     ctx: &Context,
     network: &NetworkName,
     ip: IpAddr,
 ) -> Result<Option<DockerContainerReservation>> {
-    let held = ctx.registry()?.address_record(network, ip)?;
-    let unused = held.filter(|held| held.owner.is_none());
-    let holder =
-        unused.and_then(|held| DockerContainerReservation::from_note(&ctx.host, &held.note?));
-    Ok(holder.filter(|holder| holder.uses))
+    Ok(ctx
+        .registry()?
+        .address_record(network, ip)?
+        .filter(|record| record.owner.is_none())
+        .and_then(|record| DockerContainerReservation::from_note(&ctx.host, &record.note?))
+        .filter(|holder| holder.uses))
 }
 
-/// Docker's containers, or those with one of these ids or names. A busy Docker is asked up to four
-/// times while it `is_running`: without the answer, a replaced container loses its address.
+/// Lists Docker's containers, optionally filtered by IDs or names. Tries up to four times while
+/// `is_running` holds, because without the list a recreated container would lose its address.
 pub(super) fn list_containers_with_retries(
     ctx: &Context,
     filter: Option<(&str, &[String])>,
@@ -205,110 +222,137 @@ pub(super) fn list_containers_with_retries(
     let mut engine = ctx.connect_engine()?;
     let mut attempts =
         (0..4).take_while(|_| is_running() && ctx.interrupt.fail_if_interrupted().is_ok());
-    let found = attempts.find_map(|_| match filter {
+    let containers = attempts.find_map(|_| match filter {
         Some((key, values)) => engine.try_list_matching_containers(key, values, &ctx.interrupt),
         None => engine.try_list_containers(&ctx.interrupt),
     });
+
     ctx.interrupt.fail_if_interrupted()?;
-    found.ok_or_else(docker_unreachable_error)
+    containers.ok_or_else(docker_unreachable_error)
 }
 
 fn docker_unreachable_error() -> Error {
     Error::unreachable("Docker does not answer")
 }
 
-/// Whether the engine can tell which of Docker's containers exist. One that has started with an empty
-/// data directory knows none of them.
+/// Returns whether the engine's container list can be trusted to show which Docker containers
+/// exist. Podman's cannot, nor can that of a Docker that started with an empty data directory.
 fn is_container_list_reliable(ctx: &Context) -> Result<bool> {
-    let abilities = ctx.connect_engine()?.query_info(&ctx.interrupt)?;
-    Ok(!abilities.is_podman() && !abilities.has_no_images_or_containers())
+    let info = ctx.connect_engine()?.query_info(&ctx.interrupt)?;
+    Ok(!info.is_podman() && !info.has_no_images_or_containers())
 }
 
-/// Frees a removed container's addresses, and returns them. A new container of its name that has not
-/// started yet gets them instead: Compose may wait long for what that one depends on.
+/// Frees a removed container's addresses, and returns the freed reservations. If a new container
+/// with the same name has not started yet, it inherits the addresses instead: Compose may wait long
+/// for that container's dependencies.
 pub fn free_or_pass_to_successor(
     ctx: &Context,
-    addresses: Vec<ContainerIpReservation>,
+    reservations: Vec<ContainerIpReservation>,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let mut names = Vec::from_iter(addresses.iter().map(|held| held.holder.name.clone()));
+    let mut names = Vec::from_iter(
+        reservations
+            .iter()
+            .map(|reservation| reservation.holder.name.clone()),
+    );
     names.retain(|name| !name.is_empty());
-    let listed = if addresses.iter().any(|held| held.holder.uses) {
+    let listed = if reservations
+        .iter()
+        .any(|reservation| reservation.holder.uses)
+    {
         list_containers_with_retries(ctx, None, || true)?
     } else if names.is_empty() {
         Vec::new()
     } else {
         list_containers_with_retries(ctx, Some(("name", &names)), || true)?
     };
+
     let mut freed = Vec::new();
-    for held in addresses {
-        let mut holder = held.holder.clone();
-        let mut waiting = listed.iter().filter(|new| new.addresses.is_empty());
-        let heir =
-            waiting.find(|new| new.name == holder.name && !held.belongs_to_container(&new.id));
-        let heir = heir.and_then(|heir| heir.id.get(..runc_init::SHORT_ID_LEN));
-        if let Some(id) = heir.filter(|_| !holder.uses && !holder.fixed) {
+    for reservation in reservations {
+        let mut holder = reservation.holder.clone();
+        let successor_id = listed
+            .iter()
+            .filter(|container| container.addresses.is_empty())
+            .find(|container| {
+                container.name == holder.name && !reservation.belongs_to_container(&container.id)
+            })
+            .and_then(|successor| successor.id.get(..runc_init::SHORT_ID_LEN));
+        if !holder.uses
+            && !holder.fixed
+            && let Some(id) = successor_id
+        {
             holder.id = id.into();
-            held.transfer_to_owner(ctx, &holder)?;
-        } else if !(holder.uses && held.is_used_by_any_container(&listed)) {
-            // An address that Docker has not released may belong to a new container by now.
-            held.free(ctx)?;
-            freed.push(held);
+            reservation.transfer_to_owner(ctx, &holder)?;
+        } else if !(holder.uses && reservation.is_used_by_any_container(&listed)) {
+            // Free the address only if it is unused: an address that Docker has not released may
+            // belong to a new container by now.
+            reservation.free(ctx)?;
+            freed.push(reservation);
         }
     }
     Ok(freed)
 }
 
-/// Frees the addresses that no container has, and marks those of stopped containers as kept.
+/// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
+/// containers as retained.
 ///
-/// Docker may be about to use an address, or to replace a container. So only those change that were
-/// unused `before`, and with `at_once` all whose holder is known. Returns the other unused ones.
+/// Docker may be about to use an address, or to recreate a container. So an address changes only if
+/// it is in `previously_unused`, or if `at_once` is set and its owner is known. Returns the
+/// remaining unused addresses.
 pub fn free_or_retain_unused_addresses(
     ctx: &Context,
-    before: &[ContainerIpReservation],
+    previously_unused: &[ContainerIpReservation],
     at_once: bool,
 ) -> Result<Vec<ContainerIpReservation>> {
-    // Ask Docker after reading the addresses: a container exists before it has one.
-    let addresses = list_container_ip_reservations(ctx)?;
+    // Read the reservations before querying Docker: a container always exists before it gets an
+    // address.
+    let reservations = list_container_ip_reservations(ctx)?;
     let mut unused = Vec::new();
-    if addresses.is_empty() || !is_container_list_reliable(ctx)? {
+    if reservations.is_empty() || !is_container_list_reliable(ctx)? {
         return Ok(unused);
     }
-    // Read the starting containers before and after, since one may start meanwhile.
+
+    // List the starting containers both before and after the query, because a container may start
+    // meanwhile.
     let mut starting = runc_init::list_starting_container_ids();
     let listed = list_containers_with_retries(ctx, None, || true)?;
     starting.extend(runc_init::list_starting_container_ids());
-    for held in addresses
+
+    for reservation in reservations
         .into_iter()
-        .filter(|held| !held.is_used_by_any_container(&listed))
+        .filter(|reservation| !reservation.is_used_by_any_container(&listed))
     {
-        let holder = &held.holder;
+        let holder = &reservation.holder;
         let exists = listed
             .iter()
-            .any(|found| held.belongs_to_container(&found.id));
-        let is_gone = !exists && !listed.iter().any(|found| found.name == holder.name);
+            .any(|container| reservation.belongs_to_container(&container.id));
+        let is_deleted = !exists && !listed.iter().any(|container| container.name == holder.name);
         let is_stopped = exists && holder.uses && !starting.contains(&holder.id);
-        let is_due = before.contains(&held) || at_once && holder.has_id_or_name();
-        if is_due && is_gone {
-            held.free(ctx)?;
+        let is_due = previously_unused.contains(&reservation) || at_once && holder.has_id_or_name();
+
+        if is_due && is_deleted {
+            reservation.free(ctx)?;
         } else if is_due && is_stopped {
-            held.retain_for_restart_or_free(ctx)?;
-        } else if is_gone || is_stopped {
-            unused.push(held);
+            reservation.retain_for_restart_or_free(ctx)?;
+        } else if is_deleted || is_stopped {
+            unused.push(reservation);
         }
     }
+
     pool::remove_unused_networks(ctx)?;
     Ok(unused)
 }
 
-/// Frees the addresses that removed containers keep, without the agent's grace, and adds a line for
-/// each to `done`. Only a running Docker that has networks of netpipe's is asked: a command may be
-/// given any engine.
-pub fn gc_removed_container_addresses(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
-    let holders = list_container_ip_reservations(ctx)?
+/// Frees the addresses retained for removed containers, without the agent's grace period, and
+/// appends a line for each to `report`. Queries the engine only if it is a running Docker with
+/// netpipe networks, because a command may be pointed at any engine.
+pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -> Result<()> {
+    let mut ids: BTreeSet<_> = list_container_ip_reservations(ctx)?
         .into_iter()
-        .map(|held| held.holder);
-    let kept = holders.filter(|holder| !holder.uses && !holder.id.is_empty());
-    let mut ids: BTreeSet<_> = kept.map(|holder| holder.id).collect();
+        .map(|reservation| reservation.holder)
+        .filter(|holder| !holder.uses && !holder.id.is_empty())
+        .map(|holder| holder.id)
+        .collect();
+
     let Some(mut engine) = ctx.connect_engine().ok().filter(|_| !ids.is_empty()) else {
         return Ok(());
     };
@@ -321,15 +365,18 @@ pub fn gc_removed_container_addresses(ctx: &Context, done: &mut Vec<String>) -> 
     if networks.ok_or_else(docker_unreachable_error)?.is_empty() {
         return Ok(());
     }
-    // No container waits for this answer, so a slow Docker gets the full timeout.
+
+    // No container's start waits for this query, so give a slow Docker the full timeout.
     let listed = engine.list_containers(&[], &ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
-        for held in free_or_pass_to_successor(ctx, list_reservations_of_container(ctx, &id)?)? {
-            let ip = held.ip;
-            let network = held.network;
-            let name = escape_and_truncate(&held.holder.name);
-            done.push(format!(
+        for reservation in
+            free_or_pass_to_successor(ctx, list_reservations_of_container(ctx, &id)?)?
+        {
+            let ip = reservation.ip;
+            let network = reservation.network;
+            let name = escape_and_truncate(&reservation.holder.name);
+            report.push(format!(
                 "address {ip} of {network}: freed, its container {name} no longer exists"
             ));
         }

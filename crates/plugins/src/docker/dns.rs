@@ -1,6 +1,7 @@
-//! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS server, and
-//! Docker embeds its own in each container. netpipe therefore answers at that server's address, and forwards
-//! unknown names to it. Where the kernel does not allow that, netpipe lists itself first in resolv.conf.
+//! DNS for containers on Docker networks that use netpipe's driver. A network driver cannot set a
+//! DNS server, and Docker embeds its own server in each container. netpipe therefore answers at
+//! that server's address, and forwards unknown names to it. Where the kernel does not allow that,
+//! netpipe lists itself first in resolv.conf.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -26,63 +27,70 @@ use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 
-/// What the record of a running container's link says about its DNS.
+/// Builds the DNS settings to store in the attachment record of a running container.
 pub(super) fn collect_container_names_and_servers(
-    found: &Container,
-    link: &ContainerEndpoint,
+    container: &Container,
+    endpoint: &ContainerEndpoint,
 ) -> ContainerDnsNamesAndServers {
     let names = [
-        found.id.get(..runc_init::SHORT_ID_LEN),
-        found.hostname.as_deref(),
+        container.id.get(..runc_init::SHORT_ID_LEN),
+        container.hostname.as_deref(),
     ]
     .into_iter();
     let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
     names.dedup();
-    let service = found.labels.get(labels::COMPOSE_SERVICE_LABEL);
-    let service = service.filter(|name| link.aliases.contains(name));
+    let service = container.labels.get(labels::COMPOSE_SERVICE_LABEL);
+    let service = service.filter(|name| endpoint.aliases.contains(name));
+
     ContainerDnsNamesAndServers {
         names,
         service: service.and_then(|name| name.parse().ok()),
-        compose: labels::compose_project_and_service(&found.labels),
-        servers: found.dns.clone(),
-        refused: is_disabled_by_label(&found.labels),
-        priority: link.priority,
+        compose: labels::compose_project_and_service(&container.labels),
+        servers: container.dns.clone(),
+        refused: is_disabled_by_label(&container.labels),
+        priority: endpoint.priority,
         process: None,
     }
 }
 
-/// Whether a server is in a subnet of an attachment.
+/// Returns whether `server` is in one of the attachment's subnets.
 fn is_server_in_attached_subnet(record: &AttachmentRecord, server: IpAddr) -> bool {
-    let own = record.static_and_leased_addresses();
-    own.iter().any(|own| own.contains(server))
+    record
+        .static_and_leased_addresses()
+        .iter()
+        .any(|address| address.contains(server))
 }
 
-/// Whether an attachment is of a Docker network, and can ask netpipe at a gateway. In a VLAN without a
-/// router of netpipe's, another container may have the same address.
+/// Returns whether the attachment is a Docker endpoint that can query netpipe's DNS at its gateway.
+/// In a VLAN without a netpipe router it cannot, because another container may have the same
+/// address.
 fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
     record.is_docker_endpoint() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
-/// Closes Docker's server at `Join`, where an error still stops the container, if the link's list or exit needs that.
+/// Blocks Docker's embedded DNS server if the link's access list or exit requires that. Runs at
+/// `Join`, where an error still stops the container.
 pub fn block_embedded_dns_if_needed(
     ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
 ) -> Result<()> {
-    // Before Docker 28, a starting container has no namespace yet, and the repair after its start does this.
+    // Before Docker 28, a starting container has no namespace yet. The repair after its start
+    // blocks the server instead.
     let netns = record
         .tenant_port_name()
         .and_then(|_| Netns::open(sandbox.as_ref()).ok());
     let Some(netns) = netns else { return Ok(()) };
-    // The labels have been recorded since the caller has read the record.
-    let now = ctx.registry()?.attachment(&record.owner)?;
-    bypass_guard::block_docker_dns_for_new_link(now.as_ref().unwrap_or(record), network, &netns)
+
+    // Re-read the record: the container's labels were stored after the caller read it.
+    let current = ctx.registry()?.attachment(&record.owner)?;
+    bypass_guard::block_docker_dns_for_new_link(current.as_ref().unwrap_or(record), network, &netns)
 }
 
-/// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
-/// locked meanwhile, so it cannot be asked. If this finds no container, [`refresh_container_nameserver`] comes a moment
-/// later.
+/// Sets up a container's DNS during Docker's last call before the container's process starts.
+/// Docker keeps the container locked meanwhile, so it cannot be inspected. If no container is
+/// identified here, [`refresh_container_nameserver`] does the setup a moment later.
 pub fn set_up_after_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -91,39 +99,48 @@ pub fn set_up_after_join(
 ) -> Result<()> {
     let netns = Netns::open(sandbox)?;
     let starting = StartingContainer::find_by_netns_or_none(&netns);
-    if let Some(found) = &starting {
-        fix_mapped_ipv4_in_hosts_file(ctx, record, &found.docker_hosts_file());
-        if labels::requests_discovery_api_access(&found.container.labels) {
-            driver.serve_asker.wait()(&found.container, sandbox);
+    if let Some(starting) = &starting {
+        fix_mapped_ipv4_in_hosts_file(ctx, record, &starting.docker_hosts_file());
+        if labels::requests_discovery_api_access(&starting.container.labels) {
+            driver.serve_asker.wait()(&starting.container, sandbox);
         }
     }
-    let starting = starting.map(|found| found.container);
-    let starting = starting
-        .filter(|found| !is_disabled_by_label(&found.labels) || needs_netpipe_dns(ctx, record));
-    let dns = starting.as_ref().map(|found| ContainerDnsNamesAndServers {
-        servers: found.dns.clone(),
-        compose: labels::compose_project_and_service(&found.labels),
-        ..ContainerDnsNamesAndServers::default()
+
+    let starting = starting.map(|starting| starting.container);
+    let starting = starting.filter(|container| {
+        !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
     });
+    let dns = starting
+        .as_ref()
+        .map(|container| ContainerDnsNamesAndServers {
+            servers: container.dns.clone(),
+            compose: labels::compose_project_and_service(&container.labels),
+            ..ContainerDnsNamesAndServers::default()
+        });
     let endpoint = records::endpoint_id_of_attachment(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
+
     let request = DnsControlRequest::Endpoint(endpoint.into());
     if starting.is_none() || !is_dns_enabled_on_host(ctx) {
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
         return Ok(());
     }
+
     let cookie = netns.cookie()?;
     if start_dns_or_block_docker_dns(ctx, &request, cookie, sandbox) {
         return Ok(());
     }
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
+
     if server::find_managed_network(ctx, record).is_none() {
         return Ok(());
     }
-    let Some(file) = starting.and_then(|found| found.resolv_conf.filter(|_| found.dns.is_empty()))
+    let Some(file) =
+        starting.and_then(|container| container.resolv_conf.filter(|_| container.dns.is_empty()))
     else {
         return Ok(());
     };
+
     edit_resolv_conf(&file, |conf| {
         if conf.has_only_docker_nameserver() && conf.listed.is_none() {
             let server = server::find_server_answering_in_netns(ctx, record, &netns);
@@ -133,7 +150,8 @@ pub fn set_up_after_join(
     })
 }
 
-/// Whether netpipe's server answers in a container, or will once it runs again.
+/// Asks netpipe's DNS server to answer inside a container, and returns whether it does. If the
+/// server is not running, blocks Docker's server until it is, and returns true.
 fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
@@ -146,14 +164,16 @@ fn start_dns_or_block_docker_dns(
     })
 }
 
-/// Docker 28 writes an address from another allocator into /etc/hosts as `::ffff:10.0.0.5` (`getEtcHostsAddrs` in
-/// libnetwork/endpoint.go). `hostname -i` then prints that, and few programs can use it.
+/// Rewrites IPv4-mapped addresses in the container's /etc/hosts. Docker 28 writes an address from
+/// an external IPAM driver as `::ffff:10.0.0.5` (`getEtcHostsAddrs` in libnetwork/endpoint.go).
+/// `hostname -i` then prints that form, which few programs can use.
 fn fix_mapped_ipv4_in_hosts_file(ctx: &Context, record: &AttachmentRecord, file: &Path) {
-    let pair = |own: &IpNetwork| match own.ip() {
-        IpAddr::V4(ip) => Some((ip.to_ipv6_mapped().into(), own.ip())),
+    let mapped_and_plain = |address: &IpNetwork| match address.ip() {
+        IpAddr::V4(ip) => Some((ip.to_ipv6_mapped().into(), address.ip())),
         IpAddr::V6(_) => None,
     };
-    let pairs = Vec::from_iter(record.addresses.iter().filter_map(pair));
+    let pairs = Vec::from_iter(record.addresses.iter().filter_map(mapped_and_plain));
+
     match hosts_file::rewrite_addresses(file, &pairs) {
         Err(error) if !is_missing_or_invalid_file(&error) => {
             ctx.warn(format!("cannot change `{}`: {error}", file.display()));
@@ -162,14 +182,15 @@ fn fix_mapped_ipv4_in_hosts_file(ctx: &Context, record: &AttachmentRecord, file:
     }
 }
 
-/// Whether the container has gone, or has made the file its own.
+/// Returns whether the error means that the container was removed, or has replaced the file with
+/// its own content.
 fn is_missing_or_invalid_file(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
 }
 
-/// Follows a change of a running container's networks. If netpipe cannot answer inside the container, it stays
-/// first in resolv.conf while one of the networks reaches it. Reachability is tested when the container gains a
-/// link or loses the one in use.
+/// Updates a running container's DNS after its networks change. If netpipe cannot answer inside the
+/// container, netpipe stays first in resolv.conf as long as one of the container's networks reaches
+/// it. Reachability is tested when the container gains a link, or loses the link in use.
 pub fn refresh_container_nameserver(
     ctx: &Context,
     container: &str,
@@ -178,16 +199,18 @@ pub fn refresh_container_nameserver(
     if !is_dns_enabled_on_host(ctx) {
         return Ok(());
     }
-    let found = ctx
+
+    let inspected = ctx
         .connect_engine()?
         .inspect_container(container, &ctx.interrupt)?;
-    if is_disabled_by_label(&found.labels) {
+    if is_disabled_by_label(&inspected.labels) {
         return Ok(());
     }
+
     let records = ctx
         .registry()?
-        .attachments_of_target(&Target::Container(found.name))?;
-    let is_inside = |record: &AttachmentRecord| {
+        .attachments_of_target(&Target::Container(inspected.name))?;
+    let start_dns_inside = |record: &AttachmentRecord| {
         let cookie = record.netns_cookie;
         let sandbox = record.sandbox.as_ref().and_then(Target::netns_path);
         start_dns_or_block_docker_dns(
@@ -197,35 +220,38 @@ pub fn refresh_container_nameserver(
             &sandbox.unwrap_or_default(),
         )
     };
-    let is_inside = records.iter().any(is_inside);
-    let Some(file) = found.resolv_conf.filter(|_| found.dns.is_empty()) else {
+    let answers_inside = records.iter().any(start_dns_inside);
+
+    let Some(file) = inspected.resolv_conf.filter(|_| inspected.dns.is_empty()) else {
         return Ok(());
     };
-    let is_reached = |now: &NetpipeNameserver| {
+
+    let is_reachable = |listed: &NetpipeNameserver| {
         records
             .iter()
-            .any(|record| is_server_in_attached_subnet(record, now.server))
+            .any(|record| is_server_in_attached_subnet(record, listed.server))
     };
-    let choose = |conf: &mut ResolvConf| {
-        let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
-        if is_inside {
-            // A line with a process is that of a device or of `attach`, and leads netpipe to the container.
+    let choose_nameserver = |conf: &mut ResolvConf| {
+        let keeps_nameserver = conf.listed.as_ref().map_or(!has_new_link, is_reachable);
+        if answers_inside {
+            // Keep a nameserver line that names a process: it was written for a device or by
+            // `attach`, and netpipe finds the container through it.
             conf.listed.take_if(|listed| listed.process.is_none());
-        } else if conf.has_only_docker_nameserver() && !stays {
-            let mut own = records
+        } else if conf.has_only_docker_nameserver() && !keeps_nameserver {
+            let server = records
                 .iter()
-                .filter(|record| can_query_gateway_dns(record));
-            let server = own.find_map(|record| find_usable_netpipe_nameserver(ctx, record));
+                .filter(|record| can_query_gateway_dns(record))
+                .find_map(|record| find_usable_netpipe_nameserver(ctx, record));
             let process = None;
             conf.listed = server.map(|server| NetpipeNameserver { server, process });
         }
     };
-    edit_resolv_conf(&file, choose)
+    edit_resolv_conf(&file, choose_nameserver)
 }
 
 fn edit_resolv_conf(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
     match ResolvConf::edit_file(file, edit) {
         Err(error) if is_missing_or_invalid_file(&error) => Ok(()),
-        done => done.or_file_error("change", file),
+        result => result.or_file_error("change", file),
     }
 }

@@ -1,4 +1,5 @@
-//! The calls about an endpoint, which is one link of a container, in the order in which Docker makes them.
+//! Handles Docker's calls for an endpoint, which is one link of a container. The handlers appear in
+//! the order in which Docker calls them.
 //!
 //! Docker takes a new link from the host, moves it into the container, and renames it. Before
 //! version 28, the container's namespace does not exist yet when Docker requests the link. So
@@ -36,7 +37,7 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// A call about a network or one of its endpoints.
+/// The body of a Docker call that concerns a network or one of its endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkOrEndpointRequest {
@@ -45,7 +46,7 @@ pub struct NetworkOrEndpointRequest {
     #[serde(rename = "EndpointID", default)]
     pub endpoint: String,
     interface: Option<EndpointInterface>,
-    /// The file of the container's network namespace.
+    /// The path of the container's network namespace file.
     #[serde(default)]
     pub sandbox_key: String,
     pub options: Option<BTreeMap<String, Value>>,
@@ -60,50 +61,60 @@ struct EndpointInterface {
     mac_address: String,
 }
 
-/// `CreateEndpoint`: creates the link, and leaves it on the host.
+/// Handles `CreateEndpoint`: creates the link, and leaves it on the host for Docker to move.
 pub fn create(
     driver: &DockerDriver,
     ctx: &Context,
-    call: &NetworkOrEndpointRequest,
-    is_again: bool,
+    request: &NetworkOrEndpointRequest,
+    is_retry: bool,
 ) -> Result<Value> {
-    if is_again {
-        delete(driver, ctx, &call.endpoint)?;
+    if is_retry {
+        delete(driver, ctx, &request.endpoint)?;
     }
-    let mut network = records::load_network_record(ctx, &call.network)?;
-    let none = EndpointInterface::default();
-    let own = call.interface.as_ref().unwrap_or(&none);
-    let all = call.options.clone().unwrap_or_default();
-    match EndpointOptions::reject_unknown(&all) {
+
+    let mut network = records::load_network_record(ctx, &request.network)?;
+    let empty_interface = EndpointInterface::default();
+    let interface = request.interface.as_ref().unwrap_or(&empty_interface);
+    let option_map = request.options.clone().unwrap_or_default();
+    match EndpointOptions::reject_unknown(&option_map) {
         Err(error) if !network.strict => ctx.warn(error.to_string()),
-        known => known?,
+        result => result?,
     }
-    let asked = EndpointOptions::parse(&all)?;
-    let mut offered = own.addresses()?;
+    let endpoint_options = EndpointOptions::parse(&option_map)?;
+
+    let mut offered = interface.addresses()?;
     let is_unaddressed = offered.is_empty();
-    let joined =
+    let tenant_network =
         tenant::create_or_join_network(ctx, &mut network)?.filter(|_| !network.gives_addresses);
-    if let Some((_, spec)) = joined.as_ref().filter(|_| is_unaddressed) {
-        // `--ipam-driver null` leaves the choice to the driver.
+    if is_unaddressed && let Some((_, spec)) = &tenant_network {
+        // With `--ipam-driver null`, the network driver chooses the addresses.
         offered = tenant::addresses::wildcard_address_per_family(spec);
-        offered.retain(|ip| ip.is_ipv4() || network.declaration.iter().any(|it| it.ipv6));
+        offered.retain(|ip| {
+            ip.is_ipv4()
+                || network
+                    .declaration
+                    .iter()
+                    .any(|declaration| declaration.ipv6)
+        });
     }
-    offered.retain(|ip| ip.is_ipv4() || !asked.lacks_ipv6);
-    let mac = (!own.mac_address.is_empty()).then(|| own.mac_address.parse());
+    offered.retain(|ip| ip.is_ipv4() || !endpoint_options.lacks_ipv6);
+
+    let mac = (!interface.mac_address.is_empty()).then(|| interface.mac_address.parse());
     let link = EndpointLinkRequest {
         network: &network,
-        endpoint: &call.endpoint,
+        endpoint: &request.endpoint,
         mac: mac.transpose()?,
     };
-    if let Some(name) = &asked.ifname {
-        ifname::save_requested_name(ctx, &call.endpoint, "", name)?;
+    if let Some(name) = &endpoint_options.ifname {
+        ifname::save_requested_name(ctx, &request.endpoint, "", name)?;
     }
-    let attached = match &joined {
+
+    let attached = match &tenant_network {
         Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered),
         None => link
             .attach(ctx, &offered, None)
             .map_err(|error| match error.kind() {
-                // Docker's own allocator offers the same address again and again.
+                // Docker's default IPAM driver would keep offering the conflicting address.
                 ErrorKind::Conflict if !network.gives_addresses => error.with_hint(
                     "with `--ipam-driver netpipe`, Docker gets only addresses that are free",
                 ),
@@ -111,30 +122,33 @@ pub fn create(
             }),
     };
     let record =
-        attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &call.endpoint))?;
-    // Docker refuses an answer with a field that it has set itself.
-    let mut answer = json!({});
+        attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &request.endpoint))?;
+
+    // Docker rejects a response that contains a field which Docker has already set.
+    let mut response = json!({});
     if link.mac.is_none() && !record.shares_parent_mac() {
-        answer["Interface"]["MacAddress"] = json!(record.mac);
+        response["Interface"]["MacAddress"] = json!(record.mac);
     }
-    for ip in record.addresses.iter().filter(|_| is_unaddressed) {
-        let family = if ip.is_ipv4() { "" } else { "IPv6" };
-        answer["Interface"][format!("Address{family}")] = json!(ip);
+    if is_unaddressed {
+        for ip in &record.addresses {
+            let family = if ip.is_ipv4() { "" } else { "IPv6" };
+            response["Interface"][format!("Address{family}")] = json!(ip);
+        }
     }
-    Ok(answer)
+    Ok(response)
 }
 
 impl EndpointInterface {
     fn addresses(&self) -> Result<Vec<IpNetwork>> {
-        let texts = [&self.address, &self.address_v6].into_iter();
-        let texts = texts.filter(|text| !text.is_empty());
-        texts
+        [&self.address, &self.address_v6]
+            .into_iter()
+            .filter(|text| !text.is_empty())
             .map(|text| Ok(text.parse::<StaticAddress>()?.ip))
             .collect()
     }
 }
 
-/// The link that Docker asks for.
+/// The link that Docker requests for an endpoint.
 struct EndpointLinkRequest<'a> {
     network: &'a DockerNetworkRecord,
     endpoint: &'a str,
@@ -142,7 +156,8 @@ struct EndpointLinkRequest<'a> {
 }
 
 impl EndpointLinkRequest<'_> {
-    /// Attaches with addresses that are free on all hosts, in place of those that Docker has `offered`.
+    /// Attaches the endpoint to a tenant's network. Any address that Docker `offered` is replaced
+    /// if it is not free on all hosts.
     fn attach_to_tenant(
         &self,
         driver: &DockerDriver,
@@ -151,23 +166,27 @@ impl EndpointLinkRequest<'_> {
         spec: &NetworkSpec,
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
-        let local = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
-        // Such a network gives a starting Docker no earlier reason to load the driver.
+        let local_address = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
+        // With this kind of network, a starting Docker loads the driver only now, so stale
+        // endpoints may remain.
         if !driver.api_responds.load(Ordering::Relaxed) {
             delete_endpoints_of_exited_containers(driver, ctx)?;
         }
-        let mut lost = 0;
+
+        let mut conflicts = 0;
         loop {
             let choose = || {
                 tenant::addresses::pick_offered_or_free_ips_with_gc(
-                    driver, ctx, name, spec, offered, lost,
+                    driver, ctx, name, spec, offered, conflicts,
                 )
             };
             let chosen = retry_after_deleting_stale(driver, ctx, choose)?;
-            match self.attach(ctx, &chosen, local) {
-                // Another container has just taken one of them.
-                Err(error) if error.kind() == ErrorKind::Conflict && lost < MAX_CAS_ATTEMPTS => {
-                    lost += 1;
+            match self.attach(ctx, &chosen, local_address) {
+                // Another container just took one of the chosen addresses, so choose again.
+                Err(error)
+                    if error.kind() == ErrorKind::Conflict && conflicts < MAX_CAS_ATTEMPTS =>
+                {
+                    conflicts += 1;
                 }
                 attached => return attached,
             }
@@ -189,16 +208,17 @@ impl EndpointLinkRequest<'_> {
         let mut options = network.link_config()?;
         options.ifname = Some(records::endpoint_link_name(endpoint)?);
         options.mac = mac.map(LiteralOrHashedMac).or(options.mac);
+
         if network.gives_addresses {
-            // The IPAM driver has reserved and probed them.
+            // netpipe's IPAM driver has already reserved and probed the addresses.
             (options.reserved, options.no_probe) = (true, true);
             if let Some(first) = addresses.first().map(IpNetwork::ip) {
                 match records::managed_network_named_by_link_arg(ctx, &link)? {
                     Some((name, _)) if !ctx.registry()?.is_address_used(&name, first)? => {
-                        let why = format!("{first} is not from network `{name}`");
+                        let message = format!("{first} is not from network `{name}`");
                         let hint =
                             format!("create Docker's network with --ipam-opt network={name}");
-                        return Err(Error::usage(why)
+                        return Err(Error::usage(message)
                             .with_hint(hint)
                             .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT));
                     }
@@ -209,78 +229,89 @@ impl EndpointLinkRequest<'_> {
                 }
             }
         }
-        let mut called = records::driver_call_for_unknown_container(endpoint)?;
-        called.network.internal = network.internal;
-        called.network.local_address = local_address;
-        let addresses = addresses.iter().map(|ip| ip.to_string().parse());
-        let mut addresses: Vec<_> = addresses.collect::<Result<_>>()?;
+
+        let mut driver_call = records::driver_call_for_unknown_container(endpoint)?;
+        driver_call.network.internal = network.internal;
+        driver_call.network.local_address = local_address;
+        let mut addresses: Vec<_> = addresses
+            .iter()
+            .map(|ip| ip.to_string().parse())
+            .collect::<Result<_>>()?;
         if addresses.is_empty() {
             addresses.push(AddressSpec::None);
         }
+
         let args = AttachLinkArgs {
             link,
             addresses,
             options,
         };
-        let request = attach::build_request(ctx, called.target.clone(), args)?;
-        let ctx = &ctx.for_origin(RequestOrigin::Driver(called));
+        let request = attach::build_request(ctx, driver_call.target.clone(), args)?;
+        let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
         Ok(attach::attach_target(ctx, &request, None)?.record)
     }
 }
 
-/// The address space in which netpipe reserved an address for a Docker link. Several may have the
-/// same subnet, in different VLANs.
+/// Returns the network in which netpipe reserved `ip` for a Docker link. Networks in different
+/// VLANs may have the same subnet, so the reservation's MAC decides.
 fn find_network_of_reserved_ip(
     ctx: &Context,
     ip: IpAddr,
     mac: Option<Mac>,
 ) -> Result<Option<NetworkName>> {
-    let mut found = None;
+    let mut fallback = None;
     for (name, spec) in network::list(ctx)? {
         if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
             continue;
         }
         match address_owner::find_owner_of_unattached_address(ctx, &name, ip)? {
             Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
-            // Notes of earlier releases have no MAC.
-            Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
+            // Reservations written by earlier releases have no MAC.
+            Some(holder) if holder.mac.is_none() => fallback = fallback.or(Some(name)),
             _ => {}
         }
     }
-    Ok(found)
+    Ok(fallback)
 }
 
-/// The path by which this process finds a sandbox. A Docker with mounts of its own, as in Ubuntu's snap, leaves only
-/// an empty file outside them.
+/// Returns the path at which this process can open Docker's sandbox (network namespace). If Docker
+/// has its own mount namespace, as in Ubuntu's snap, `sandbox` is only an empty file outside it.
 pub(super) fn find_accessible_netns_path(driver: &DockerDriver, sandbox: &str) -> String {
-    let daemon = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
-    // An absolute link would lead back to this process's mounts.
-    let inside = format!(
-        "/proc/{daemon}/root{}",
+    let daemon_pid = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
+    // Avoid `/var/run`: it is an absolute symlink, which would resolve in this process's mount
+    // namespace.
+    let via_daemon_root = format!(
+        "/proc/{daemon_pid}/root{}",
         sandbox.replacen("/var/run/", "/run/", 1)
     );
-    let opens = |path: &str| netpipe_sys::netns::Netns::open(path.as_ref()).is_ok();
-    if !opens(sandbox) && opens(&inside) {
-        inside
+
+    let can_open = |path: &str| netpipe_sys::netns::Netns::open(path.as_ref()).is_ok();
+    if !can_open(sandbox) && can_open(&via_daemon_root) {
+        via_daemon_root
     } else {
         sandbox.into()
     }
 }
 
-/// `Join`: tells Docker which link to move into the container, and the routes there.
+/// Handles `Join`: tells Docker which link to move into the container, and which gateways and
+/// routes to add.
 pub fn handle_join(
     driver: &DockerDriver,
     ctx: &Context,
-    call: &NetworkOrEndpointRequest,
+    request: &NetworkOrEndpointRequest,
 ) -> Result<Value> {
-    let sandbox = find_accessible_netns_path(driver, &call.sandbox_key);
-    driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
-    let mut network = records::load_network_record(ctx, &call.network)?;
-    let missing = || Error::not_found("netpipe has created no link for this container");
-    let record = records::find_endpoint_attachment(ctx, &call.endpoint)?
-        .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(missing))?;
+    let sandbox = find_accessible_netns_path(driver, &request.sandbox_key);
+    driver
+        .sandboxes
+        .write_netns_path(&request.endpoint, &sandbox);
+
+    let mut network = records::load_network_record(ctx, &request.network)?;
+    let no_link_error = || Error::not_found("netpipe has created no link for this container");
+    let record = records::find_endpoint_attachment(ctx, &request.endpoint)?
+        .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(no_link_error))?;
+
     let labelled =
-        access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &call.network, &sandbox)?;
+        access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &request.network, &sandbox)?;
     if let Some(joining) = labelled {
         service_labels::apply_at_join(driver, ctx, &record, joining, || {
             delete_endpoints_of_exited_containers(driver, ctx)
@@ -292,11 +323,13 @@ pub fn handle_join(
             &ifname::resolve_sandbox_target(&sandbox)?,
         )?;
     }
-    let served = records::managed_network_of_attachment(ctx, &record)?;
-    let routers = match &served {
+
+    let managed_network = records::managed_network_of_attachment(ctx, &record)?;
+    let routers = match &managed_network {
         Some(spec) if spec.internal => {
-            // Docker would prefer a gateway of both families to an outbound gateway of one family: see
-            // `finish_link_name_routes_and_dns`.
+            // Report no gateway: Docker would prefer this network's dual-stack gateway to another
+            // network's outbound single-family gateway. `finish_link_name_routes_and_dns` adds the
+            // default routes.
             network.internal = true;
             Vec::new()
         }
@@ -310,39 +343,50 @@ pub fn handle_join(
             list_reachable_off_host_gateways(ctx, &network, &record)?
         }
     };
-    dns::block_embedded_dns_if_needed(ctx, &record, served.as_ref(), &sandbox)?;
-    let prefix = ifname::choose_prefix_and_save_rename(ctx, &call.endpoint, &sandbox)?;
-    let prefix = prefix.as_deref().or(network.prefix.as_deref());
-    let prefix = prefix.unwrap_or("eth");
+    dns::block_embedded_dns_if_needed(ctx, &record, managed_network.as_ref(), &sandbox)?;
+
+    let prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
+    let prefix = prefix
+        .as_deref()
+        .or(network.prefix.as_deref())
+        .unwrap_or("eth");
+
     let mut routes = build_static_routes_json(&record);
     if network.declaration.is_some() && !network.gives_addresses {
-        // Docker adds the default routes while the link has Docker's addresses, which may be of other subnets.
-        let to = |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
-        let mut direct: Vec<_> = routers.iter().map(to).collect();
-        direct.retain(|route| !routes.contains(route));
-        routes.extend(direct);
+        // Add on-link routes to the gateways: Docker adds the default routes while the link still
+        // has Docker's addresses, which may be in other subnets.
+        let host_route =
+            |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
+        let mut router_routes: Vec<_> = routers.iter().map(host_route).collect();
+        router_routes.retain(|route| !routes.contains(route));
+        routes.extend(router_routes);
     }
     if network.on_link && !network.internal {
-        routes.extend(record.addresses.iter().map(|own| {
-            let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
-            json!({ "Destination": everywhere, "RouteType": 1 })
+        routes.extend(record.addresses.iter().map(|address| {
+            let default_destination = if address.is_ipv4() {
+                "0.0.0.0/0"
+            } else {
+                "::/0"
+            };
+            json!({ "Destination": default_destination, "RouteType": 1 })
         }));
     }
-    let mut answer = json!({
-        "InterfaceName": { "SrcName": records::endpoint_link_name(&call.endpoint)?, "DstPrefix": prefix },
+
+    let mut response = json!({
+        "InterfaceName": { "SrcName": records::endpoint_link_name(&request.endpoint)?, "DstPrefix": prefix },
         "StaticRoutes": routes,
         "DisableGatewayService": network.internal || network.on_link,
     });
     for router in routers {
         let family = if router.is_ipv4() { "" } else { "IPv6" };
-        answer[format!("Gateway{family}")] = json!(router);
+        response[format!("Gateway{family}")] = json!(router);
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// The gateways that a network's containers reach over it. There are none if the gateway is the
-/// host or unreachable; Docker then connects the container to its own gateway network, which also
-/// publishes ports.
+/// Returns the gateways that the network's containers can reach over it. Returns none if the
+/// gateway is the host or is unreachable; Docker then connects the container to `docker_gwbridge`,
+/// which also publishes ports.
 fn list_reachable_off_host_gateways(
     ctx: &Context,
     network: &DockerNetworkRecord,
@@ -351,54 +395,72 @@ fn list_reachable_off_host_gateways(
     if network.internal || network.gateways.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut host = ctx.open_host_netlink()?;
-    let held = links::list_addresses(&mut host)?;
+    let host_addresses = links::list_addresses(&mut host)?;
     let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
-    let is_here = held.iter().any(|held| is_gateway(held.ip));
-    let leads_out = match record.kind {
+    let host_is_gateway = host_addresses.iter().any(|address| is_gateway(address.ip));
+    let reaches_other_hosts = match record.kind {
         LinkKind::Bridge => {
             let bridge = links::require_link(&mut host, &record.link)?;
             neighbour_probe::has_ports_to_unrecorded_hosts(ctx, &mut host, &bridge)?
         }
         _ => true,
     };
-    if !leads_out || is_here {
+    if !reaches_other_hosts || host_is_gateway {
         return Ok(Vec::new());
     }
-    let is_near = |router: &&IpAddr| record.addresses.iter().any(|own| own.contains(**router));
-    Ok(network.gateways.iter().filter(is_near).copied().collect())
+
+    let is_on_link = |router: &&IpAddr| {
+        record
+            .addresses
+            .iter()
+            .any(|address| address.contains(**router))
+    };
+    Ok(network
+        .gateways
+        .iter()
+        .filter(is_on_link)
+        .copied()
+        .collect())
 }
 
-/// The routes that Docker can add before the container's first instruction.
+/// Returns the routes that Docker itself can add before the container's process starts.
 fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
     let static_route = |route: &RouteSpec| match route.via {
         Some(via) => json!({ "Destination": route.destination, "RouteType": 0, "NextHop": via }),
         None => json!({ "Destination": route.destination, "RouteType": 1 }),
     };
-    let plain = record
+    record
         .routes
         .iter()
-        .filter(|route| route.has_no_extra_options());
-    plain.map(static_route).collect()
+        .filter(|route| route.has_no_extra_options())
+        .map(static_route)
+        .collect()
 }
 
-/// `EndpointOperInfo`. Ports in the answer would not reach `docker port`: Docker takes only its own
-/// Go types for them (`getEndpointPortMapInfo` in moby's daemon/network.go).
+/// Handles `EndpointOperInfo`, by finishing the endpoint's setup. The response lists no ports,
+/// because they would not reach `docker port`: Docker accepts only its own Go types there
+/// (`getEndpointPortMapInfo` in moby's daemon/network.go).
 pub fn finish_join_on_oper_info(
     driver: &DockerDriver,
     ctx: &Context,
-    call: &NetworkOrEndpointRequest,
+    request: &NetworkOrEndpointRequest,
 ) -> Value {
-    let network = records::load_network_record(ctx, &call.network);
-    let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
-    // Docker would not show the error.
-    if let Err(error) = finish_link_name_routes_and_dns(driver, ctx, &call.endpoint, is_declared) {
+    let network = records::load_network_record(ctx, &request.network);
+    let is_declared =
+        network.is_ok_and(|network| network.declaration.is_some() && !network.gives_addresses);
+
+    // Log the error instead of returning it, because Docker would not show it.
+    if let Err(error) = finish_link_name_routes_and_dns(driver, ctx, &request.endpoint, is_declared)
+    {
         ctx.warn(format!("cannot finish connecting a container: {error}"));
     }
     json!({ "Value": {} })
 }
 
-/// Does what Docker cannot, after it has moved a link and before the container's first instruction.
+/// Renames the link, and sets up its addresses, routes and DNS. Runs after Docker has moved the
+/// link, and before the container's process starts.
 fn finish_link_name_routes_and_dns(
     driver: &DockerDriver,
     ctx: &Context,
@@ -406,61 +468,66 @@ fn finish_link_name_routes_and_dns(
     is_declared: bool,
 ) -> Result<()> {
     let renamed = ifname::apply_pending_rename(ctx, endpoint);
-    // Without it, as before Docker 28, the repair after the start does the rest.
+    // Without a known namespace, as before Docker 28, the repair after the start does the rest.
     let Some(sandbox) = driver.sandboxes.netns_path_if_unconnected(endpoint) else {
         return renamed;
     };
+
     ifname::delete_requested_name_symlink(ctx, endpoint);
     let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? else {
         return renamed;
     };
-    let served = records::managed_network_of_attachment(ctx, &record)?;
-    if is_declared && served.is_some() {
+
+    let managed_network = records::managed_network_of_attachment(ctx, &record)?;
+    if is_declared && managed_network.is_some() {
         tenant::addresses::replace_docker_ips_with_recorded(ctx, &record, &sandbox)?;
     }
-    if served.is_some_and(|spec| spec.internal) {
+    if managed_network.is_some_and(|spec| spec.internal) {
         add_internal_default_routes(
             ctx,
             &record,
             &ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?,
         )?;
     }
-    let answers = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
+
+    let routes_restored = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
     renamed
-        .and(answers)
+        .and(routes_restored)
         .and(dns::set_up_after_join(driver, ctx, &record, &sandbox))
 }
 
-/// Gives the link of an internal network its default routes, if Docker has moved it to this place. They
-/// stand behind any others by their metric, which Docker cannot set.
+/// Adds the default routes for the link of an internal network, if Docker has moved the link into
+/// `resolved_target`. Their metric, which Docker cannot set, ranks them below other default routes.
 fn add_internal_default_routes(
     ctx: &Context,
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let Some(link) = site.inside.link_by_mac(record.mac) else {
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
         return Ok(());
     };
+
     let mut steps = Vec::new();
     for default in default_routes::list_in_attachment_record(record) {
         let route = default.to_route(default_routes::metrics_for_attachment(record))?;
         let key = (route.destination, route.metric);
-        let mut routes = site.inside.routes.iter();
+        let mut routes = open_target.inside.routes.iter();
         if !routes.any(|other| (other.destination, other.metric) == key) {
             let dev = link.name.parse()?;
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
     }
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// `DeleteEndpoint`: removes the link, and succeeds if there is none.
+/// Handles `DeleteEndpoint`: deletes the link. Succeeds if the link does not exist.
 pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()> {
     ifname::delete_requested_name_symlink(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
+
     let mut has_run = false;
-    // The agent may rename its record meanwhile.
+    // Look the record up again after each detach, because the agent may rename it meanwhile.
     while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
         has_run |= !record.awaits_engine_move();
         if record.host_ifname.is_none() {
@@ -469,15 +536,17 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
                 records::endpoint_link_name(endpoint)?,
             )?;
         }
-        let is_here = matches!(
+
+        let is_running = matches!(
             target_state::query_for_record(ctx, &record),
             Ok(TargetState::Here(_))
         );
         let sandbox = match &record.sandbox {
-            // The process id may have been reused, so name one that cannot exist.
-            Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
+            // The recorded PID may have been reused, so name a process that cannot exist.
+            Some(_) if !is_running => Some("/proc/0/ns/net".parse()?),
             sandbox => sandbox.clone(),
         };
+
         let AttachmentId { target, ifname, .. } = record.owner;
         let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
@@ -486,21 +555,23 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
         }));
         detach::detach_interfaces(ctx, &target, &InterfaceSelector::Named(ifname))?;
     }
-    // `late_sandbox` may have written the note meanwhile.
+
+    // Remove the endpoint's state file again: `late_sandbox` may have rewritten it meanwhile.
     driver.sandboxes.remove(endpoint);
     service_labels::drop_state_and_failed_start_services(driver, ctx, endpoint, has_run);
     stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)
         .map(drop)
 }
 
-/// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
-/// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
+/// Deletes the endpoints of containers that have exited. After a crash, Docker removes its
+/// endpoints without notifying a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in
+/// libnetwork).
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
-    let _turn = lock_ignoring_poison(&driver.deletes_ended);
+    let _guard = lock_ignoring_poison(&driver.deletes_ended);
     for record in records::list_endpoint_attachments(ctx)? {
-        let state = || target_state::query_for_record(ctx, &record);
+        let query_state = || target_state::query_for_record(ctx, &record);
         if !record.awaits_engine_move()
-            && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
+            && query_state().is_ok_and(|state| !matches!(state, TargetState::Here(_)))
             && let Err(error) = delete(driver, ctx, records::endpoint_id_of_attachment(&record))
         {
             ctx.warn(format!("cannot remove {}: {error}", record.owner));
@@ -509,7 +580,8 @@ fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -
     Ok(())
 }
 
-/// Tries again after a conflict, which may be with a container that has ended.
+/// Runs `work`. After a conflict, which may be with an exited container, deletes stale endpoints
+/// and runs `work` once more.
 pub fn retry_after_deleting_stale<T>(
     driver: &DockerDriver,
     ctx: &Context,
@@ -517,8 +589,9 @@ pub fn retry_after_deleting_stale<T>(
 ) -> Result<T> {
     match work() {
         Err(error) if error.kind() == ErrorKind::Conflict => {
-            delete_endpoints_of_exited_containers(driver, ctx).and_then(|()| work())
+            delete_endpoints_of_exited_containers(driver, ctx)?;
+            work()
         }
-        done => done,
+        result => result,
     }
 }

@@ -1,9 +1,11 @@
-//! The name that a container asks for its interface (`interface_name`, from Docker 28).
+//! Gives a container's interface the name that it requests with `interface_name` (Docker 28 and
+//! later).
 //!
-//! Docker ignores the name that a plugin gives, and adds the lowest free number to its prefix (moby,
-//! libnetwork/drivers/remote/driver.go). If that cannot give the name, netpipe renames the link. It does
-//! so in `EndpointOperInfo`, which Docker calls after it has moved the link and before the container's
-//! first instruction (`connectToNetwork` in daemon/container_operations.go).
+//! Docker ignores the name that a plugin returns, and appends the lowest free number to the
+//! plugin's prefix (moby, libnetwork/drivers/remote/driver.go). If that cannot produce the
+//! requested name, netpipe renames the link in `EndpointOperInfo`. Docker calls that after moving
+//! the link and before the container's process starts (`connectToNetwork` in
+//! daemon/container_operations.go).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,11 +21,12 @@ use netpipe_spec::{IfName, Target};
 use netpipe_sys::boot::{can_rename_up_links, kernel_release};
 use netpipe_sys::link::Link;
 
-/// The start of Docker's name for a link that netpipe renames.
+/// The prefix of the temporary name that Docker gives a link which netpipe will rename.
 const TEMPORARY_NAME_PREFIX: &str = "npr";
 
-/// A symbolic link in the state directory, since another run of the agent may get Docker's next call.
-/// Its text is the name, behind the container's namespace once that is known.
+/// Returns the path of the symlink that stores the requested interface name. The name is kept on
+/// disk, because a restarted agent may get Docker's next call. The symlink's target is the name,
+/// preceded by the container's namespace path once that is known.
 fn requested_name_symlink_path(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
     let link = records::endpoint_link_name(endpoint)?;
     Ok(ctx.state_dir.join(format!("docker-{link}")))
@@ -40,9 +43,9 @@ pub(super) fn save_requested_name(
 }
 
 fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
-    let text = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
-    let name = text.file_name()?.to_str()?.parse().ok()?;
-    Some((text.parent()?.to_str()?.to_owned(), name))
+    let target = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
+    let name = target.file_name()?.to_str()?.parse().ok()?;
+    Some((target.parent()?.to_str()?.to_owned(), name))
 }
 
 pub(super) fn delete_requested_name_symlink(ctx: &Context, endpoint: &str) {
@@ -54,7 +57,8 @@ pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
     ResolvedTarget::from_sandbox(&sandbox, &sandbox, &ContainerWaitOptions::default())
 }
 
-/// The prefix of a link that is to be renamed. Docker's name is unique, for the link returns to the host.
+/// Returns the name prefix for a link that will be renamed. The prefix is unique per endpoint,
+/// because the link returns to the host under Docker's name.
 fn temporary_name_prefix(endpoint: &str) -> String {
     format!(
         "{TEMPORARY_NAME_PREFIX}{}",
@@ -62,8 +66,9 @@ fn temporary_name_prefix(endpoint: &str) -> String {
     )
 }
 
-/// The prefix that Docker is to be told; none if the container asks for no name. A failed renaming cannot
-/// fail the start, so what would prevent it is refused now.
+/// Returns the interface name prefix to give Docker, or `None` if the container requests no name. A
+/// failed rename cannot fail the container's start later, so anything that would prevent the rename
+/// fails here.
 pub(super) fn choose_prefix_and_save_rename(
     ctx: &Context,
     endpoint: &str,
@@ -72,60 +77,76 @@ pub(super) fn choose_prefix_and_save_rename(
     let Some((_, name)) = load_requested_name(ctx, endpoint) else {
         return Ok(None);
     };
-    let there =
-        resolve_sandbox_target(sandbox).and_then(|place| links::list(&mut place.open_netlink()?));
-    let seen = there.as_deref().unwrap_or_default();
-    let cannot = format!("cannot name the interface `{name}` (interface_name)");
-    if seen.iter().any(|link| link.name == name.as_str()) {
-        let why = format!("{cannot}: the container has one of that name already");
-        return Err(Error::conflict(why).with_hint("specify a name that does not start with `eth`"));
+
+    let links_result = resolve_sandbox_target(sandbox)
+        .and_then(|resolved_target| links::list(&mut resolved_target.open_netlink()?));
+    let existing_links = links_result.as_deref().unwrap_or_default();
+    let context = format!("cannot name the interface `{name}` (interface_name)");
+    if existing_links.iter().any(|link| link.name == name.as_str()) {
+        let message = format!("{context}: the container has one of that name already");
+        return Err(
+            Error::conflict(message).with_hint("specify a name that does not start with `eth`")
+        );
     }
-    if let Some(prefix) = docker_prefix_yielding_name(name.as_str(), seen) {
+
+    if let Some(prefix) = docker_prefix_yielding_name(name.as_str(), existing_links) {
         return Ok(Some(prefix.into()));
     }
+
     let hint = "specify a name that ends in 0, such as `lan0`";
-    there.map_err(|error| error.with_prefix(&cannot).replace_hints(hint))?;
+    links_result.map_err(|error| error.with_prefix(&context).replace_hints(hint))?;
     if !can_rename_up_links(&kernel_release()) {
-        return Err(Error::usage(format!("{cannot}: that needs Linux 6.2")).with_hint(hint));
+        return Err(Error::usage(format!("{context}: that needs Linux 6.2")).with_hint(hint));
     }
+
     save_requested_name(ctx, endpoint, sandbox, &name)?;
     Ok(Some(temporary_name_prefix(endpoint)))
 }
 
-/// The prefix from which Docker itself makes this name, beside these links.
-fn docker_prefix_yielding_name<'n>(name: &'n str, there: &[Link]) -> Option<&'n str> {
-    let (prefix, last) = name.split_at_checked(name.len().checked_sub(1)?)?;
+/// Returns the prefix from which Docker itself would derive `name`, given the container's existing
+/// links.
+fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Option<&'n str> {
+    let (prefix, last_char) = name.split_at_checked(name.len().checked_sub(1)?)?;
     let is_renamed = |link: &Link| {
         link.other_names
             .iter()
             .any(|other| other.starts_with(TEMPORARY_NAME_PREFIX))
     };
-    let is_dockers = |nth: u8| {
-        let name = format!("{prefix}{nth}");
-        there
+    let is_named_by_docker = |number: u8| {
+        let name = format!("{prefix}{number}");
+        existing_links
             .iter()
             .any(|link| link.name == name && !is_renamed(link))
     };
-    (0..last.parse::<u8>().ok()?)
-        .all(is_dockers)
+
+    (0..last_char.parse::<u8>().ok()?)
+        .all(is_named_by_docker)
         .then_some(prefix)
 }
 
-/// Renames the link if that is due. Docker still finds it by its own name, as an alternative one.
+/// Renames the link if a rename is pending. Docker's name stays as an alternative name, so Docker
+/// still finds the link.
 pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> {
-    let Some((sandbox, name)) = load_requested_name(ctx, endpoint).filter(|(at, _)| !at.is_empty())
+    let Some((sandbox, name)) =
+        load_requested_name(ctx, endpoint).filter(|(sandbox, _)| !sandbox.is_empty())
     else {
         return Ok(());
     };
-    let before: IfName = format!("{}0", temporary_name_prefix(endpoint)).parse()?;
-    let place = resolve_sandbox_target(&sandbox)?;
-    let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
-    if site.inside.link(&before).is_none() {
+
+    let temporary_name: IfName = format!("{}0", temporary_name_prefix(endpoint)).parse()?;
+    let resolved_target = resolve_sandbox_target(&sandbox)?;
+    let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    if open_target.inside.link(&temporary_name).is_none() {
         return Ok(());
     }
+
     first_failed_step_error(
-        site.executor(ctx)
-            .run_steps_best_effort(&[Step::Rename { name, before }]),
+        open_target
+            .executor(ctx)
+            .run_steps_best_effort(&[Step::Rename {
+                name,
+                before: temporary_name,
+            }]),
     )
 }
 
@@ -135,26 +156,30 @@ mod tests {
 
     #[test]
     fn docker_counts_only_the_links_that_it_has_named() {
-        let link = |name: &str, other: &[&str]| Link {
+        let link = |name: &str, other_names: &[&str]| Link {
             name: name.into(),
-            other_names: other.iter().map(|name| (*name).to_owned()).collect(),
+            other_names: other_names.iter().map(|name| (*name).to_owned()).collect(),
             ..Link::default()
         };
-        let there = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];
-        assert_eq!(docker_prefix_yielding_name("lan0", &there), Some("lan"));
-        assert_eq!(docker_prefix_yielding_name("eth10", &there), Some("eth1"));
+        let existing = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];
+
+        assert_eq!(docker_prefix_yielding_name("lan0", &existing), Some("lan"));
         assert_eq!(
-            docker_prefix_yielding_name("eth1", &there[..1]),
+            docker_prefix_yielding_name("eth10", &existing),
+            Some("eth1")
+        );
+        assert_eq!(
+            docker_prefix_yielding_name("eth1", &existing[..1]),
             Some("eth")
         );
         for name in ["eth2", "lan1", "wan"] {
-            assert_eq!(docker_prefix_yielding_name(name, &there), None, "{name}");
+            assert_eq!(docker_prefix_yielding_name(name, &existing), None, "{name}");
         }
     }
 
     #[test]
     fn old_kernels_rename_no_link_that_is_up() {
-        let all = [
+        let releases = [
             "",
             "5.15.0-91",
             "6.1.0-18-amd64",
@@ -162,7 +187,7 @@ mod tests {
             "6.12.9",
             "7.0",
         ];
-        let renames = [false, false, false, true, true, true];
-        assert_eq!(all.map(can_rename_up_links), renames);
+        let expected = [false, false, false, true, true, true];
+        assert_eq!(releases.map(can_rename_up_links), expected);
     }
 }

@@ -1,8 +1,9 @@
-//! Gives a container netpipe's DNS from its first instruction with Docker before 28.
+//! Sets up netpipe's DNS in a container before its process starts, for Docker versions before 28.
 //!
-//! Such a Docker makes its last call before the container has a network namespace. Later it mounts the namespace, sets
-//! up its own DNS server there, and moves the links in (`Sandbox.SetKey` in libnetwork). That takes many times longer
-//! than closing the server after the mount, but Docker does not wait for netpipe.
+//! These versions make their last driver call before the container has a network namespace. They
+//! then mount the namespace, start the embedded DNS server in it, and move the links in
+//! (`Sandbox.SetKey` in libnetwork). Docker does not wait for netpipe, but these steps take many
+//! times longer than netpipe needs to block that server after the mount.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,56 +21,66 @@ use netpipe_sys::mounts;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
 
-/// The time for which a start is awaited. A failed one creates no namespace.
+/// How long to wait for a starting container's namespace. A failed start never creates one.
 const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits in the background for the namespace of an endpoint that has joined without one.
+/// Spawns a thread that waits for the container's namespace and then sets up DNS, if the endpoint
+/// joined before the namespace existed.
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,
-    call: NetworkOrEndpointRequest,
+    request: NetworkOrEndpointRequest,
 ) -> Result<()> {
-    let is_late = driver.sandboxes.read_netns_path(&call.endpoint).is_none();
+    let is_late = driver
+        .sandboxes
+        .read_netns_path(&request.endpoint)
+        .is_none();
     if is_late
         && FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
-        && let Some(record) = records::find_endpoint_attachment(ctx, &call.endpoint)?
+        && let Some(record) = records::find_endpoint_attachment(ctx, &request.endpoint)?
     {
         let driver = Arc::clone(driver);
-        // After a failure, the repair that follows the start does the same.
+        // If this fails, the repair after the container's start sets up DNS instead.
         let _ = std::thread::Builder::new()
-            .spawn(move || await_sandbox_and_set_up_dns(&driver, &call, &record));
+            .spawn(move || await_sandbox_and_set_up_dns(&driver, &request, &record));
     }
     Ok(())
 }
 
 fn await_sandbox_and_set_up_dns(
     driver: &DockerDriver,
-    call: &NetworkOrEndpointRequest,
+    request: &NetworkOrEndpointRequest,
     record: &AttachmentRecord,
 ) -> Option<()> {
     let ctx = driver
         .settings
         .build_context(StoreAccessMode::Report, Interrupt::default())
         .ok()?;
-    let daemon = driver.daemon.load(Ordering::Relaxed);
-    let (sandbox, netns) = mounts::watch_mounts_until_found(daemon, SANDBOX_WAIT_TIMEOUT, || {
-        let path = find_accessible_netns_path(driver, &call.sandbox_key);
-        Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
-    })?;
+    let daemon_pid = driver.daemon.load(Ordering::Relaxed);
+    let (sandbox, netns) =
+        mounts::watch_mounts_until_found(daemon_pid, SANDBOX_WAIT_TIMEOUT, || {
+            let path = find_accessible_netns_path(driver, &request.sandbox_key);
+            Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
+        })?;
+
     StartingContainer::find_by_netns_or_none(&netns)
-        .filter(|it| !is_disabled_by_label(&it.container.labels))?;
-    let fallbacks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
+        .filter(|starting| !is_disabled_by_label(&starting.container.labels))?;
+    let dns_blocks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     let cookie = netns.cookie().ok()?;
-    fallbacks.block_docker_dns(cookie, sandbox.as_ref());
-    driver.sandboxes.write_netns_path(&call.endpoint, &sandbox);
+    dns_blocks.block_docker_dns(cookie, sandbox.as_ref());
+    driver
+        .sandboxes
+        .write_netns_path(&request.endpoint, &sandbox);
     if dns::set_up_after_join(driver, &ctx, record, sandbox.as_ref()).is_err() {
-        fallbacks.unblock_docker_dns(cookie);
+        dns_blocks.unblock_docker_dns(cookie);
     }
-    // The container may have ended before its note was written.
-    if let Ok(None) =
-        driver.run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, &call.endpoint))
+
+    // The container may have exited before its namespace path was written above; remove the stale
+    // file.
+    if let Ok(None) = driver
+        .run_with_store_or_copy(|ctx| records::find_endpoint_attachment(ctx, &request.endpoint))
     {
-        driver.sandboxes.remove(&call.endpoint);
+        driver.sandboxes.remove(&request.endpoint);
     }
     Some(())
 }

@@ -1,4 +1,5 @@
-//! Docker's network driver and IPAM driver. This file leads from each call to its function.
+//! netpipe as Docker's network driver and IPAM driver. This file dispatches each of Docker's calls
+//! to its handler.
 
 mod access;
 mod address;
@@ -45,23 +46,25 @@ use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
-/// The lasting warning that Docker calls the driver, but does not listen at the agent's socket.
+/// The agent's persistent warning for when Docker calls the driver, but its API is not reachable at
+/// the configured socket.
 pub const API_UNREACHABLE_WARNING: &str =
     "cannot reach Docker's API, so new backends get no connections";
 
 const NETWORK_DRIVER_API: &str = "NetworkDriver";
 const IPAM_DRIVER_API: &str = "IpamDriver";
 
-/// A removal. Docker only logs a failed one and never repeats it, so the agent's queue does.
-/// Docker never uses an id again, so no later call can make a retry harmful.
+/// A cleanup that the agent's queue retries, because Docker only logs a failed removal and never
+/// repeats it. Retrying is safe, because Docker never reuses an ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DockerCleanupTask {
-    /// What a reboot or a killed agent has left.
+    /// Cleans up after a reboot or a killed agent.
     Recovery,
     Endpoint(String),
     Network(String),
     Pool(pool::DockerPool),
-    /// Replaces a failed `ReleaseAddress`, whose address may be in use again by the time of a retry.
+    /// Frees all unused addresses. Queued instead of retrying a failed `ReleaseAddress`, whose
+    /// address may be in use again by then.
     Addresses,
 }
 
@@ -80,47 +83,55 @@ impl fmt::Display for DockerCleanupTask {
 type DiscoveryClientCallback =
     Box<dyn Fn(&netpipe_containers::Container, &std::path::Path) + Send + Sync>;
 
-/// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
+/// The driver's state between Docker's calls, shared by the plugin server, the agent's queue and
+/// the DNS server.
 pub struct DockerDriver {
     settings: ResolvedHostOptions,
-    /// The settings for the moment between the end of a fabric's membership and the agent's restart.
+    /// The settings without a fabric, used after the host has left its fabric and until the agent
+    /// restarts.
     alone: ResolvedHostOptions,
     /// Adds a cleanup to the agent's queue.
     queue: Box<dyn Fn(DockerCleanupTask) + Send + Sync>,
-    /// Adds a warning to the agent's log. Docker shows none of a driver's.
+    /// Adds a warning to the agent's log, because Docker does not show a driver's warnings.
     warn: Box<dyn Fn(&str) + Send + Sync>,
-    /// Whether this process has the plugin's socket. An agent without it still follows Docker's events.
+    /// Whether this process owns the plugin socket. An agent without the socket still follows
+    /// Docker's events.
     pub is_serving: bool,
     pub sandboxes: DockerEndpointFiles,
-    /// Gets a starting container with the label `netpipe.discovery`, and the file of its network namespace.
+    /// Called with a starting container that has the label `netpipe.discovery`, and the path of its
+    /// network namespace.
     pub serve_asker: OnceLock<DiscoveryClientCallback>,
     /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
     /// containers have restarted, and those need their addresses first.
     pub api_responds: AtomicBool,
-    /// The process that has called last.
+    /// The PID of the Docker daemon that made the latest call.
     daemon: std::sync::atomic::AtomicI32,
-    /// The daemon that was asked for it, and its directory if it is older than Docker 28.
+    /// Caches the PID of the Docker daemon last queried, and its data root if it is older than
+    /// Docker 28.
     data_root: std::sync::Mutex<Option<(i32, Option<std::path::PathBuf>)>>,
     /// Locked while a call deletes the endpoints of ended containers, so that parallel starts delete each once.
     deletes_ended: Mutex<()>,
-    /// Recently allocated addresses, whose container may be unknown.
+    /// Recently allocated addresses whose reservations may not name their container yet.
     allocated: Mutex<Vec<(NetworkName, IpAddr)>>,
-    /// For each engine's socket, what was unclaimed and when.
+    /// For each engine socket, the endpoints and addresses last found without a container, and the
+    /// time of that check.
     unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::EndpointsAndIpsWithoutContainer)>>,
-    /// For each endpoint, the services that its `Join` has created. They go again if the start fails.
+    /// For each endpoint, the services that its `Join` created. They are deleted if the container's
+    /// start fails.
     new_services: Mutex<BTreeMap<String, CreatedServiceIds>>,
-    /// For each joining endpoint, the routes of other links that have made way for its addresses.
+    /// For each joining endpoint, the routes of other links that were temporarily removed because
+    /// they conflict with its addresses.
     lifted: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
     spared: gateway::PlaceholderGateways,
-    /// A network that Docker began before this time is missing in `pending`.
+    /// When the driver started. A network whose creation began earlier is missing from `pending`.
     started: Instant,
     pending: tenant::pending::PendingTenantNetworks,
     pub boot: reboot::PostRebootIpRetentionFlags,
 }
 
 impl DockerDriver {
-    /// Answers a call. Docker expects a driver's errors with status 200. The former agent may have done any part of a
-    /// call that `is_repeated`.
+    /// Handles one of Docker's calls. Errors use status 200, as Docker expects. `is_repeated` means
+    /// that the previous agent process may already have done any part of the call.
     fn handle_request(
         self: &Arc<Self>,
         method: &str,
@@ -131,13 +142,14 @@ impl DockerDriver {
             Ok(request) => request,
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
             Err(_) if body.is_empty() => {
-                let why = "netpipe: Docker repeated a call without its text: try again";
-                return (StatusCode::OK, error_response(why));
+                let message = "netpipe: Docker repeated a call without its text: try again";
+                return (StatusCode::OK, error_response(message));
             }
             Err(_) => return (StatusCode::BAD_REQUEST, error_response("this is no JSON")),
         };
+
         let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
-        let failed = |mut error: Error| {
+        let to_error_response = |mut error: Error| {
             if creates_network && self.started.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT
             {
                 error = error.with_hint(
@@ -146,25 +158,28 @@ impl DockerDriver {
             }
             error_response(&format!("netpipe: {}", format_error_line(&error)))
         };
-        // The local copy lacks a write whose answer a killed agent has missed. A starting Docker must not wait.
+
+        // Wait for the local copy to catch up: it may lack a write whose response a killed agent
+        // never received. Skip the wait while Docker is starting.
         if self.api_responds.load(Ordering::Relaxed)
-            && self.settings.cache.iter().any(|it| !it.is_current())
+            && self.settings.cache.iter().any(|cache| !cache.is_current())
             && let Ok(ctx) = self
                 .settings
                 .build_context(StoreAccessMode::Read, Interrupt::default())
         {
-            let limit = if is_repeated || creates_network {
+            let timeout = if is_repeated || creates_network {
                 STORE_RESTART_TIMEOUT
             } else {
                 ELECTION_TIMEOUT
             };
-            ctx.records.wait_for_store(limit, &ctx.interrupt);
+            ctx.records.wait_for_store(timeout, &ctx.interrupt);
         }
+
         match self
             .dispatch_method(method, &request, is_repeated)
             .transpose()
         {
-            Some(answer) => (StatusCode::OK, answer.unwrap_or_else(failed)),
+            Some(result) => (StatusCode::OK, result.unwrap_or_else(to_error_response)),
             None => (
                 StatusCode::NOT_FOUND,
                 error_response("netpipe has no such method"),
@@ -172,17 +187,19 @@ impl DockerDriver {
         }
     }
 
-    /// Runs a call; none if there is no such method.
+    /// Runs the handler for `method`. Returns `None` if the method is unknown.
     fn dispatch_method(
         self: &Arc<Self>,
         method: &str,
         body: &Value,
         mut is_repeated: bool,
     ) -> Result<Option<Value>> {
-        let mut is_again = || std::mem::replace(&mut is_repeated, true);
-        let empty = |()| json!({});
-        let ipam = deserialize_request::<address::IpamAddressRequest>;
-        let ids = deserialize_request::<endpoint::NetworkOrEndpointRequest>;
+        // `is_retry` is true for a repeated call, and from a handler's second attempt on.
+        let mut is_retry = || std::mem::replace(&mut is_repeated, true);
+        let empty_response = |()| json!({});
+        let parse_ipam_request = deserialize_request::<address::IpamAddressRequest>;
+        let parse_ids = deserialize_request::<endpoint::NetworkOrEndpointRequest>;
+
         Ok(Some(match method.split_once('.').unwrap_or_default() {
             ("Plugin", "Activate") => {
                 json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] })
@@ -206,30 +223,36 @@ impl DockerDriver {
                 json!({})
             }
             (NETWORK_DRIVER_API, "CreateEndpoint") => self.run_with_store_or_copy(|ctx| {
-                endpoint::create(self, ctx, &ids(body)?, is_again())
+                endpoint::create(self, ctx, &parse_ids(body)?, is_retry())
             })?,
             (NETWORK_DRIVER_API, "Join") => self.run_with_store_or_copy(|ctx| {
-                let answer = endpoint::handle_join(self, ctx, &ids(body)?)?;
-                late_sandbox::spawn_dns_setup_if_needed(self, ctx, ids(body)?).map(|()| answer)
+                let response = endpoint::handle_join(self, ctx, &parse_ids(body)?)?;
+                late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_ids(body)?)
+                    .map(|()| response)
             })?,
             (NETWORK_DRIVER_API, "EndpointOperInfo") => self.run_with_store_or_copy(|ctx| {
-                Ok(endpoint::finish_join_on_oper_info(self, ctx, &ids(body)?))
+                Ok(endpoint::finish_join_on_oper_info(
+                    self,
+                    ctx,
+                    &parse_ids(body)?,
+                ))
             })?,
             (NETWORK_DRIVER_API, "ProgramExternalConnectivity") => {
-                empty(self.run_with_store_or_copy(|ctx| {
-                    ports::program_external_connectivity(self, ctx, ids(body)?)
+                empty_response(self.run_with_store_or_copy(|ctx| {
+                    ports::program_external_connectivity(self, ctx, parse_ids(body)?)
                 })?)
             }
             (NETWORK_DRIVER_API, "RevokeExternalConnectivity") => {
-                empty(self.run_with_store_or_copy(|ctx| {
-                    ports::revoke_external_connectivity(ctx, &ids(body)?.endpoint)
+                empty_response(self.run_with_store_or_copy(|ctx| {
+                    ports::revoke_external_connectivity(ctx, &parse_ids(body)?.endpoint)
                 })?)
             }
             (NETWORK_DRIVER_API, "Leave" | "DiscoverNew" | "DiscoverDelete") => json!({}),
-            (NETWORK_DRIVER_API, "DeleteEndpoint") => {
-                self.clean_up_or_queue_retry(DockerCleanupTask::Endpoint(ids(body)?.endpoint))?
+            (NETWORK_DRIVER_API, "DeleteEndpoint") => self
+                .clean_up_or_queue_retry(DockerCleanupTask::Endpoint(parse_ids(body)?.endpoint))?,
+            (NETWORK_DRIVER_API, "DeleteNetwork") => {
+                self.delete_network(parse_ids(body)?.network)?
             }
-            (NETWORK_DRIVER_API, "DeleteNetwork") => self.delete_network(ids(body)?.network)?,
             (IPAM_DRIVER_API, "GetCapabilities") => {
                 json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false })
             }
@@ -246,13 +269,14 @@ impl DockerDriver {
                 })
                 .inspect_err(|_| self.spared.reset(None))?,
             (IPAM_DRIVER_API, "RequestAddress") => self.run_with_store_or_copy(|ctx| {
-                address::handle_request_address(self, ctx, &ipam(body)?, is_again())
+                address::handle_request_address(self, ctx, &parse_ipam_request(body)?, is_retry())
             })?,
-            (IPAM_DRIVER_API, "ReleaseAddress") => {
-                empty(address::handle_release_address(self, &ipam(body)?)?)
-            }
+            (IPAM_DRIVER_API, "ReleaseAddress") => empty_response(address::handle_release_address(
+                self,
+                &parse_ipam_request(body)?,
+            )?),
             (IPAM_DRIVER_API, "ReleasePool") => {
-                let pool: pool::DockerPool = ipam(body)?.pool.parse()?;
+                let pool: pool::DockerPool = parse_ipam_request(body)?.pool.parse()?;
                 self.spared.clear_for_released_subnet(pool.subnet);
                 self.pending.remove_pool(&pool);
                 self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))?
@@ -261,29 +285,36 @@ impl DockerDriver {
         }))
     }
 
-    /// Runs before the first call is answered.
+    /// Recovers from a reboot or a killed agent. Runs before the driver handles its first call.
     fn recover_at_startup(&self) {
-        // A failure is retried below, and by Docker's first request for an address.
+        // Ignore a failure here: the recovery task below retries, and so does Docker's first
+        // address request.
         let at_boot = StoreAccessMode::restore_with_timeout(STORE_TIMEOUT_AT_BOOT);
         let _ = self.run_with_context(at_boot, Interrupt::default(), |ctx| {
             let outcome = self.boot.retain_previous_boot_addresses(ctx);
-            // Calls that have waited for this agent come before it follows Docker's events. After a boot, Docker is
-            // starting and would not respond.
+            // Probe Docker's API now, because queued calls are handled before the agent follows
+            // Docker's events. Skip the probe after a boot, when Docker is starting and would not
+            // respond.
             if self.boot.is_new.load(Ordering::Relaxed) {
                 return outcome;
             }
+
             let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(
                 ctx.engine.as_deref(),
             ));
             let mut engines = mirrored_network::running_docker_sockets(&sockets)
-                .flat_map(|it| mirrored_network::connect_to_engine(it));
-            let none = ["0".repeat(64)];
-            let stop = &ctx.interrupt;
-            let responds =
-                engines.any(|mut it| it.try_list_matching_containers("id", &none, stop).is_some());
+                .flat_map(|socket| mirrored_network::connect_to_engine(socket));
+            let unused_id = ["0".repeat(64)];
+            let interrupt = &ctx.interrupt;
+            let responds = engines.any(|mut engine| {
+                engine
+                    .try_list_matching_containers("id", &unused_id, interrupt)
+                    .is_some()
+            });
             self.api_responds.fetch_or(responds, Ordering::Relaxed);
             outcome
         });
+
         let ctx = self
             .settings
             .build_context(StoreAccessMode::Claim, Interrupt::default());
@@ -299,15 +330,15 @@ impl DockerDriver {
 
     fn delete_network(&self, id: String) -> Result<Value> {
         let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
-        let answer = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
+        let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
         if let (Ok(network), true) = (network, self.api_responds.load(Ordering::Relaxed)) {
-            // The agent tries again after Docker's event, and reports.
+            // Ignore a failure: the agent retries on Docker's event, and reports the error then.
             let _ = self.run_with_store(|ctx| mirrored_network::recreate_if_pruned(ctx, &network));
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Answers a call that removes something, and queues the cleanup if it fails.
+    /// Handles a call that removes something, and queues the cleanup for a retry if it fails.
     fn clean_up_or_queue_retry(&self, cleanup: DockerCleanupTask) -> Result<Value> {
         let result = self
             .run_cleanup_task(&cleanup, Interrupt::default())
@@ -324,13 +355,14 @@ impl DockerDriver {
         cleanup: &DockerCleanupTask,
         interrupt: Interrupt,
     ) -> Result<()> {
-        let purpose = match cleanup {
+        let access_mode = match cleanup {
             DockerCleanupTask::Endpoint(_) => StoreAccessMode::RESTORE,
             _ => StoreAccessMode::Claim,
         };
-        self.run_with_context(purpose, interrupt, |ctx| match cleanup {
+
+        self.run_with_context(access_mode, interrupt, |ctx| match cleanup {
             DockerCleanupTask::Recovery => {
-                // Taking the lock removes unfinished networks.
+                // Taking the lock also deletes networks whose creation never finished.
                 drop(network::lock_networks_and_delete_unfinished(ctx)?);
                 self.boot.retain_previous_boot_addresses(ctx)
             }
@@ -339,7 +371,7 @@ impl DockerDriver {
                 let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
                 network::delete(ctx, id)
             }
-            // Its addresses go with its network.
+            // A placeholder pool's addresses are freed together with its network.
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
             DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
@@ -348,51 +380,60 @@ impl DockerDriver {
         })
     }
 
-    /// Does the work of one call, and keeps the local copy current.
+    /// Runs `work` in a new context, then refreshes the local copy of the store and logs the
+    /// warnings.
     fn run_with_context<T>(
         &self,
-        purpose: StoreAccessMode,
+        access_mode: StoreAccessMode,
         interrupt: Interrupt,
         work: impl FnOnce(&Context) -> Result<T>,
     ) -> Result<T> {
         let state_dir = &self.settings.state_dir;
         let (class, name) = STORE_SWITCH_LOCK;
-        let in_fabric = self.settings.membership.as_ref();
-        let switch = in_fabric.map(|_| lock::acquire_shared(state_dir, class, name, &interrupt));
-        let switch = switch.transpose()?;
-        let has_left = switch.is_some() && !FabricFileName::Membership.path(state_dir).exists();
+        let store_switch_lock = if self.settings.membership.is_some() {
+            Some(lock::acquire_shared(state_dir, class, name, &interrupt)?)
+        } else {
+            None
+        };
+
+        let has_left =
+            store_switch_lock.is_some() && !FabricFileName::Membership.path(state_dir).exists();
         let settings = if has_left {
             &self.alone
         } else {
             &self.settings
         };
-        let ctx = settings.build_context(purpose, interrupt)?;
-        let answer = work(&ctx);
-        ctx.records.refresh_local_copy(&answer);
+
+        let ctx = settings.build_context(access_mode, interrupt)?;
+        let result = work(&ctx);
+        ctx.records.refresh_local_copy(&result);
         for warning in ctx.take_warnings() {
             (self.warn)(&warning);
         }
-        answer
+        result
     }
 
-    /// Does work for a container, which the copy is enough for while a shared store is unreachable.
+    /// Runs `work` for a container, falling back to the local copy while a shared store is
+    /// unreachable.
     fn run_with_store_or_copy<T>(&self, work: impl FnMut(&Context) -> Result<T>) -> Result<T> {
         let work = |ctx: &Context| ctx.retry_after_store_outage(work);
         self.run_with_context(StoreAccessMode::RESTORE, Interrupt::default(), work)
     }
 
-    /// Does work that needs the store itself.
+    /// Runs `work` that needs the store itself, without falling back to the local copy.
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
         self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
     }
 }
 
-/// An error for both drivers, which differ in the name of the field.
-fn error_response(why: &str) -> Value {
-    json!({ "Err": why, "Error": why })
+/// Builds an error response with both field names: the network driver API uses `Err`, and the IPAM
+/// API uses `Error`.
+fn error_response(message: &str) -> Value {
+    json!({ "Err": message, "Error": message })
 }
 
-/// An address, which Docker writes with or without its prefix length.
+/// Parses an address, which Docker sends with or without a prefix length. Returns `None` if `text`
+/// is empty.
 fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
     match text.split('/').next() {
         None | Some("") => Ok(None),

@@ -1,4 +1,4 @@
-//! The calls that create and delete a network, with its bridge and its tunnel.
+//! Handles Docker's calls that create and delete a network, including its bridge and tunnel.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,8 @@ use netpipe_tenants::object_claims::{
     self, NetworkBridgeOrTunnelName, ObjectUsageReader, ObjectUser,
 };
 
-/// A new network. Docker's first question about it has the options alone.
+/// The body of `CreateNetwork`. Also used for the preceding `GwAllocCheck`, which has only the
+/// options.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct CreateNetworkRequest {
@@ -55,85 +56,100 @@ pub(super) fn parse_create_network_options(
     request: &CreateNetworkRequest,
 ) -> Result<DockerNetworkOptions> {
     let options = request.options.clone().unwrap_or_default();
-    let mut all = options::get_user_options(&options)?;
-    builtin_driver_options::split_vlan_from_parent_option(ctx, &mut all)?;
-    DockerNetworkOptions::parse(all, options::is_internal_network(&options))
+    let mut user_options = options::get_user_options(&options)?;
+    builtin_driver_options::split_vlan_from_parent_option(ctx, &mut user_options)?;
+    DockerNetworkOptions::parse(user_options, options::is_internal_network(&options))
 }
 
-/// `CreateNetwork`: checks the options, and creates the bridge and the tunnel.
+/// Handles `CreateNetwork`: validates the options, and creates the bridge and the tunnel.
 pub(super) fn create(
     driver: &DockerDriver,
     ctx: &Context,
     request: &CreateNetworkRequest,
 ) -> Result<()> {
-    let mut wanted = parse_create_network_options(ctx, request)?;
-    let mut gateways = request
+    let mut network_options = parse_create_network_options(ctx, request)?;
+    let mut netpipe_subnets = request
         .subnets()
         .filter(|subnet| subnet.is_from_netpipe_ipam());
-    if gateways.any(|it| matches!(it.gateway_ip(), Ok(Some(ip)) if driver.pending.has_gateway(ip)))
+    if netpipe_subnets
+        .any(|subnet| matches!(subnet.gateway_ip(), Ok(Some(ip)) if driver.pending.has_gateway(ip)))
     {
-        let why = "Docker was creating a network with the option `tenant` at the same time";
-        return Err(Error::conflict(why).with_hint("try again"));
+        let message = "Docker was creating a network with the option `tenant` at the same time";
+        return Err(Error::conflict(message).with_hint("try again"));
     }
-    let of_tunnel = || {
+
+    let tunnel_bridge = || {
         Some(format!(
             "bridge:br{}",
-            tunnel_kind_prefix_and_id(wanted.ends.as_ref()?).2
+            tunnel_kind_prefix_and_id(network_options.ends.as_ref()?).2
         ))
     };
-    let of_network = || {
+    let network_bridge = || {
         Some(format!(
             "bridge:{}",
             bridge::name_for_network_id(&request.id)?
         ))
     };
-    let link = wanted.link.clone().or_else(of_tunnel).or_else(of_network);
+    let link = network_options
+        .link
+        .clone()
+        .or_else(tunnel_bridge)
+        .or_else(network_bridge);
     let link = link.ok_or_else(|| Error::usage("the network has no id"))?;
+
     let args = AttachLinkArgs {
         link: link.parse()?,
         addresses: vec![AddressSpec::None],
-        options: wanted.options.clone(),
+        options: network_options.options.clone(),
     };
     let kind = link_arg_kind(&args.link);
     if let Some(kind @ (LinkKind::Phys | LinkKind::Veth | LinkKind::Ipoib)) = kind {
-        let why = format!("a network of Docker's cannot be a link `{kind}:…`");
-        return Err(Error::usage(why).with_hint("attach each container to it: netpipe attach"));
+        let message = format!("a network of Docker's cannot be a link `{kind}:…`");
+        return Err(Error::usage(message).with_hint("attach each container to it: netpipe attach"));
     }
-    wanted.words.insert(0, link);
-    let ends = wanted.ends.take();
-    let tunnel = ends
-        .map(|ends| build_tunnel_spec(ctx, ends, wanted.trunk.take(), &args))
+
+    network_options.words.insert(0, link);
+    let encap = network_options.ends.take();
+    let tunnel = encap
+        .map(|encap| build_tunnel_spec(ctx, encap, network_options.trunk.take(), &args))
         .transpose()?;
+
     let _lock = lock_networks_and_delete_unfinished(ctx)?;
-    let network = request.build_record(driver, ctx, &args, wanted)?;
+    let network = request.build_record(driver, ctx, &args, network_options)?;
     let mode = args.options.mode.and_then(LinkMode::nic_mode);
     let mode = mode.or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
-    // Docker gives each container a MAC if netpipe gives the addresses.
+    // With netpipe's IPAM driver, Docker assigns each container a MAC, which such a mode cannot
+    // use.
     if let Some(mode) = mode.filter(|mode| mode.shares_parent_mac() && network.gives_addresses) {
         return Err(Error::usage(format!(
             "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not have"
         ))
         .with_hint("leave --ipam-driver out"));
     }
-    // A served network was checked when it was added.
+
+    // Skip the dry run for a managed network without further options: it was validated when it was
+    // added.
     if network.words.len() > 1
         || records::managed_network_named_by_link_arg(ctx, &args.link)?.is_none()
     {
         validate_by_dry_run_attach(ctx, &request.id, args.clone())?;
     }
+
     if let (LinkArg::Link(link), Some(LinkKind::Bridge | LinkKind::Ovs)) = (&args.link, kind) {
         for subnet in &network.subnets {
             pool::set_network_bridge(ctx, *subnet, &link.name, args.options.vlan)?;
         }
     }
-    let made = record_and_create_host_links(ctx, network, &args, tunnel);
-    // Docker forgets a network that it cannot create.
-    if made.is_err()
+
+    let result = record_and_create_host_links(ctx, network, &args, tunnel);
+    // Clean up after a failure here, because Docker sends no `DeleteNetwork` for a network that it
+    // could not create.
+    if result.is_err()
         && let Err(error) = delete(ctx, &request.id)
     {
         ctx.warn(format!("cannot remove an incomplete network: {error}"));
     }
-    made
+    result
 }
 
 fn link_arg_kind(link: &LinkArg) -> Option<LinkKind> {
@@ -144,47 +160,50 @@ fn link_arg_kind(link: &LinkArg) -> Option<LinkKind> {
     }
 }
 
-/// The kind of a network's tunnel, the prefix of its name, and its number.
-fn tunnel_kind_prefix_and_id(ends: &TunnelEncapOptions) -> (TunnelKind, &'static str, u32) {
-    match ends.vni {
+/// Returns the kind of a network's tunnel, the prefix of the tunnel's name, and its VNI or GRE key.
+fn tunnel_kind_prefix_and_id(encap: &TunnelEncapOptions) -> (TunnelKind, &'static str, u32) {
+    match encap.vni {
         Some(vni) => (TunnelKind::Vxlan, "vx", vni.0),
-        None => (TunnelKind::Gretap, "gr", ends.key.map_or(0, |key| key.0)),
+        None => (TunnelKind::Gretap, "gr", encap.key.map_or(0, |key| key.0)),
     }
 }
 
-/// The tunnel from the network's bridge to other hosts, in the network's VLAN.
+/// Builds the spec of the tunnel from the network's bridge to other hosts, in the network's VLAN.
 fn build_tunnel_spec(
     ctx: &Context,
-    ends: TunnelEncapOptions,
+    encap: TunnelEncapOptions,
     trunk: Option<Trunk>,
     args: &AttachLinkArgs,
 ) -> Result<TunnelSpec> {
-    let (kind, prefix, number) = tunnel_kind_prefix_and_id(&ends);
-    let meant = network::resolve_attach_link_arg(ctx, args.link.clone())?;
-    let spec = ends.into_spec(kind, format!("{prefix}{number}").parse()?);
-    let mut spec = spec.with_network_vlan(args.options.vlan.or(meant.vlan), trunk)?;
-    spec.bridge = Some(meant.link.name);
-    // The tunnel stays in the default VLAN, for other networks that share it.
+    let (kind, prefix, number) = tunnel_kind_prefix_and_id(&encap);
+    let resolved_link = network::resolve_attach_link_arg(ctx, args.link.clone())?;
+    let spec = encap.into_spec(kind, format!("{prefix}{number}").parse()?);
+    let mut spec = spec.with_network_vlan(args.options.vlan.or(resolved_link.vlan), trunk)?;
+    spec.bridge = Some(resolved_link.link.name);
+
+    // Keep the default VLAN untagged on the tunnel, for other networks that share the tunnel.
     if let Some(trunk) = &args.options.trunk {
-        let all = trunk.tagged().ids().chain(trunk.native());
-        spec.vlans.added.tagged = all.filter(|id| *id != VlanId::DEFAULT).collect();
+        let vlan_ids = trunk.tagged().ids().chain(trunk.native());
+        spec.vlans.added.tagged = vlan_ids.filter(|id| *id != VlanId::DEFAULT).collect();
     }
     tunnel::reject_tagged_only_trunk(ctx, &spec).map(|()| spec)
 }
 
-/// Plans a container's link, so that wrong options fail now and not at the first start.
+/// Dry-runs a container's attach, so that invalid options fail at network creation instead of at
+/// the first container's start.
 fn validate_by_dry_run_attach(ctx: &Context, id: &str, args: AttachLinkArgs) -> Result<()> {
-    let called = records::driver_call_for_unknown_container(id)?;
-    let request = attach::build_request(ctx, called.target.clone(), args)?;
+    let driver_call = records::driver_call_for_unknown_container(id)?;
+    let request = attach::build_request(ctx, driver_call.target.clone(), args)?;
     attach::dry_run_attach(
-        &ctx.for_origin(RequestOrigin::Driver(called)),
+        &ctx.for_origin(RequestOrigin::Driver(driver_call)),
         &request,
         None,
     )
     .map(drop)
 }
 
-/// Makes the bridge and the tunnel. The record names them first, so that a crash leaves no orphan.
+/// Creates the network's bridge and tunnel. The record that names them is written first, so that a
+/// crash leaves no orphaned link.
 fn record_and_create_host_links(
     ctx: &Context,
     mut network: DockerNetworkRecord,
@@ -195,11 +214,13 @@ fn record_and_create_host_links(
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
-        // Somebody else's bridge does not become the network's because a reboot has removed it.
+        // Restore a recorded bridge first, so that the network does not claim another owner's
+        // bridge just because a reboot removed it.
         repair::recreate_if_missing(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         network.bridge = is_missing.then(|| name.clone());
     }
+
     if let Some(TunnelSpec { name, .. }) = &tunnel {
         if tunnel::list_recorded_and_foreign(ctx)?
             .iter()
@@ -218,22 +239,25 @@ fn record_and_create_host_links(
     if let Some(tunnel) = tunnel {
         netpipe_tenants::guarded_host_tunnel::add_with_container_drop_rules(ctx, &tunnel)?;
     }
+
     network.unfinished = false;
     records::write_network_record(ctx, &network)
 }
 
 impl DockerIpamData {
-    /// None for that of `--ipam-driver null`, which has no addresses.
+    /// Returns the pool's subnet, or `None` for the empty pool of `--ipam-driver null`.
     pub fn pool_subnet(&self) -> Option<IpNetwork> {
-        let pool = self.pool.parse::<IpNetwork>().ok();
-        pool.filter(|pool| pool.prefix() > 0)
+        self.pool
+            .parse::<IpNetwork>()
+            .ok()
+            .filter(|pool| pool.prefix() > 0)
     }
 
     pub fn is_ipv6(&self) -> bool {
         self.pool.contains(':')
     }
 
-    /// Whether it is from `--ipam-driver netpipe`.
+    /// Returns whether the pool comes from `--ipam-driver netpipe`.
     pub fn is_from_netpipe_ipam(&self) -> bool {
         self.address_space == "netpipe"
     }
@@ -242,42 +266,45 @@ impl DockerIpamData {
         parse_ip(&self.gateway)
     }
 
-    /// The addresses of `--aux-address`.
+    /// Parses the addresses given with `--aux-address`.
     pub fn parse_aux_addresses(&self) -> Result<Vec<IpAddr>> {
-        let texts = self.aux_addresses.iter().flat_map(BTreeMap::values);
-        texts
+        self.aux_addresses
+            .iter()
+            .flat_map(BTreeMap::values)
             .filter_map(|text| parse_ip(text).transpose())
             .collect()
     }
 
     fn gateway_with_prefix(&self) -> Result<Option<IpNetwork>> {
-        let both = self.gateway_ip()?.zip(self.pool_subnet());
-        Ok(both.and_then(|(ip, pool)| IpNetwork::new(ip, pool.prefix()).ok()))
+        let gateway_and_subnet = self.gateway_ip()?.zip(self.pool_subnet());
+        Ok(gateway_and_subnet.and_then(|(ip, pool)| IpNetwork::new(ip, pool.prefix()).ok()))
     }
 }
 
 impl CreateNetworkRequest {
     pub fn has_tenant_option(&self) -> bool {
-        let given = self.options.as_ref().map(options::get_user_options);
-        given.is_some_and(|given| given.is_ok_and(|given| given.contains_key(TENANT_OPTION)))
+        self.options.as_ref().is_some_and(|all_options| {
+            options::get_user_options(all_options)
+                .is_ok_and(|user_options| user_options.contains_key(TENANT_OPTION))
+        })
     }
 
     pub fn subnets(&self) -> impl Iterator<Item = &DockerIpamData> {
         self.v4.iter().chain(&self.v6).flatten()
     }
 
-    /// The record of a network for which nothing is created on the host.
+    /// Builds a network record without subnets, gateways or host links.
     pub fn build_base_record(
         &self,
         ctx: &Context,
-        wanted: DockerNetworkOptions,
+        network_options: DockerNetworkOptions,
     ) -> DockerNetworkRecord {
         DockerNetworkRecord {
             version: RECORD_VERSION,
             host: ctx.host.clone(),
             id: self.id.clone(),
-            words: wanted.words,
-            internal: wanted.internal,
+            words: network_options.words,
+            internal: network_options.internal,
             subnets: Vec::new(),
             gateways: Vec::new(),
             unsure: false,
@@ -285,8 +312,8 @@ impl CreateNetworkRequest {
             gives_addresses: self.subnets().any(DockerIpamData::is_from_netpipe_ipam),
             bridge: None,
             bridge_addresses: Vec::new(),
-            prefix: wanted.prefix,
-            on_link: wanted.on_link,
+            prefix: network_options.prefix,
+            on_link: network_options.on_link,
             tunnel: None,
             joined_tunnel: None,
             unfinished: false,
@@ -299,15 +326,25 @@ impl CreateNetworkRequest {
         driver: &DockerDriver,
         ctx: &Context,
         args: &AttachLinkArgs,
-        mut wanted: DockerNetworkOptions,
+        mut network_options: DockerNetworkOptions,
     ) -> Result<DockerNetworkRecord> {
-        let all = || self.subnets();
-        let given = all().filter_map(|subnet| subnet.gateway_with_prefix().transpose());
-        let mut given: Vec<IpNetwork> = given.collect::<Result<_>>()?;
-        let meant = network::resolve_attach_link_arg(ctx, args.link.clone())?;
-        let gives_addresses = all().any(DockerIpamData::is_from_netpipe_ipam);
-        let subnets: Vec<_> = all().filter_map(DockerIpamData::pool_subnet).collect();
-        if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
+        let mut docker_gateways: Vec<IpNetwork> = self
+            .subnets()
+            .filter_map(|subnet| subnet.gateway_with_prefix().transpose())
+            .collect::<Result<_>>()?;
+        let resolved_link = network::resolve_attach_link_arg(ctx, args.link.clone())?;
+        let gives_addresses = self.subnets().any(DockerIpamData::is_from_netpipe_ipam);
+        let subnets: Vec<_> = self
+            .subnets()
+            .filter_map(DockerIpamData::pool_subnet)
+            .collect();
+
+        if let Some(name) = args
+            .options
+            .network
+            .as_ref()
+            .or(resolved_link.network.as_ref())
+        {
             builtin_driver_options::require_subnets_in_network(
                 ctx,
                 name,
@@ -315,71 +352,87 @@ impl CreateNetworkRequest {
                 "--ipam-driver netpipe ",
             )?;
         }
+
         if let Some((name, spec)) = records::managed_network_named_by_link_arg(ctx, &args.link)? {
-            // Docker's own allocator makes gateways up.
-            given.retain(|_| gives_addresses);
-            reject_internal_or_gateway_mismatch(&name, &spec, &wanted, &given)?;
-            wanted.internal = spec.internal;
-        } else if wanted.on_host.is_none() {
-            driver.spared.remove_from_gateway_list(&mut given);
+            // Ignore the gateways from Docker's default IPAM driver, which invents them.
+            if !gives_addresses {
+                docker_gateways.clear();
+            }
+            reject_internal_or_gateway_mismatch(&name, &spec, &network_options, &docker_gateways)?;
+            network_options.internal = spec.internal;
+        } else if network_options.on_host.is_none() {
+            driver.spared.remove_from_gateway_list(&mut docker_gateways);
         }
-        let is_sure = gives_addresses || given.is_empty() || wanted.on_host.is_some();
-        let mut gateways: Vec<_> = given.iter().map(|gateway| gateway.ip()).collect();
-        if let (true, Some(name)) = (gateways.is_empty(), &meant.network) {
+
+        let gateways_are_certain =
+            gives_addresses || docker_gateways.is_empty() || network_options.on_host.is_some();
+        let mut gateways: Vec<_> = docker_gateways.iter().map(|gateway| gateway.ip()).collect();
+        if gateways.is_empty()
+            && let Some(name) = &resolved_link.network
+        {
             gateways = ipam::get_network_spec_or_fail(ctx, name)?.gateways;
         }
-        if wanted.on_link {
+        if network_options.on_link {
             gateways.clear();
         }
-        // A bridge that is there keeps the addresses that it has.
-        let is_new = links::find(&mut ctx.open_host_netlink()?, &meant.link.name)?.is_none();
-        let on_host = wanted.on_host.filter(|_| is_new).unwrap_or_default();
-        given.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
-        if let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, &given)?
+
+        // Only a new bridge gets the gateway addresses; an existing bridge keeps its own.
+        let is_new_link =
+            links::find(&mut ctx.open_host_netlink()?, &resolved_link.link.name)?.is_none();
+        let on_host = network_options
+            .on_host
+            .filter(|_| is_new_link)
+            .unwrap_or_default();
+        docker_gateways.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
+        if let Some((subnet, link)) =
+            builtin_driver_options::find_host_subnet_overlap(ctx, &docker_gateways)?
         {
             let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
             return Err(builtin_driver_options::subnet_used_by_host_link_error(
                 subnet, &link,
             ));
         }
+
         Ok(DockerNetworkRecord {
             subnets,
             gateways,
-            unsure: !(is_sure || wanted.on_link || wanted.internal),
-            bridge_addresses: given,
+            unsure: !(gateways_are_certain || network_options.on_link || network_options.internal),
+            bridge_addresses: docker_gateways,
             unfinished: true,
-            ..self.build_base_record(ctx, wanted)
+            ..self.build_base_record(ctx, network_options)
         })
     }
 }
 
-/// Refuses a new network of Docker's that contradicts the served one. `gateways` are the user's.
+/// Fails if a new Docker network contradicts the managed network that it uses. `gateways` are the
+/// user's `--gateway` values.
 fn reject_internal_or_gateway_mismatch(
     name: &NetworkName,
     spec: &NetworkSpec,
-    wanted: &DockerNetworkOptions,
+    network_options: &DockerNetworkOptions,
     gateways: &[IpNetwork],
 ) -> Result<()> {
-    if wanted.internal && spec.has_outbound_nat() {
+    if network_options.internal && spec.has_outbound_nat() {
         return Err(
             Error::usage(format!("network `{name}` has outbound access"))
                 .with_hint("leave --internal out, or use a network that was added with it"),
         );
     }
+
     let mut gateways = gateways.iter().map(IpNetwork::ip);
     if let Some(other) = gateways.find(|ip| !spec.gateways.contains(ip)) {
-        let why = format!("{other} is not the gateway of network `{name}`");
-        return Err(Error::usage(why).with_hint("leave --gateway out"));
+        let message = format!("{other} is not the gateway of network `{name}`");
+        return Err(Error::usage(message).with_hint("leave --gateway out"));
     }
     Ok(())
 }
 
-/// `DeleteNetwork`: removes the bridge and the tunnel unless they have other users, and then the
-/// record. The caller holds the [`lock_networks_and_delete_unfinished()`].
+/// Handles `DeleteNetwork`: deletes the bridge and the tunnel unless they have other users, and
+/// then the record. The caller must hold the lock from [`lock_networks_and_delete_unfinished()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     let mut network = match records::load_network_record(ctx, id) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        found => found?,
+        result => result?,
     };
     network.unfinished = true;
     records::write_network_record(ctx, &network)?;
@@ -387,7 +440,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     for (object, is_creator) in object_claims::links_and_networks_of_docker_network(ctx, &network)?
     {
         match release_bridge_tunnel_or_network(ctx, &network, &object, is_creator) {
-            // An object that someone else has replaced or attached to stays.
+            // Leave an object in place if another user has replaced it or attached to it.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 ctx.warn(format!("cannot remove all of a Docker network: {error}"));
             }
@@ -399,7 +452,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
         .tenant_network_name()
         .zip(network.declaration.as_ref())
     {
-        // Stopped containers have kept these addresses.
+        // Free the addresses that stopped containers have retained.
         address_owner::free_addresses_of_pools(ctx, &name, &declaration.tokens)?;
     }
     ctx.registry()?.delete_record(&network)?;
@@ -417,7 +470,7 @@ fn release_bridge_tunnel_or_network(
 ) -> Result<()> {
     let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
-    let is_last = || {
+    let is_last_user = || {
         Ok::<_, Error>(
             ObjectUsageReader::new(ctx)
                 .read_usage(object)?
@@ -425,34 +478,35 @@ fn release_bridge_tunnel_or_network(
         )
     };
 
-    let stays = match object {
-        NetworkBridgeOrTunnelName::Bridge(name) if is_last()? => {
-            let made = bridge_record::find(ctx, name)?.and_then(|record| record.made);
-            match made.filter(|_| !is_creator) {
-                Some(made) => !made.ovs && bridge::is_in_use(ctx, name, &made.addresses)?,
+    let must_stay = match object {
+        NetworkBridgeOrTunnelName::Bridge(name) if is_last_user()? => {
+            let created = bridge_record::find(ctx, name)?.and_then(|record| record.made);
+            match created.filter(|_| !is_creator) {
+                Some(created) => !created.ovs && bridge::is_in_use(ctx, name, &created.addresses)?,
                 None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,
             }
         }
-        // `docker_declared::remove_unused_networks` removes a tenant's network, once stopped containers have left it
-        // too.
+        // Keep a tenant's network for now: `docker_declared::remove_unused_networks` removes it
+        // once stopped containers have left it too.
         NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())
         }
         _ => false,
     };
-    if !stays {
+
+    if !must_stay {
         object_claims::release_and_delete_if_last_user(ctx, object, &user, is_creator)?;
     }
     Ok(())
 }
 
-/// Locks the creation and removal of networks. Any unfinished network is then left from a crash,
-/// and is removed.
+/// Takes the lock for creating and deleting Docker networks. Any unfinished network found under the
+/// lock is left over from a crash, and is deleted.
 pub fn lock_networks_and_delete_unfinished(ctx: &Context) -> Result<FileLock> {
     let lock = lock::acquire_exclusive(&ctx.state_dir, "docker", "networks", &ctx.interrupt)?;
-    let all = ctx.registry()?.docker_networks()?.into_iter();
-    for network in all.filter(|network| network.unfinished) {
+    let networks = ctx.registry()?.docker_networks()?.into_iter();
+    for network in networks.filter(|network| network.unfinished) {
         if let Err(error) = delete(ctx, &network.id) {
             ctx.warn(format!("cannot remove an incomplete network: {error}"));
         }

@@ -1,5 +1,5 @@
-//! The options of a Docker network and of its endpoints: netpipe's, and those of Docker's own drivers
-//! (moby, libnetwork/netlabel and libnetwork/drivers).
+//! Parses the options of a Docker network and its endpoints: netpipe's options, and those of
+//! Docker's built-in drivers (moby, libnetwork/netlabel and libnetwork/drivers).
 
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ const GATEWAY_MODE_OPTIONS: [&str; 2] = [
 const ENDPOINT_IFNAME_OPTION: &str = "com.docker.network.endpoint.ifname";
 const ENDPOINT_SYSCTLS_OPTION: &str = "com.docker.network.endpoint.sysctls";
 
-/// Options that Docker carries out itself, for any driver.
+/// Options that Docker implements itself, for any driver.
 const OPTIONS_HANDLED_BY_DOCKER: [&str; 4] = [
     "com.docker.network.advertise_addr_ms",
     "com.docker.network.advertise_addr_nmsgs",
@@ -44,7 +44,8 @@ const GWBRIDGE_NAT_HINT: &str =
 const USE_TENANT_EXIT_HINT: &str =
     "leave it out; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
 
-/// Options of Docker's bridge driver, each with the one value that netpipe does, and the hint for others.
+/// Options of Docker's bridge driver, each with the only value that netpipe supports and the hint
+/// for other values.
 const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
     (
         "com.docker.network.bridge.default_bridge",
@@ -70,11 +71,13 @@ const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 6] = [
     ("com.docker.network.host_ipv6", "", USE_TENANT_EXIT_HINT),
 ];
 
-/// Docker asks for an address before the link exists, and never for another.
+/// The hint for DHCP options. A Docker network cannot use DHCP, because Docker requests the address
+/// once, before the link exists.
 pub(super) const DHCP_ALTERNATIVE_HINT: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
     --network none --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
 
-/// Options of `netpipe attach` that Docker has for each network or container itself.
+/// Options of `netpipe attach` that a Docker network must not have, each with Docker's equivalent,
+/// or empty if there is none.
 const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
     ("address", "docker run --ip"),
     ("alias", "docker run --network-alias"),
@@ -88,33 +91,34 @@ const OPTIONS_WITH_DOCKER_EQUIVALENT: [(&str, &str); 10] = [
     ("subnet", "docker network create --subnet"),
 ];
 
-/// What the options of a new network ask for.
+/// The parsed options of a new Docker network.
 #[derive(Debug)]
 pub(super) struct DockerNetworkOptions {
-    /// The LINK; none for a bridge that is named after the network or its tunnel.
+    /// The `LINK` argument, or `None` for a bridge named after the network or its tunnel.
     pub link: Option<String>,
-    /// The `options` as records store them.
+    /// The attach options as command-line arguments, which is how the network's record stores them.
     pub words: Vec<String>,
     pub options: AttachLinkOptions,
     pub ends: Option<TunnelEncapOptions>,
-    /// The `trunk` beside a `vlan`: it is the tunnel's, and not the containers'.
+    /// The `trunk` option if `vlan` is set too. It then applies to the tunnel, not to the
+    /// containers.
     pub trunk: Option<Trunk>,
     pub internal: bool,
     pub prefix: Option<String>,
-    /// For a network like those of Docker's bridge driver: whether the host has the gateway's address,
-    /// of IPv4 and of IPv6.
+    /// Whether the host gets the IPv4 and the IPv6 gateway address. `None` unless the network
+    /// behaves like one of Docker's bridge driver.
     pub on_host: Option<[bool; 2]>,
     /// Whether the default route has no gateway, as with Docker's ipvlan in the modes l3 and l3s.
     pub on_link: bool,
     /// The tenant in which the network of the same name is created or joined.
     pub tenant: Option<TenantName>,
-    /// The default access lists of that network.
+    /// The default access lists of the tenant's network.
     pub lists: AccessLists,
-    /// The exit of that tenant.
+    /// The tenant's exit, from the `exit` option.
     pub exit: Option<TenantExitSelector>,
 }
 
-/// The user's options (`-o`) among those of a call.
+/// Returns the user's `-o` options from the options of a Docker call.
 pub(super) fn get_user_options(options: &DriverOptionMap) -> Result<DriverOptionMap> {
     match options.get(USER_OPTIONS_KEY) {
         None | Some(Value::Null) => Ok(DriverOptionMap::new()),
@@ -133,64 +137,77 @@ impl DockerNetworkOptions {
         let has_tunnel = TUNNEL_OPTION_KEYS
             .iter()
             .any(|key| options.contains_key(*key));
-        let mut is_plain = !has_attach_point_option(&options) && !has_tunnel;
+        let mut is_plain_bridge = !has_attach_point_option(&options) && !has_tunnel;
         let mode = builtin_driver_options::get_nic_mode(&options);
+
         if bridge.is_some() && options.contains_key(TENANT_OPTION) {
-            let why = format!(
+            let message = format!(
                 "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with `tenant`"
             );
-            return Err(Error::usage(why).with_hint(
+            return Err(Error::usage(message).with_hint(
                 "leave that option out; in an override file, write `driver_opts: !override`",
             ));
         }
-        let tenant = take_tenant_option(&mut options, !is_plain || mode.is_some())?;
+
+        let tenant = take_tenant_option(&mut options, !is_plain_bridge || mode.is_some())?;
         let lists = take_access_lists(&mut options, tenant.is_some())?;
         let exit = take_exit_option(&mut options, tenant.is_some())?;
-        is_plain &= tenant.is_none();
-        if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
+        is_plain_bridge &= tenant.is_none();
+        if is_plain_bridge
+            && bridge.is_none()
+            && let Some(mode) = mode
+        {
             drop_mode_without_parent(&mut options, mode)?;
-            (is_plain, internal) = (false, true);
+            (is_plain_bridge, internal) = (false, true);
         }
+
         let has_parent = options.contains_key("parent");
-        let on_host = take_bridge_driver_options(&mut options, internal, has_parent)?;
+        let host_is_gateway = take_bridge_driver_options(&mut options, internal, has_parent)?;
         let prefix = take_text_option(&mut options, IFNAME_PREFIX_OPTION)
             .filter(|prefix| !prefix.is_empty());
-        if let Some(Err(error)) = prefix
-            .as_ref()
-            .map(|prefix| format!("{prefix}0").parse::<IfName>())
+        if let Some(prefix) = &prefix
+            && let Err(error) = format!("{prefix}0").parse::<IfName>()
         {
             return Err(error.with_prefix(&format!("option `{IFNAME_PREFIX_OPTION}`")));
         }
+
         if let Some(name) = bridge {
-            let other = options.insert("bridge".into(), name.as_str().into());
-            if has_parent || other.is_some_and(|other| other != name.as_str()) {
-                let why = format!("`{BRIDGE_NAME_OPTION}` names a second link");
-                return Err(Error::usage(why).with_hint("leave one of the two out"));
+            let previous = options.insert("bridge".into(), name.as_str().into());
+            if has_parent || previous.is_some_and(|previous| previous != name.as_str()) {
+                let message = format!("`{BRIDGE_NAME_OPTION}` names a second link");
+                return Err(Error::usage(message).with_hint("leave one of the two out"));
             }
         }
-        let is_tunnels = has_tunnel && options.contains_key("vlan");
-        let trunk = is_tunnels
-            .then(|| take_text_option(&mut options, "trunk"))
-            .flatten();
-        let mut given = DriverOptions::new(options);
-        reject_agent_or_docker_owned_options(&given)?;
-        let link = take_link_option(&mut given)?;
-        let words = given.to_args::<AttachLinkOptions>()?;
-        let options = take_attach_options(&mut given)?;
+
+        let trunk_is_for_tunnel = has_tunnel && options.contains_key("vlan");
+        let trunk = if trunk_is_for_tunnel {
+            take_text_option(&mut options, "trunk")
+        } else {
+            None
+        };
+
+        let mut driver_options = DriverOptions::new(options);
+        reject_agent_or_docker_owned_options(&driver_options)?;
+        let link = take_link_option(&mut driver_options)?;
+        let args = driver_options.to_args::<AttachLinkOptions>()?;
+        let options = take_attach_options(&mut driver_options)?;
         options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
-        let has_tunnel = given.first_present_key::<TunnelEncapOptions>().is_some();
-        let ends = Some(given.take_options::<TunnelEncapOptions>()?).filter(|_| has_tunnel);
-        given.reject_unknown()?;
+        let has_tunnel = driver_options
+            .first_present_key::<TunnelEncapOptions>()
+            .is_some();
+        let encap = has_tunnel.then_some(driver_options.take_options::<TunnelEncapOptions>()?);
+        driver_options.reject_unknown()?;
+
         let has_vlans = options.vlan.is_some() || options.trunk.is_some();
         Ok(Self {
             link,
-            words,
+            words: args,
             options,
-            ends,
+            ends: encap,
             trunk: trunk.map(|text| text.parse()).transpose()?,
             internal,
             prefix,
-            on_host: (is_plain && !has_vlans).then_some(on_host),
+            on_host: (is_plain_bridge && !has_vlans).then_some(host_is_gateway),
             tenant,
             lists,
             exit,
@@ -209,36 +226,42 @@ fn take_tenant_option(
     let tenant = tenant
         .parse()
         .map_err(|error: Error| error.with_prefix("option `tenant`"))?;
+
     if names_link
         || ["vlan", "trunk"]
             .iter()
             .any(|key| options.contains_key(*key))
     {
-        let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
-        let others = netpipe_spec::join_with_commas(
+        let message =
+            "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
+        let other_keys = netpipe_spec::join_with_commas(
             options
                 .keys()
                 .map(|key| netpipe_spec::escape_and_truncate(key)),
         );
-        return Err(Error::usage(why).with_hint(format!(
-            "leave `tenant` out, or the option among these: {others}"
+        return Err(Error::usage(message).with_hint(format!(
+            "leave `tenant` out, or the option among these: {other_keys}"
         )));
     }
     Ok(Some(tenant))
 }
 
-/// Takes `in` and `out`, which are defaults of the tenant's network and not options of each link.
+/// Removes `in` and `out`, and parses them. They are the defaults of the tenant's network, not
+/// options of each link.
 fn take_access_lists(options: &mut DriverOptionMap, has_tenant: bool) -> Result<AccessLists> {
-    let given = ["in", "out"].map(|key| options.remove_entry(key));
-    let given: DriverOptionMap = given.into_iter().flatten().collect();
-    if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
-        let why = format!("the option `{key}` needs the option `tenant`");
-        return Err(Error::usage(why).with_hint(format!(
+    let list_options: DriverOptionMap = ["in", "out"]
+        .into_iter()
+        .filter_map(|key| options.remove_entry(key))
+        .collect();
+    if !has_tenant && let Some(key) = list_options.keys().next() {
+        let message = format!("the option `{key}` needs the option `tenant`");
+        return Err(Error::usage(message).with_hint(format!(
             "access lists work only in tenants; for an existing tenant's network: netpipe network \
              add NAME --{key} LIST"
         )));
     }
-    Ok(DriverOptions::new(given)
+
+    Ok(DriverOptions::new(list_options)
         .take_options::<AttachLinkOptions>()?
         .access_lists())
 }
@@ -254,33 +277,35 @@ fn take_exit_option(
         return Err(Error::usage("the option `exit` needs the option `tenant`")
             .with_hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
     }
-    let exit = text
-        .parse()
-        .map_err(|error: Error| error.with_prefix("option `exit`"));
-    exit.map(Some)
+    text.parse()
+        .map(Some)
+        .map_err(|error: Error| error.with_prefix("option `exit`"))
 }
 
 fn reject_dhcp_options(options: &DriverOptionMap) -> Result<()> {
-    let asks = |(key, value): &(&String, &Value)| {
+    let requests_dhcp = |(key, value): &(&String, &Value)| {
         key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
     };
-    let found = options.iter().find(asks);
-    found.map_or(Ok(()), |(key, _)| Err(dhcp_unsupported_error(key)))
+    match options.iter().find(requests_dhcp) {
+        Some((key, _)) => Err(dhcp_unsupported_error(key)),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn dhcp_unsupported_error(key: &str) -> Error {
-    let why = format!(
+    let message = format!(
         "`{}`: a network of Docker's has no DHCP",
         escape_and_truncate(key)
     );
-    Error::usage(why).with_hint(DHCP_ALTERNATIVE_HINT)
+    Error::usage(message).with_hint(DHCP_ALTERNATIVE_HINT)
 }
 
-/// The options of which a tunnel has at least one.
+/// The options that imply a tunnel: a network with a tunnel has at least one of them.
 const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
-/// Docker puts a macvlan or ipvlan without a parent on a dummy link, where containers reach only each
-/// other. A bridge does the same.
+/// Drops `mode` from a network without a parent, so that it becomes a bridge. Docker would put such
+/// a macvlan or ipvlan on a dummy link, where containers reach only each other; a bridge has the
+/// same effect.
 fn drop_mode_without_parent(
     options: &mut DriverOptionMap,
     mode: NicSubinterfaceMode,
@@ -298,16 +323,16 @@ fn drop_mode_without_parent(
     }
 }
 
-/// Takes the options of Docker's bridge driver, and those that Docker carries out itself. Returns
-/// whether the host may have the gateway's address, of IPv4 and of IPv6.
+/// Removes the options of Docker's bridge driver, and the options that Docker implements itself.
+/// Returns whether the host may have the IPv4 and the IPv6 gateway address.
 fn take_bridge_driver_options(
     options: &mut DriverOptionMap,
     internal: bool,
     has_parent: bool,
 ) -> Result<[bool; 2]> {
     options.retain(|key, _| !OPTIONS_HANDLED_BY_DOCKER.contains(&key.as_str()));
-    for (key, done, hint) in FIXED_VALUE_OPTIONS {
-        take_option_with_one_allowed_value(options, key, done, hint)?;
+    for (key, allowed, hint) in FIXED_VALUE_OPTIONS {
+        take_option_with_one_allowed_value(options, key, allowed, hint)?;
     }
     if take_bool_option(options, MASQUERADE_OPTION)? == Some(false) && !internal && !has_parent {
         return Err(
@@ -315,14 +340,15 @@ fn take_bridge_driver_options(
                 .with_hint("or pass --internal"),
         );
     }
-    let mut on_host = [
+
+    let mut host_is_gateway = [
         take_bool_option(options, INHIBIT_IPV4_OPTION)? != Some(true),
         true,
     ];
-    for (key, on_host) in GATEWAY_MODE_OPTIONS.into_iter().zip(&mut on_host) {
+    for (key, is_gateway) in GATEWAY_MODE_OPTIONS.into_iter().zip(&mut host_is_gateway) {
         match take_text_option(options, key).as_deref() {
             None | Some("nat") => {}
-            Some("isolated") if internal => *on_host = false,
+            Some("isolated") if internal => *is_gateway = false,
             Some("isolated") => {
                 return Err(unsupported_option_error(
                     key,
@@ -333,59 +359,70 @@ fn take_bridge_driver_options(
             Some(mode) => return Err(unsupported_option_error(key, mode, GWBRIDGE_NAT_HINT)),
         }
     }
-    Ok(on_host)
+    Ok(host_is_gateway)
 }
 
-/// Refuses the options that are the agent's, or that Docker has in another place.
-fn reject_agent_or_docker_owned_options(given: &DriverOptions) -> Result<()> {
-    let refused =
+/// Rejects options that belong to the agent, or for which Docker has its own setting.
+fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
+    let invalid_option =
         |key: &str| Error::usage(format!("`{key}` is no option of a network of Docker's"));
-    let of_output = ["json", "verbose"].into_iter().find(|key| given.has(key));
-    let of_host = given.first_present_key::<HostGlobalOptions>();
-    if let Some(key) = of_host.as_deref().or(of_output) {
-        return Err(refused(key).with_hint("it is one of the agent, which serves all networks"));
+    let output_key = ["json", "verbose"].into_iter().find(|key| options.has(key));
+    let global_key = options.first_present_key::<HostGlobalOptions>();
+    if let Some(key) = global_key.as_deref().or(output_key) {
+        return Err(
+            invalid_option(key).with_hint("it is one of the agent, which serves all networks")
+        );
     }
+
     match OPTIONS_WITH_DOCKER_EQUIVALENT
         .into_iter()
-        .find(|(key, _)| given.has(key))
+        .find(|(key, _)| options.has(key))
     {
         None => Ok(()),
-        Some((key, "")) => Err(refused(key).with_hint("leave it out: it is for one container")),
-        Some((key, instead)) => {
-            Err(refused(key).with_hint(format!("Docker has its own: {instead}")))
+        Some((key, "")) => {
+            Err(invalid_option(key).with_hint("leave it out: it is for one container"))
+        }
+        Some((key, equivalent)) => {
+            Err(invalid_option(key).with_hint(format!("Docker has its own: {equivalent}")))
         }
     }
 }
 
-/// What the options of a container's endpoint ask of the driver. Docker carries out the rest of its own.
+/// The endpoint options that concern the driver. Docker implements its other endpoint options
+/// itself.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct EndpointOptions {
     pub ifname: Option<IfName>,
-    /// Whether Docker is about to turn IPv6 off on the interface, and to take its address back.
+    /// Whether Docker is about to disable IPv6 on the interface, and release its IPv6 address.
     pub lacks_ipv6: bool,
 }
 
 impl EndpointOptions {
     pub fn reject_unknown(options: &DriverOptionMap) -> Result<()> {
         if let Some(key) = options.keys().find(|key| !key.starts_with("com.docker.")) {
-            let why = format!(
+            let message = format!(
                 "`{}` is no option of a container's connection",
                 escape_and_truncate(key)
             );
-            return Err(Error::usage(why).with_hint("netpipe's options are those of the network"));
+            return Err(
+                Error::usage(message).with_hint("netpipe's options are those of the network")
+            );
         }
         Ok(())
     }
 
     pub fn parse(options: &DriverOptionMap) -> Result<Self> {
-        let text = |key: &str| options.get(key).and_then(Value::as_str).unwrap_or_default();
-        let is_off =
+        let get_text = |key: &str| options.get(key).and_then(Value::as_str).unwrap_or_default();
+        let disables_ipv6 =
             |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
-        let name = Some(text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());
+        let name = Some(get_text(ENDPOINT_IFNAME_OPTION)).filter(|name| !name.is_empty());
         let ifname = name.map(str::parse::<IfName>).transpose();
+
         Ok(Self {
             ifname: ifname.map_err(|error| error.with_prefix("option `interface_name`"))?,
-            lacks_ipv6: text(ENDPOINT_SYSCTLS_OPTION).split(',').any(is_off),
+            lacks_ipv6: get_text(ENDPOINT_SYSCTLS_OPTION)
+                .split(',')
+                .any(disables_ipv6),
         })
     }
 }
@@ -395,7 +432,7 @@ mod tests {
     use super::{DockerNetworkOptions, DriverOptionMap, EndpointOptions};
     use crate::format_error_line;
 
-    /// Options as `KEY=VALUE` words, in which `~` stands for Docker's prefix.
+    /// Parses space-separated `KEY=VALUE` options, in which `~` abbreviates `com.docker.network.`.
     fn options_from_text(line: &str) -> DriverOptionMap {
         let line = line.replace('~', "com.docker.network.");
         let pairs = line
@@ -414,7 +451,7 @@ mod tests {
         let defaults = "~bridge.enable_icc=1 ~bridge.enable_ip_masquerade=true ~enable_ipv6=false \
             ~bridge.host_binding_ipv4=0.0.0.0 ~bridge.default_bridge=F ~bridge.gateway_mode_ipv4=nat \
             ~driver.mtu=0 ~advertise_addr_nmsgs=0 ~bridge.trusted_host_interfaces= parent=";
-        for (line, link, words) in [
+        for (line, link, args) in [
             (defaults, "", ""),
             (
                 "~bridge.name=lan ~driver.mtu=1400",
@@ -433,10 +470,11 @@ mod tests {
             ("parent=eth0 ~bridge.enable_ip_masquerade=false", "eth0", ""),
             ("macvlan_mode=bridge", "", ""),
         ] {
-            let found = parse_network_options(line).unwrap();
-            let found = (found.link.unwrap_or_default(), found.words.join(" "));
-            assert_eq!(found, (link.into(), words.into()), "{line}");
+            let options = parse_network_options(line).unwrap();
+            let actual = (options.link.unwrap_or_default(), options.words.join(" "));
+            assert_eq!(actual, (link.into(), args.into()), "{line}");
         }
+
         assert!(parse_network_options("ipvlan_mode=l2").unwrap().internal);
         assert!(
             parse_network_options("parent=eth0 ipvlan_mode=l3s")
@@ -494,26 +532,30 @@ mod tests {
             "out=db tenant=acme",
             "in= tenant=acme",
         ] {
-            let why = parse_network_options(option).unwrap_err();
+            let message = parse_network_options(option).unwrap_err();
             let key = option
                 .split(['=', '~'])
                 .find(|word| !word.is_empty())
                 .unwrap();
-            assert!(why.contains(key), "{option}: {why}");
+            assert!(message.contains(key), "{option}: {message}");
         }
     }
 
     #[test]
     fn an_endpoint_has_dockers_options_alone() {
-        let of = |line: &str| {
+        let parse = |line: &str| {
             EndpointOptions::parse(&options_from_text(line))
                 .map_err(|error| format_error_line(&error))
         };
-        let off = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
-        let found = of(&format!("~endpoint.ifname=wan {off}")).unwrap();
-        assert_eq!((found.ifname, found.lacks_ipv6), ("wan".parse().ok(), true));
+        let disable_ipv6 = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
+
+        let options = parse(&format!("~endpoint.ifname=wan {disable_ipv6}")).unwrap();
+        assert_eq!(
+            (options.ifname, options.lacks_ipv6),
+            ("wan".parse().ok(), true)
+        );
         assert!(
-            of("~endpoint.ifname=a/b")
+            parse("~endpoint.ifname=a/b")
                 .unwrap_err()
                 .contains("interface_name")
         );

@@ -1,6 +1,8 @@
-//! The calls about a pool, which is one subnet of a Docker network (`--ipam-driver netpipe`).
+//! Handles Docker's calls for a pool, which is one subnet of a Docker network with
+//! `--ipam-driver netpipe`.
 //!
-//! A registered network holds the addresses. One that was added for pools is removed with the last.
+//! A pool's addresses are kept in a registered network. A network that was registered only for
+//! pools is removed with its last pool.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -27,10 +29,11 @@ use netpipe_tenants::object_claims::{
     NetworkBridgeOrTunnelName, ObjectUser, release_and_delete_if_last_user,
 };
 
-/// The placeholder user of a network that was just added.
+/// The placeholder in the `users` of a newly registered network, until its first pool is recorded.
 const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
 
-/// A Docker network's address space and subnet, which Docker passes back as the pool id.
+/// One subnet of a Docker network, with the netpipe network that holds its addresses. Docker passes
+/// it back as the pool ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DockerPool {
     pub network: NetworkName,
@@ -41,7 +44,8 @@ pub struct DockerPool {
     pub token: String,
 }
 
-/// The id holds the whole pool, so that Docker stores it and netpipe need not.
+/// Formats the pool ID. The ID encodes the whole pool, so that Docker stores it and netpipe need
+/// not.
 impl fmt::Display for DockerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let range = self.range.map_or("-".into(), |range| range.to_string());
@@ -53,21 +57,22 @@ impl FromStr for DockerPool {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let words: Vec<&str> = text.split(' ').collect();
-        let unknown = || {
+        let fields: Vec<&str> = text.split(' ').collect();
+        let unknown_pool = || {
             Error::usage(format!(
                 "`{}` is no pool of netpipe's",
                 escape_and_truncate(text)
             ))
         };
-        let subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown());
-        let [network, own, range, token] = words[..] else {
-            return Err(unknown());
+        let parse_subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown_pool());
+
+        let [network, subnet_text, range, token] = fields[..] else {
+            return Err(unknown_pool());
         };
         Ok(Self {
             network: network.parse()?,
-            subnet: subnet(own)?,
-            range: (range != "-").then(|| subnet(range)).transpose()?,
+            subnet: parse_subnet(subnet_text)?,
+            range: (range != "-").then(|| parse_subnet(range)).transpose()?,
             token: token.to_owned(),
         })
     }
@@ -82,22 +87,24 @@ pub struct IpamPoolRequest {
     options: Option<BTreeMap<String, String>>,
 }
 
-/// `RequestPool`: uses the named network, or the one that has the subnet, or else a new one. While
-/// Docker creates a network `for_tenant`, the pool gets its network later.
+/// Handles `RequestPool`: uses the network named in the options, else the network that has the
+/// subnet, else a new network. `for_tenant` means that Docker is creating a tenant's network; the
+/// pool then gets its network later.
 pub fn handle_request_pool(
     ctx: &Context,
-    wanted: &IpamPoolRequest,
+    request: &IpamPoolRequest,
     for_tenant: bool,
 ) -> Result<Value> {
-    let subnet = |text: &str| {
+    let parse_subnet = |text: &str| {
         let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
-        let why = || format!("`{}` is no subnet", escape_and_truncate(text));
-        subnet.transpose().or_fail_with(why)
+        let message = || format!("`{}` is no subnet", escape_and_truncate(text));
+        subnet.transpose().or_fail_with(message)
     };
-    let mut named = None;
-    for (key, value) in wanted.options.iter().flatten() {
+
+    let mut named_network = None;
+    for (key, value) in request.options.iter().flatten() {
         match key.as_str() {
-            "network" => named = Some(value.parse::<NetworkName>()?),
+            "network" => named_network = Some(value.parse::<NetworkName>()?),
             dhcp if dhcp.starts_with("dhcp") => return Err(dhcp_unsupported_error(dhcp)),
             _ => {
                 return Err(Error::usage(format!(
@@ -108,10 +115,11 @@ pub fn handle_request_pool(
             }
         }
     }
-    let own = subnet(&wanted.pool)?;
-    let range = subnet(&wanted.sub_pool)?;
+
+    let requested_subnet = parse_subnet(&request.pool)?;
+    let range = parse_subnet(&request.sub_pool)?;
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
-    let answer = |network: NetworkName, subnet: IpNetwork| {
+    let build_response = |network: NetworkName, subnet: IpNetwork| {
         let pool = DockerPool {
             network,
             subnet,
@@ -120,30 +128,37 @@ pub fn handle_request_pool(
         };
         json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} })
     };
-    if for_tenant && named.is_none() {
-        let any = subnet(if wanted.v6 { "::/0" } else { "0.0.0.0/0" })?;
-        if let Some(subnet) = own.filter(|own| !own.ip().is_unspecified()).or(any) {
-            return Ok(answer(PLACEHOLDER_NETWORK_NAME.parse()?, subnet));
+
+    if for_tenant && named_network.is_none() {
+        let wildcard = parse_subnet(if request.v6 { "::/0" } else { "0.0.0.0/0" })?;
+        if let Some(subnet) = requested_subnet
+            .filter(|requested| !requested.ip().is_unspecified())
+            .or(wildcard)
+        {
+            return Ok(build_response(PLACEHOLDER_NETWORK_NAME.parse()?, subnet));
         }
     }
-    if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
-        // From Docker 29 on, this asks for any subnet of that size.
-        let why = format!("netpipe does not choose a subnet for {any}");
+
+    if let Some(wildcard) = requested_subnet.filter(|requested| requested.ip().is_unspecified()) {
+        // From Docker 29 on, an unspecified address requests any subnet of that size.
+        let message = format!("netpipe does not choose a subnet for {wildcard}");
         return Err(
-            Error::usage(why).with_hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64")
+            Error::usage(message).with_hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64")
         );
     }
-    if own.is_none() && !wanted.v6 {
+    if requested_subnet.is_none() && !request.v6 {
         return Err(Error::usage("no subnet is given for IPv4")
             .with_hint("pass --subnet 10.0.0.0/24")
             .with_hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
             .with_hint(DHCP_ALTERNATIVE_HINT));
     }
-    // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
-    let subnet =
-        own.ok_or_else(|| Error::usage("no subnet is given").with_hint("pass --subnet"))?;
+
+    // Require a subnet from the user: Docker before 27 retries forever if it rejects a subnet that
+    // the driver chose.
+    let subnet = requested_subnet
+        .ok_or_else(|| Error::usage("no subnet is given").with_hint("pass --subnet"))?;
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let network = match &named {
+        let network = match &named_network {
             None => find_or_create_network(ctx, subnet)?,
             Some(name)
                 if ipam::get_network_spec_or_fail(ctx, name)?
@@ -153,13 +168,15 @@ pub fn handle_request_pool(
                 name.clone()
             }
             Some(name) => {
-                let why = format!("network `{name}` has no subnet {subnet}");
+                let message = format!("network `{name}` has no subnet {subnet}");
                 return Err(
-                    Error::usage(why).with_hint(format!("see `netpipe network show {name}`"))
+                    Error::usage(message).with_hint(format!("see `netpipe network show {name}`"))
                 );
             }
         };
-        // Only a network that was registered for Docker has users.
+
+        // Record the pool as a user, but only in a network that was registered for Docker. Other
+        // networks have no users.
         update_network_record(ctx, &network, |NetworkRecord { users, .. }| {
             if !users.is_empty() {
                 users.retain(|user| {
@@ -168,104 +185,120 @@ pub fn handle_request_pool(
                 users.push(token.clone());
             }
         })?;
-        // Another host may just have removed the network with its last pool.
+
+        // Retry if another host has just removed the network together with its last pool.
         if ctx.registry()?.network(&network)?.is_some() {
-            return Ok(answer(network, subnet));
+            return Ok(build_response(network, subnet));
         }
     }
+
     Err(Error::failed(format!("the network of {subnet} comes and goes")).with_hint("try again"))
 }
 
-/// Compose 2 does not pass `ipam.options` on to Docker.
+/// The hint for Compose 2, which does not pass `ipam.options` on to Docker.
 pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with `external: true`";
 
 /// Finds or registers the network for a subnet.
 fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
-    let all = network::list(ctx)?.into_iter();
-    let (known, of_tenants): (Vec<_>, Vec<_>) = all.partition(|(_, spec)| spec.tenant.is_none());
+    let networks = network::list(ctx)?.into_iter();
+    let (plain_networks, tenant_networks): (Vec<_>, Vec<_>) =
+        networks.partition(|(_, spec)| spec.tenant.is_none());
     let has_subnet = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
-    let mut same = known.iter().filter(|(_, spec)| has_subnet(spec));
-    match (same.next(), same.next()) {
+
+    let mut matching = plain_networks.iter().filter(|(_, spec)| has_subnet(spec));
+    match (matching.next(), matching.next()) {
         (Some((name, _)), None) => return Ok(name.clone()),
         (Some((first, _)), Some((second, _))) => {
-            let why = format!("{subnet} is in the networks `{first}` and `{second}`");
-            return Err(Error::usage(why)
+            let message = format!("{subnet} is in the networks `{first}` and `{second}`");
+            return Err(Error::usage(message)
                 .with_hint(format!("name one: --ipam-opt network={first}"))
                 .with_hint(COMPOSE_IPAM_OPTION_HINT));
         }
         _ => {}
     }
-    // Docker does not say which link the addresses are for, and a tenant's are for no other than its own.
-    if let Some((name, _)) = of_tenants.iter().find(|(_, spec)| has_subnet(spec)) {
-        let why = format!("{subnet} is in the network `{name}` of a tenant");
-        return Err(Error::usage(why).with_hint(format!(
+
+    // Never pick a tenant's network implicitly: its addresses are valid only on its own links, and
+    // Docker does not say which link the pool is for.
+    if let Some((name, _)) = tenant_networks.iter().find(|(_, spec)| has_subnet(spec)) {
+        let message = format!("{subnet} is in the network `{name}` of a tenant");
+        return Err(Error::usage(message).with_hint(format!(
             "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
              network add NAME --subnet {subnet}"
         )).with_hint(COMPOSE_IPAM_OPTION_HINT));
     }
-    for (name, spec) in &known {
+
+    for (name, spec) in &plain_networks {
         if let Some(other) = spec
             .subnets
             .iter()
             .find(|other| subnets_overlap(**other, subnet))
         {
-            let why = format!("{subnet} overlaps {other} of the network `{name}`");
+            let message = format!("{subnet} overlaps {other} of the network `{name}`");
             let hint = format!("for a part of it, pass --subnet {other} --ip-range {subnet}");
-            return Err(Error::conflict(why).with_hint(hint));
+            return Err(Error::conflict(message).with_hint(hint));
         }
     }
+
     let name = choose_network_name(ctx, subnet)?;
     let spec = NetworkSpec {
         subnets: vec![subnet],
         ..NetworkSpec::default()
     };
     network::add_on_behalf_of_engine(ctx, &name, spec, &[NEW_NETWORK_PLACEHOLDER_USER])?;
+
     // Another host may have registered the subnet concurrently, under the name of its own link.
     match ctx.registry()?.oldest_network_with_subnet(subnet)? {
-        Some(first) if first != name => {
+        Some(oldest) if oldest != name => {
             network::delete(ctx, &name)?;
-            Ok(first)
+            Ok(oldest)
         }
         _ => Ok(name),
     }
 }
 
 impl DockerPool {
-    /// Whether it is for a Docker network with the option `tenant`, whose name Docker had not told yet.
+    /// Returns whether the pool belongs to a Docker network with the `tenant` option, whose name
+    /// was unknown when the pool was requested.
     pub fn has_placeholder_network(&self) -> bool {
         self.network.as_str() == PLACEHOLDER_NETWORK_NAME
     }
 
-    /// A network's gateway. Every host requests it and gets the same one.
-    pub fn reserve_gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
+    /// Reserves the pool's gateway address, and returns it. All hosts that request the gateway get
+    /// the same address.
+    pub fn reserve_gateway(&self, ctx: &Context, requested: Option<IpAddr>) -> Result<IpNetwork> {
         let spec = ipam::get_network_spec_or_fail(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
-        let known = gateways.find(|ip| self.subnet.contains(*ip));
-        let ip = match wanted.or(known) {
+        let existing = gateways.find(|ip| self.subnet.contains(*ip));
+        let ip = match requested.or(existing) {
             Some(ip) => ip,
             None => self.find_first_free_address(ctx, &spec)?,
         };
-        if !(spec.is_managed() && known == Some(ip)) {
-            self.exclude_address(ctx, ip, known.is_none())?;
+
+        if !(spec.is_managed() && existing == Some(ip)) {
+            self.exclude_address(ctx, ip, existing.is_none())?;
         }
         address_with_subnet_prefix(&spec, &self.network, ip)
     }
 
     fn find_first_free_address(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
-        let taken = ctx.records.with_allocated_addresses(|all| {
-            all.used_addresses(&self.network).collect::<HashSet<_>>()
+        let used = ctx.records.with_allocated_addresses(|allocated| {
+            allocated
+                .used_addresses(&self.network)
+                .collect::<HashSet<_>>()
         })?;
         let is_free = |ip: &IpAddr| {
             let address = IpNetwork::new(*ip, self.subnet.prefix());
             address.is_ok_and(|address| check_assignable_address(address).is_ok())
-                && !taken.contains(ip)
+                && !used.contains(ip)
                 && !is_gateway_or_excluded(spec, *ip)
         };
-        let found = self.subnet.iter().find(is_free);
-        found.ok_or_else(|| Error::conflict(format!("{} has no free address", self.subnet)))
+
+        let free = self.subnet.iter().find(is_free);
+        free.ok_or_else(|| Error::conflict(format!("{} has no free address", self.subnet)))
     }
 
-    /// Excludes an address from allocation for as long as the pool exists, unless it is in use.
+    /// Excludes an address from allocation for as long as the pool exists. Fails if the address is
+    /// in use.
     pub fn exclude_address(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
         let Some(before) = ctx.registry()?.network_record(&self.network)? else {
             return Ok(());
@@ -273,13 +306,15 @@ impl DockerPool {
         if !is_gateway_or_excluded(&before.spec, ip) {
             network::reclaim_and_check_gateway_ips(ctx, &self.network, &before.spec, &[ip])?;
         }
+
         let user = self.token.clone();
-        let kept = IpExcludedForEngineNetwork { ip, user };
+        let exclusion = IpExcludedForEngineNetwork { ip, user };
         update_network_record(ctx, &self.network, |record| {
             let NetworkRecord { spec, kept_off, .. } = record;
             if is_gateway_or_excluded(spec, ip) {
-                // An exclusion in the network's own definition must outlast the pool.
-                if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
+                // Do not claim an exclusion from the network's own definition, which must outlast
+                // the pool.
+                if kept_off.contains(&exclusion) || !kept_off.iter().any(|other| other.ip == ip) {
                     return;
                 }
             } else if is_gateway {
@@ -287,7 +322,7 @@ impl DockerPool {
             } else {
                 spec.exclude.push(ip.into());
             }
-            kept_off.push(kept.clone());
+            kept_off.push(exclusion.clone());
         })
     }
 
@@ -296,9 +331,10 @@ impl DockerPool {
         update_network_record(ctx, &self.network, |record| {
             let spec = &mut record.spec;
             let users = &mut record.users;
-            let is_own = |kept: &mut IpExcludedForEngineNetwork| kept.user == self.token;
+            let belongs_to_pool =
+                |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
             for IpExcludedForEngineNetwork { ip, .. } in
-                Vec::from_iter(record.kept_off.extract_if(.., is_own))
+                Vec::from_iter(record.kept_off.extract_if(.., belongs_to_pool))
             {
                 if !record.kept_off.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
@@ -306,17 +342,19 @@ impl DockerPool {
                         .retain(|range| (range.first, range.last) != (ip, ip));
                 }
             }
+
             let had_users = !users.is_empty();
             users.retain(|user| *user != self.token);
             if had_users && users.is_empty() {
                 users.push(NetworkRecord::PLACEHOLDER_USER.into());
             }
         })?;
+
         remove_unused_networks(ctx)
     }
 }
 
-/// Whether an address is a gateway or in an excluded range.
+/// Returns whether `ip` is a gateway of the network, or in an excluded range.
 pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
@@ -330,8 +368,8 @@ pub fn set_network_bridge(
     vlan: Option<VlanId>,
 ) -> Result<()> {
     for (name, record) in ctx.registry()?.network_records()? {
-        let is_free = !record.users.is_empty() && record.spec.bridge.is_none();
-        if is_free && !record.spec.is_managed() && record.spec.subnets.contains(&subnet) {
+        let lacks_bridge = !record.users.is_empty() && record.spec.bridge.is_none();
+        if lacks_bridge && !record.spec.is_managed() && record.spec.subnets.contains(&subnet) {
             update_network_record(ctx, &name, |record| {
                 record.spec.bridge = Some(bridge.clone());
                 record.spec.vlan = vlan;
@@ -343,13 +381,14 @@ pub fn set_network_bridge(
 
 /// Removes the networks that were registered for Docker and have no users or addresses left.
 pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
-    // The copy does not show the addresses of other hosts.
+    // Skip this while the store is unreachable: the local copy lacks the addresses of other hosts.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
+
     for (name, record) in registry.network_records()? {
         if record.users == [NetworkRecord::PLACEHOLDER_USER] {
-            // The store's transactions order the users of a network, so this needs no lock.
+            // No lock is needed, because store transactions serialize changes to a network's users.
             match release_and_delete_if_last_user(
                 ctx,
                 &NetworkBridgeOrTunnelName::Network(name),
@@ -368,22 +407,24 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
 fn update_network_record(
     ctx: &Context,
     name: &NetworkName,
-    work: impl Fn(&mut NetworkRecord),
+    change: impl Fn(&mut NetworkRecord),
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let read = || registry.network_record(name);
-    let mut now = read()?;
-    for left in (0..MAX_CAS_ATTEMPTS).rev() {
-        let Some(before) = now else { return Ok(()) };
+
+    let mut current = read()?;
+    for attempts_left in (0..MAX_CAS_ATTEMPTS).rev() {
+        let Some(before) = current else { return Ok(()) };
         let mut after = before.clone();
-        work(&mut after);
+        change(&mut after);
         if after == before {
             return Ok(());
         }
-        let changed = registry.update_network(name, &before, &after);
-        now = read()?;
-        if changed.is_ok() || left == 0 || now.as_ref() == Some(&before) {
-            return changed;
+
+        let result = registry.update_network(name, &before, &after);
+        current = read()?;
+        if result.is_ok() || attempts_left == 0 || current.as_ref() == Some(&before) {
+            return result;
         }
     }
     Ok(())
@@ -392,16 +433,19 @@ fn update_network_record(
 fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let mut host = ctx.open_host_netlink()?;
     let addresses = links::list_non_tenant_addresses(&mut host)?;
-    let near = addresses.iter().find(|held| subnet.contains(held.ip.ip()));
-    if let Some(near) = near {
+    let host_address = addresses
+        .iter()
+        .find(|address| subnet.contains(address.ip.ip()));
+    if let Some(host_address) = host_address {
         let links = links::list(&mut host)?;
-        let link = links.iter().find(|link| link.index == near.link);
+        let link = links.iter().find(|link| link.index == host_address.link);
         if let Some(Ok(name)) = link.map(|link| link.name.parse())
             && ctx.registry()?.network(&name)?.is_none()
         {
             return Ok(name);
         }
     }
+
     let text = subnet.to_string().replace([':', '/'], "-");
     format!("docker-{text}").parse()
 }

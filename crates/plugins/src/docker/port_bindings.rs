@@ -12,13 +12,15 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::labels::merge_published_ports;
 use netpipe_spec::{PortMapping, PortProtocol};
 
-/// The number of attempts when a chosen port turns out to be taken.
+/// How many times to choose host ports, if a chosen port turns out to be taken.
 const MAX_PUBLISH_ATTEMPTS: usize = 16;
 
-/// Up to this many chosen ports are recorded one by one, so that each is easy to find in a list.
+/// Up to this many automatically chosen ports are recorded individually, so that each is easy to
+/// find in a listing. More are merged into ranges.
 const MAX_UNMERGED_PORTS: usize = 16;
 
-/// A port to publish. The host's port is one from `first.host` to `last`, or any if that is 0.
+/// A port to publish. The host port is chosen from `first.host` to `last`, or freely if
+/// `first.host` is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestedPort {
     pub first: PortMapping,
@@ -34,11 +36,12 @@ impl RequestedPort {
             17 => PortProtocol::Udp,
             other => {
                 let name = if other == 132 { "SCTP" } else { "its protocol" };
-                let why =
+                let message =
                     format!("port {port} cannot be published: netpipe does not forward {name}");
-                return Err(Error::usage(why).with_hint("publish only ports of TCP and UDP"));
+                return Err(Error::usage(message).with_hint("publish only ports of TCP and UDP"));
             }
         };
+
         let first = PortMapping {
             fabric: false,
             address: parse_ip(&binding.host_ip)?,
@@ -55,23 +58,27 @@ impl RequestedPort {
         (self.first.host > 0 && self.first.host == self.last).then_some(self.first)
     }
 
-    /// The host's port that an earlier choice has given to it.
+    /// Returns the mapping that `earlier` has for this container port, if its host port still fits
+    /// the request.
     fn find_previous_mapping(&self, earlier: &[PortMapping]) -> Option<PortMapping> {
         let Self { first, last } = *self;
-        let same = earlier.iter().filter(|one| one.protocol == first.protocol);
-        let mut hosts = same.filter_map(|one| one.host_port_for(first.port));
-        let host = hosts.find(|host| match first.host {
-            0 => publish::AUTO_PORT_RANGE.contains(host),
-            _ => (first.host..=last).contains(host),
-        })?;
+        let host = earlier
+            .iter()
+            .filter(|mapping| mapping.protocol == first.protocol)
+            .filter_map(|mapping| mapping.host_port_for(first.port))
+            .find(|host| match first.host {
+                0 => publish::AUTO_PORT_RANGE.contains(host),
+                _ => (first.host..=last).contains(host),
+            })?;
         Some(PortMapping { host, ..first })
     }
 }
 
-/// Docker's bindings in the order of the container's ports.
+/// Parses Docker's port bindings, and sorts them by host address, protocol and container port.
 ///
-/// People write `-p 127.0.0.1:80:80 -p [::1]:80:80`, or the same with `0.0.0.0` and `[::]`, to get a port in both
-/// families. The IPv6 half of such a pair is left out where it cannot work, because clients fall back to IPv4.
+/// Users write `-p 127.0.0.1:80:80 -p [::1]:80:80`, or likewise `0.0.0.0` and `[::]`, to publish a
+/// port in both address families. The IPv6 half of such a pair is dropped where it cannot work,
+/// because clients fall back to IPv4.
 pub(super) fn parse_requested_ports(
     bindings: &[DockerPortBinding],
     has_ipv6: bool,
@@ -84,31 +91,34 @@ pub(super) fn parse_requested_ports(
         let is_udp = first.protocol == PortProtocol::Udp;
         (is_udp, first.port, first.host, *last)
     };
-    let in_ipv4 = ports
+    let ipv4_keys: BTreeSet<_> = ports
         .iter()
-        .filter(|port| port.first.covers_ip_family(false));
-    let in_ipv4: BTreeSet<_> = in_ipv4.map(key).collect();
+        .filter(|port| port.first.covers_ip_family(false))
+        .map(key)
+        .collect();
     let cannot_work =
         |ip: IpAddr| ip == Ipv6Addr::LOCALHOST || ip == Ipv6Addr::UNSPECIFIED && !has_ipv6;
     ports.retain(|port| {
-        !(port.first.address.is_some_and(cannot_work) && in_ipv4.contains(&key(port)))
+        !(port.first.address.is_some_and(cannot_work) && ipv4_keys.contains(&key(port)))
     });
+
     ports.sort_by_key(|port| (port.first.address, key(port)));
     Ok(ports)
 }
 
-/// Limits ports to one family, so that another network can publish them in the other.
+/// Restricts `ports` to one address family, so that another network can publish them in the second
+/// family.
 pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) {
-    let any: IpAddr = if ipv6 {
+    let wildcard: IpAddr = if ipv6 {
         Ipv6Addr::UNSPECIFIED.into()
     } else {
         Ipv4Addr::UNSPECIFIED.into()
     };
-    ports.retain_mut(|port| port.first.address.get_or_insert(any).is_ipv6() == ipv6);
+    ports.retain_mut(|port| port.first.address.get_or_insert(wildcard).is_ipv6() == ipv6);
 }
 
-/// Replaces the ports of an attachment, all or none. Ports that were chosen before keep their numbers, and
-/// those of the label `netpipe.publish` stay.
+/// Replaces an attachment's published ports atomically. Previously chosen host ports keep their
+/// numbers, and the ports from the `netpipe.publish` label are kept.
 pub(super) fn choose_host_ports_and_publish(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -117,6 +127,7 @@ pub(super) fn choose_host_ports_and_publish(
     if ports.is_empty() && record.publish.is_empty() {
         return Ok(record.clone());
     }
+
     let mut fixed = PortMapping::merge_into_ranges(
         ports
             .iter()
@@ -124,56 +135,63 @@ pub(super) fn choose_host_ports_and_publish(
             .collect(),
     );
     merge_published_ports(&mut fixed, &record.labelled_ports);
-    let open = Vec::from_iter(ports.iter().filter(|port| port.fixed_mapping().is_none()));
-    if open.is_empty() {
+    let unassigned = Vec::from_iter(ports.iter().filter(|port| port.fixed_mapping().is_none()));
+    if unassigned.is_empty() {
         return publish::replace_published_ports(ctx, record, fixed);
     }
+
     let mut earlier = record.publish.as_slice();
-    let mut left = MAX_PUBLISH_ATTEMPTS;
+    let mut attempts_left = MAX_PUBLISH_ATTEMPTS;
     loop {
-        let mut free = HostPortAllocator::load(ctx)?;
-        let mut all = fixed.clone();
-        for port in &open {
-            let kept = port
+        let mut allocator = HostPortAllocator::load(ctx)?;
+        let mut mappings = fixed.clone();
+        for port in &unassigned {
+            let previous = port
                 .find_previous_mapping(earlier)
-                .filter(|kept| has_no_port_conflict(kept, &all));
-            all.push(match kept {
-                Some(kept) => kept,
-                None if port.first.host == 0 => free.choose_free_port(port.first, &all)?,
-                None => find_free_port_in_range(ctx, &record.owner, port, &all)?,
+                .filter(|previous| has_no_port_conflict(previous, &mappings));
+            mappings.push(match previous {
+                Some(previous) => previous,
+                None if port.first.host == 0 => {
+                    allocator.choose_free_port(port.first, &mappings)?
+                }
+                None => find_free_port_in_range(ctx, &record.owner, port, &mappings)?,
             });
         }
-        if open.len() > MAX_UNMERGED_PORTS {
-            all = PortMapping::merge_into_ranges(all);
+        if unassigned.len() > MAX_UNMERGED_PORTS {
+            mappings = PortMapping::merge_into_ranges(mappings);
         }
-        (earlier, left) = (&[], left - 1);
-        match publish::replace_published_ports(ctx, record, all) {
-            // A container that starts at the same time may have chosen the same.
-            Err(error) if error.kind() == ErrorKind::Conflict && left > 0 => {}
-            done => return done,
+
+        (earlier, attempts_left) = (&[], attempts_left - 1);
+        match publish::replace_published_ports(ctx, record, mappings) {
+            // Retry: a container that is starting concurrently may have chosen the same host port.
+            Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => {}
+            result => return result,
         }
     }
 }
 
-fn has_no_port_conflict(mapping: &PortMapping, own: &[PortMapping]) -> bool {
-    own.iter()
+fn has_no_port_conflict(mapping: &PortMapping, chosen: &[PortMapping]) -> bool {
+    chosen
+        .iter()
         .all(|other| other.conflicting_host_port(mapping).is_none())
 }
 
-/// The first free port of the host's range, other than those that the container gets already.
+/// Returns the first free host port in the requested range that does not conflict with the mappings
+/// in `chosen`.
 fn find_free_port_in_range(
     ctx: &Context,
     owner: &AttachmentId,
     port: &RequestedPort,
-    own: &[PortMapping],
+    chosen: &[PortMapping],
 ) -> Result<PortMapping> {
     let RequestedPort { first, last } = *port;
     let mut cause = Error::conflict(format!("the host has no port left for port {}", first.port));
-    let all = (first.host..=last).map(|host| PortMapping { host, ..first });
-    for mapping in all.filter(|mapping| has_no_port_conflict(mapping, own)) {
+
+    let candidates = (first.host..=last).map(|host| PortMapping { host, ..first });
+    for mapping in candidates.filter(|mapping| has_no_port_conflict(mapping, chosen)) {
         match publish::check_ports_free(ctx, owner, &[mapping]) {
             Err(error) if error.kind() == ErrorKind::Conflict => cause = error,
-            done => return done.map(|()| mapping),
+            result => return result.map(|()| mapping),
         }
     }
     Err(cause.with_prefix(&format!("no port from {} to {last} is free", first.host)))
@@ -193,13 +211,13 @@ mod tests {
         }
     }
 
-    fn format_ports(all: &[super::RequestedPort]) -> String {
-        Vec::from_iter(all.iter().map(|port| port.first.to_string())).join(" ")
+    fn format_ports(ports: &[super::RequestedPort]) -> String {
+        Vec::from_iter(ports.iter().map(|port| port.first.to_string())).join(" ")
     }
 
     #[test]
     fn only_the_ipv6_half_of_a_pair_is_left_out() {
-        for (v4, v6, has_ipv6, left) in [
+        for (v4, v6, has_ipv6, expected_count) in [
             (("0.0.0.0", 1), ("::", 1), false, 1),
             (("0.0.0.0", 1), ("::", 1), true, 2),
             (("0.0.0.0", 1), ("::", 2), false, 2),
@@ -211,24 +229,24 @@ mod tests {
                 has_ipv6,
             )
             .unwrap();
-            assert_eq!(ports.len(), left, "{v4:?} {v6:?} {has_ipv6}");
+            assert_eq!(ports.len(), expected_count, "{v4:?} {v6:?} {has_ipv6}");
         }
     }
 
     #[test]
     fn one_family_takes_its_own_ports_and_those_without_an_address() {
-        let all = [
+        let bindings = [
             sample_binding("", 1),
             sample_binding("192.0.2.1", 2),
             sample_binding("::", 3),
         ];
-        for (ipv6, left) in [
+        for (ipv6, expected) in [
             (false, "0.0.0.0:1:80/tcp 192.0.2.1:2:80/tcp"),
             (true, "[::]:1:80/tcp [::]:3:80/tcp"),
         ] {
-            let mut ports = parse_requested_ports(&all, true).unwrap();
+            let mut ports = parse_requested_ports(&bindings, true).unwrap();
             restrict_to_ip_family(&mut ports, ipv6);
-            assert_eq!(format_ports(&ports), left);
+            assert_eq!(format_ports(&ports), expected);
         }
     }
 

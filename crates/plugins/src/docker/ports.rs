@@ -1,9 +1,10 @@
 //! Published ports (`docker run -p`). For each address family, Docker chooses one endpoint of a container for
 //! outbound access, and gives it the default route and the ports.
 //!
-//! Docker passes all ports to each of these endpoints. Docker 29 marks the one that lacks IPv6, but not the one
-//! that lacks IPv4, and Docker 28 marks whichever joins second (`sbJoin` in moby's libnetwork/endpoint.go). Docker
-//! has set the default routes by then, so those tell the family.
+//! Docker passes all ports to each of these endpoints. Docker 29 flags the endpoint that lacks IPv6
+//! but not the endpoint that lacks IPv4, and Docker 28 flags whichever joins second (`sbJoin` in
+//! moby's libnetwork/endpoint.go). Docker has set the default routes by then, so netpipe reads the
+//! address family from those routes.
 
 use std::net::IpAddr;
 
@@ -26,70 +27,83 @@ use netpipe_sys::netns::Netns;
 
 const PORTMAP_OPTION: &str = "com.docker.network.portmap";
 
-/// On an endpoint with IPv4, true if another network has the container's default route for IPv6.
+/// Docker's option that is true on an IPv4 endpoint if another network has the container's IPv6
+/// default route.
 const NO_PROXY_6TO4_OPTION: &str = "com.docker.network.driver.private.no_proxy_6to4";
 
-/// `ProgramExternalConnectivity`: records the default routes, and publishes all ports or none.
+/// Handles `ProgramExternalConnectivity`: records the default routes, and publishes either all
+/// ports or none.
 pub(super) fn program_external_connectivity(
     driver: &DockerDriver,
     ctx: &Context,
-    call: NetworkOrEndpointRequest,
+    request: NetworkOrEndpointRequest,
 ) -> Result<()> {
-    let endpoint = &call.endpoint;
-    let mut options = call.options.unwrap_or_default();
-    let asked: Option<Vec<DockerPortBinding>> =
+    let endpoint = &request.endpoint;
+    let mut options = request.options.unwrap_or_default();
+    let bindings: Option<Vec<DockerPortBinding>> =
         deserialize_request(&options.remove(PORTMAP_OPTION).unwrap_or_default())?;
-    let asked = asked.unwrap_or_default();
+    let bindings = bindings.unwrap_or_default();
+
     let Some((record, spec)) = records::find_attachment_and_managed_network(ctx, endpoint)? else {
-        if asked.is_empty() {
+        if bindings.is_empty() {
             return Ok(());
         }
-        let why = "ports cannot be published: the gateway of this network is not this host";
+        let message = "ports cannot be published: the gateway of this network is not this host";
         let hint = "leave them out: the container has an address of its own in the network";
-        return Err(Error::usage(why).with_hint(hint));
+        return Err(Error::usage(message).with_hint(hint));
     };
-    let sandbox = || {
-        let joined = driver.sandboxes.read_netns_path(endpoint);
-        Netns::open(&joined.or_else(|| record.sandbox.as_ref().and_then(Target::netns_path))?).ok()
+
+    let open_sandbox = || {
+        let joined_path = driver.sandboxes.read_netns_path(endpoint);
+        Netns::open(&joined_path.or_else(|| record.sandbox.as_ref().and_then(Target::netns_path))?)
+            .ok()
     };
+
     let mut gateways = records::gateways_for_attachment(&spec, &record);
-    let is_marked = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
-    let shares = is_marked && gateways.iter().any(IpAddr::is_ipv4);
-    if shares {
+    let is_flagged = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
+    let ipv6_elsewhere = is_flagged && gateways.iter().any(IpAddr::is_ipv4);
+    if ipv6_elsewhere {
         gateways.retain(IpAddr::is_ipv4);
     } else if gateways.len() > 1
         && let Some(routes) =
-            sandbox().and_then(|netns| EndpointDefaultRoutes::read(&netns, &record, &spec))
+            open_sandbox().and_then(|netns| EndpointDefaultRoutes::read(&netns, &record, &spec))
         && !routes.own.is_empty()
     {
         gateways = routes.own;
     }
-    let (ports, closed) = partition_publishable_ports(&asked, &record, &gateways, shares)?;
-    if let Some(port) = closed.first() {
+
+    let (ports, unpublishable) =
+        partition_publishable_ports(&bindings, &record, &gateways, ipv6_elsewhere)?;
+    if let Some(port) = unpublishable.first() {
         let error = port_needs_ipv6_error(port);
-        // After a disconnect, Docker only logs an error, and the other ports would be lost too.
-        if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, sandbox().as_ref()) {
+        // Fail only during a start. After a disconnect, Docker merely logs an error, and the other
+        // ports would be lost too.
+        if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, open_sandbox().as_ref())
+        {
             return Err(error);
         }
         ctx.warn(error.to_string());
     }
+
     if !ports.is_empty() && has_container_exited(ctx, &record) {
         return Ok(());
     }
     if !ports.is_empty()
-        && let Some(netns) = sandbox()
+        && let Some(netns) = open_sandbox()
     {
         service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
         if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
             return publish_or_warn_on_conflict(ctx, endpoint, &ports, &gateways);
         }
     }
+
     retry_after_deleting_stale(driver, ctx, || {
         publish_ports_and_record_gateways(ctx, endpoint, &ports, &gateways)
     })
 }
 
-/// Docker takes the endpoints of an ended container away one by one, and passes its ports on to the next each time.
+/// Returns whether the endpoint's container has exited. Docker removes an exited container's
+/// endpoints one by one, and passes its ports on to the next endpoint each time.
 fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move()
         && matches!(
@@ -98,7 +112,8 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
         )
 }
 
-/// [`publish_ports_and_record_gateways`] for an endpoint that cannot share ports, and may have them only until the next one
+/// Publishes like [`publish_ports_and_record_gateways`], but only warns about a port conflict. For
+/// an endpoint that cannot share ports, and may keep them only until the container's next endpoint
 /// joins.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
@@ -114,11 +129,12 @@ fn publish_or_warn_on_conflict(
             ));
             publish_ports_and_record_gateways(ctx, endpoint, &[], gateways)
         }
-        done => done,
+        result => result,
     }
 }
 
-/// `RevokeExternalConnectivity`: removes Docker's ports and default routes from an endpoint's record.
+/// Handles `RevokeExternalConnectivity`: removes Docker's ports and default routes from an
+/// endpoint's record.
 pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()> {
     if records::find_attachment_and_managed_network(ctx, endpoint)?.is_none() {
         return Ok(());
@@ -126,8 +142,9 @@ pub fn revoke_external_connectivity(ctx: &Context, endpoint: &str) -> Result<()>
     publish_ports_and_record_gateways(ctx, endpoint, &[], &[])
 }
 
-/// Publishes a running container's ports on an endpoint that has got a default route without a call. After a
-/// restart with `live-restore`, Docker 29 has forgotten which endpoints it has joined, and makes none.
+/// Publishes a running container's ports on an endpoint that got a default route without a driver
+/// call. After a restart with `live-restore`, Docker 29 has forgotten which endpoints it joined,
+/// and makes no such call.
 pub(super) fn publish_on_new_default_route_link(
     ctx: &Context,
     container: &Container,
@@ -139,8 +156,10 @@ pub(super) fn publish_on_new_default_route_link(
     else {
         return Ok(());
     };
+
     let target = Target::Container(container.name.clone());
-    // If Docker moves the routes again meanwhile, its call waits for this lock and has the last word.
+    // If Docker moves the routes again meanwhile, its call waits for this lock, and so takes effect
+    // last.
     let _lock = ctx.lock_target(&target)?;
     for record in ctx.registry()?.attachments_of_target(&target)? {
         let Some(spec) = records::managed_network_of_attachment(ctx, &record)? else {
@@ -151,6 +170,7 @@ pub(super) fn publish_on_new_default_route_link(
         if is_complete || !record.is_routed_by_docker() || !spec.has_outbound_nat() {
             continue;
         }
+
         let Some(routes) = EndpointDefaultRoutes::read(&netns, &record, &spec) else {
             continue;
         };
@@ -176,46 +196,56 @@ pub(super) fn publish_on_new_default_route_link(
 struct EndpointDefaultRoutes {
     /// The gateways of the endpoint that have a default route.
     own: Vec<IpAddr>,
+    /// Whether another link has the container's IPv6 default route.
     ipv6_elsewhere: bool,
 }
 
 impl EndpointDefaultRoutes {
-    /// None if the endpoint's link is not in this namespace.
+    /// Reads the default routes in `netns`. Returns `None` if the endpoint's link is not in that
+    /// namespace.
     fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
-        let (inside, _) = NetnsSnapshot::read(netns, |_| Vec::new()).ok()?;
-        let link = inside.link_by_mac(record.mac)?.index;
-        let defaults = inside.routes.iter().filter(|route| route.is_default());
-        let outbound = defaults.filter(|route| route.metric < INTERNAL_DEFAULT_ROUTE_METRIC);
-        let (here, others): (Vec<_>, Vec<_>) = outbound.partition(|route| route.link == link);
-        let mut own = records::gateways_for_attachment(spec, record);
-        own.retain(|ip| here.iter().any(|route| route.gateway == Some(*ip)));
+        let (netns_state, _) = NetnsSnapshot::read(netns, |_| Vec::new()).ok()?;
+        let link = netns_state.link_by_mac(record.mac)?.index;
+        let (via_endpoint, via_other_links): (Vec<_>, Vec<_>) = netns_state
+            .routes
+            .iter()
+            .filter(|route| route.is_default() && route.metric < INTERNAL_DEFAULT_ROUTE_METRIC)
+            .partition(|route| route.link == link);
+
+        let mut gateways = records::gateways_for_attachment(spec, record);
+        gateways.retain(|ip| via_endpoint.iter().any(|route| route.gateway == Some(*ip)));
         Some(Self {
-            own,
-            ipv6_elsewhere: others.iter().any(|route| route.destination.is_ipv6()),
+            own: gateways,
+            ipv6_elsewhere: via_other_links
+                .iter()
+                .any(|route| route.destination.is_ipv6()),
         })
     }
 }
 
-/// The ports of an endpoint that has the default routes by `gateways`, and those that stay closed because no
-/// network has the route for IPv6. With `ipv6_elsewhere`, another network has it.
+/// Splits Docker's bindings into the ports that an endpoint with default routes via `gateways` can
+/// publish, and the ports that stay closed because no network has an IPv6 default route.
+/// `ipv6_elsewhere` means that another network has that route.
 fn partition_publishable_ports(
-    asked: &[DockerPortBinding],
+    bindings: &[DockerPortBinding],
     record: &AttachmentRecord,
     gateways: &[IpAddr],
     ipv6_elsewhere: bool,
 ) -> Result<(Vec<RequestedPort>, Vec<RequestedPort>)> {
-    let has_ipv6 = record.addresses.iter().any(|own| own.is_ipv6());
-    let mut ports = port_bindings::parse_requested_ports(asked, has_ipv6)?;
-    let routes = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
-    match (routes(false), routes(true)) {
+    let has_ipv6 = record.addresses.iter().any(|address| address.is_ipv6());
+    let mut ports = port_bindings::parse_requested_ports(bindings, has_ipv6)?;
+
+    let has_default_route = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
+    match (has_default_route(false), has_default_route(true)) {
         (false, true) => port_bindings::restrict_to_ip_family(&mut ports, true),
         (true, false) if has_ipv6 || ipv6_elsewhere => {
             port_bindings::restrict_to_ip_family(&mut ports, false);
         }
         _ => {}
     }
-    let is_open = |port: &RequestedPort| has_ipv6 || port.first.covers_ip_family(false);
-    Ok(ports.into_iter().partition(is_open))
+
+    let is_publishable = |port: &RequestedPort| has_ipv6 || port.first.covers_ip_family(false);
+    Ok(ports.into_iter().partition(is_publishable))
 }
 
 fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
@@ -228,32 +258,40 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
     .with_hint("publish it at an IPv4 address, or use a network that was added with --ipv6")
 }
 
-/// Whether Docker may still connect the container in this namespace to a network with IPv6, which then gets
-/// the ports of that family. Docker connects a container's networks one by one.
+/// Returns whether Docker may still connect the container in `sandbox` to an IPv6 network, which
+/// would then get the IPv6 ports. Docker connects a container's networks one by one.
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
-    if container.as_ref().is_some_and(|known| known.networks < 2) {
+    if container
+        .as_ref()
+        .is_some_and(|container| container.networks < 2)
+    {
         return false;
     }
-    let id = container.as_ref().map(|known| known.id.as_str());
+
+    let id = container.as_ref().map(|container| container.id.as_str());
     let engine = ctx.connect_engine().ok();
-    let answer = engine.and_then(|mut engine| engine.has_ipv6_network(id, &ctx.interrupt));
-    answer.unwrap_or(true)
+    let has_ipv6_network =
+        engine.and_then(|mut engine| engine.has_ipv6_network(id, &ctx.interrupt));
+    has_ipv6_network.unwrap_or(true)
 }
 
-/// Publishes an endpoint's ports, and records the default routes that Docker sets, for a repair.
+/// Publishes an endpoint's ports, and records the default routes that Docker sets, so that a repair
+/// can restore them.
 fn publish_ports_and_record_gateways(
     ctx: &Context,
     endpoint: &str,
     ports: &[RequestedPort],
     gateways: &[IpAddr],
 ) -> Result<()> {
-    // The agent may rename the record meanwhile.
-    while let Some(seen) = records::find_endpoint_attachment(ctx, endpoint)? {
-        let _lock = ctx.lock_target(&seen.owner.target)?;
-        let now = ctx.registry()?.attachment(&seen.owner)?;
-        if let Some(record) = now.filter(|now| now.engine_network == seen.engine_network) {
+    // Loop, because the agent may rename the record before the lock is taken.
+    while let Some(unlocked) = records::find_endpoint_attachment(ctx, endpoint)? {
+        let _lock = ctx.lock_target(&unlocked.owner.target)?;
+        let current = ctx.registry()?.attachment(&unlocked.owner)?;
+        if let Some(record) =
+            current.filter(|current| current.engine_network == unlocked.engine_network)
+        {
             let before = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
             let mut after = before.clone();
             (after.default_route, after.gateways) = (!gateways.is_empty(), gateways.to_vec());

@@ -1,4 +1,5 @@
-//! The options of a network of Docker's are refused in plain words, or kept as words that mean the same.
+//! Fuzz test: a Docker network's options either fail with a printable error, or survive a round
+//! trip through the stored arguments.
 
 use super::options::DockerNetworkOptions;
 use netpipe_fuzz::assert_error_printable;
@@ -13,19 +14,23 @@ fn options_round_trip_through_stored_args() {
         "vni=7|remote=192.0.2.2|route=10.1.0.0/16,metric=5|sysctl=net.ipv4.ip_forward=1",
         "ipvlan_mode=l3|ipvlan_flag=bridge|com.docker.network.container_iface_prefix=lan",
     ];
-    let read = |text: &str| {
-        let all = text.split('|').filter_map(|option| option.split_once('='));
-        let all = all.map(|(key, value)| (key.into(), value.into()));
-        DockerNetworkOptions::parse(all.collect(), false)
+    let parse = |text: &str| {
+        let options = text
+            .split('|')
+            .filter_map(|option| option.split_once('='))
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect();
+        DockerNetworkOptions::parse(options, false)
     };
-    assert!(samples.iter().all(|sample| read(sample).is_ok()));
+    assert!(samples.iter().all(|sample| parse(sample).is_ok()));
+
     let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
     netpipe_fuzz::fuzz_text(150, &samples, &|text| {
-        if let Ok(wanted) = read(text).inspect_err(assert_error_printable) {
-            let again: AttachLinkOptions = DriverOptions::from_args(&wanted.words)
+        if let Ok(parsed) = parse(text).inspect_err(assert_error_printable) {
+            let reparsed: AttachLinkOptions = DriverOptions::from_args(&parsed.words)
                 .take_options()
                 .unwrap();
-            assert_eq!(format!("{again:?}"), format!("{:?}", wanted.options));
+            assert_eq!(format!("{reparsed:?}"), format!("{:?}", parsed.options));
         }
     });
 }

@@ -11,7 +11,7 @@ use netpipe_registry::record::{AttachmentRecord, EngineNetworkMembership, Engine
 use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, Target, escape_and_truncate};
 use netpipe_tenants::ipam::network::find;
 
-/// The length of the endpoint id's prefix in names.
+/// How many characters of an endpoint ID are used in link and target names.
 const SHORT_ID_LEN: usize = 12;
 
 fn to_short_id(id: &str) -> Result<&str> {
@@ -25,12 +25,13 @@ fn to_short_id(id: &str) -> Result<&str> {
     })
 }
 
-/// An endpoint's link name on the host, until Docker moves it.
+/// Returns the name that an endpoint's link has on the host, until Docker moves it.
 pub fn endpoint_link_name(endpoint: &str) -> Result<IfName> {
     format!("npi{}", to_short_id(endpoint)?).parse()
 }
 
-/// Docker's call for an endpoint whose container is not known yet.
+/// Builds the driver call for an endpoint whose container is not known yet, with a placeholder as
+/// the container's name.
 pub fn driver_call_for_unknown_container(endpoint: &str) -> Result<NetworkDriverCall> {
     Ok(NetworkDriverCall {
         target: Target::Container(format!("docker-{}", to_short_id(endpoint)?)),
@@ -60,7 +61,7 @@ pub fn load_network_record(ctx: &Context, id: &str) -> Result<DockerNetworkRecor
     })
 }
 
-/// The served network that a link names.
+/// Returns the network that a `net:NAME` link argument names, if that network is managed.
 pub fn managed_network_named_by_link_arg(
     ctx: &Context,
     link: &LinkArg,
@@ -72,22 +73,28 @@ pub fn managed_network_named_by_link_arg(
     Ok(spec.map(|spec| (name.clone(), spec)))
 }
 
-/// The network of an attachment, if it is served.
+/// Returns the attachment's network, if that network is managed.
 pub fn managed_network_of_attachment(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<NetworkSpec>> {
-    let spec = record.network.as_ref().map(|name| find(ctx, name));
-    Ok(spec.transpose()?.flatten().filter(NetworkSpec::is_managed))
+    let Some(name) = &record.network else {
+        return Ok(None);
+    };
+    Ok(find(ctx, name)?.filter(NetworkSpec::is_managed))
 }
 
-/// The gateways of a served network for an attachment's addresses.
+/// Returns the managed network's gateway for each of the attachment's addresses.
 pub fn gateways_for_attachment(spec: &NetworkSpec, record: &AttachmentRecord) -> Vec<IpAddr> {
-    let addresses = record.addresses.iter();
-    addresses.filter_map(|ip| spec.gateway_for(*ip)).collect()
+    record
+        .addresses
+        .iter()
+        .filter_map(|ip| spec.gateway_for(*ip))
+        .collect()
 }
 
-/// The attachment of an endpoint in a served network, and that network.
+/// Returns an endpoint's attachment and its network, or `None` unless the endpoint is in a managed
+/// network.
 pub fn find_attachment_and_managed_network(
     ctx: &Context,
     endpoint: &str,
@@ -103,21 +110,23 @@ pub fn endpoint_id_of_attachment(record: &AttachmentRecord) -> &str {
     network.map_or("", |network| &network.container)
 }
 
-/// The attachment of an endpoint.
+/// Returns the attachment record of the Docker endpoint with this ID.
 pub fn find_endpoint_attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentRecord>> {
     let registry = ctx.registry()?;
     let is_endpoint = |record: &AttachmentRecord| endpoint_id_of_attachment(record) == endpoint;
-    // Until its container is known, it has a placeholder name.
-    let new =
+
+    // Until the endpoint's container is known, the record is stored under a placeholder name.
+    let unnamed =
         registry.attachments_of_target(&driver_call_for_unknown_container(endpoint)?.target)?;
-    if let Some(new) = new.into_iter().find(is_endpoint) {
-        return Ok(Some(new));
+    if let Some(record) = unnamed.into_iter().find(is_endpoint) {
+        return Ok(Some(record));
     }
+
     let named = registry.find_attachments(&[AttachmentFilter::EngineId(endpoint)])?;
     Ok(named.into_iter().next())
 }
 
-/// The attachments of all endpoints on this host.
+/// Returns the attachments of all Docker endpoints on this host.
 pub fn list_endpoint_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     ctx.registry()?
         .find_attachments(&[AttachmentFilter::DockerNetwork])

@@ -1,7 +1,8 @@
-//! The labels `netpipe.service` and `netpipe.publish` on Docker's networks.
+//! Applies the labels `netpipe.service` and `netpipe.publish` to containers on Docker networks.
 //!
-//! From Docker 28 on they are known at `Join`, so a mistake fails the start, and a service is recorded before Docker
-//! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
+//! From Docker 28 on, the labels are known at `Join`. An invalid label then fails the start, and a
+//! service is recorded before Docker passes the ports that its backends share. With an older
+//! Docker, the labels take effect when Docker reports the start.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -31,46 +32,49 @@ use netpipe_spec::{
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
 
-/// A container with labels for services or ports, as `Join` has identified it.
+/// A container with service or port labels that was identified at `Join`.
 pub(super) struct JoiningContainer {
     pub starting: StartingContainer,
-    /// The cookie of its network namespace.
+    /// The cookie of the container's network namespace.
     pub cookie: u64,
     pub offer: Result<ServicesAndPorts>,
     pub is_backend: bool,
 }
 
-/// The other links that the container with this id has, or is getting, in the namespace with this cookie.
+/// Returns the attachments of container `id` other than `record`: those in the namespace with
+/// `cookie`, and those that Docker has yet to move.
 fn list_other_attachments(
     ctx: &Context,
     record: &AttachmentRecord,
     id: &str,
     cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
-    let short = id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id);
+    let short_id = id.get(..runc_init::SHORT_ID_LEN).unwrap_or(id);
     let boot_id = ctx.boot_id()?;
     let mut links = ctx
         .registry()?
-        .find_attachments(&[AttachmentFilter::ShortId(short)])?;
+        .find_attachments(&[AttachmentFilter::ShortId(short_id)])?;
+
     links.retain(|link| {
-        let is_coming = link.awaits_engine_move() && link.boot_id == boot_id;
-        link.owner != record.owner && (is_coming || link.is_in_netns(boot_id, cookie))
+        let awaits_move = link.awaits_engine_move() && link.boot_id == boot_id;
+        link.owner != record.owner && (awaits_move || link.is_in_netns(boot_id, cookie))
     });
     Ok(links)
 }
 
-/// Whether Docker has yet to connect a container to further networks than these and the one that it is connecting.
-fn will_join_more_networks(found: &StartingContainer, others: &[AttachmentRecord]) -> bool {
+/// Returns whether Docker will connect the container to more networks, beyond `others` and the
+/// network that it is joining now.
+fn will_join_more_networks(starting: &StartingContainer, others: &[AttachmentRecord]) -> bool {
     others
         .iter()
         .filter(|link| link.is_docker_endpoint())
         .count()
         + 1
-        < found.naming.user_defined_network_count()
+        < starting.naming.user_defined_network_count()
 }
 
-/// Whether a joining link cannot be a backend, and a later link of its container may become one. Docker connects a
-/// container's networks in any order.
+/// Returns whether a joining link cannot be a service backend, but a later link of its container
+/// might be. Docker connects a container's networks in any order.
 pub(super) fn may_later_link_be_backend(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -83,17 +87,19 @@ pub(super) fn may_later_link_be_backend(
     {
         return Ok(false);
     }
-    let Some(found) = StartingContainer::find_by_netns_or_none(netns)
-        .filter(|it| declares_service_backend(&it.container.labels))
+
+    let Some(starting) = StartingContainer::find_by_netns_or_none(netns)
+        .filter(|starting| declares_service_backend(&starting.container.labels))
     else {
         return Ok(false);
     };
-    let links = list_other_attachments(ctx, record, &found.container.id, netns.cookie()?)?;
-    Ok(will_join_more_networks(&found, &links))
+    let links = list_other_attachments(ctx, record, &starting.container.id, netns.cookie()?)?;
+    Ok(will_join_more_networks(&starting, &links))
 }
 
-/// Gives a joining link its share of the services and ports. An error fails the start of a backend, or of a container
-/// with a port on every host. Other containers start without the label's ports.
+/// Applies to a joining link its share of the container's services and ports. An error fails the
+/// start of a backend, or of a container with a fabric-wide port. Other containers start without
+/// the label's ports.
 pub(super) fn apply_at_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -101,69 +107,86 @@ pub(super) fn apply_at_join(
     joining: JoiningContainer,
     delete_ended: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let found = &joining.starting;
+    let starting = &joining.starting;
     let cookie = joining.cookie;
-    let is_everywhere = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
-    let is_binding = joining.is_backend || joining.offer.as_ref().is_ok_and(is_everywhere);
-    let joined = joining.offer.and_then(|offer| {
+    let has_fabric_port = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
+    let must_apply = joining.is_backend || joining.offer.as_ref().is_ok_and(has_fabric_port);
+
+    let result = joining.offer.and_then(|offer| {
         if offer.is_empty() {
             return Ok(());
         }
-        let links = list_other_attachments(ctx, record, &found.container.id, cookie)?;
-        let choose = if will_join_more_networks(found, &links) {
+
+        let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
+        let select_share = if will_join_more_networks(starting, &links) {
             service_labels::select_for_link
         } else {
             service_labels::select_remainder_for_last_link
         };
         let network = service_labels::read_network_with_internal_flag(ctx, record)?;
-        let own = choose(
+        let share = select_share(
             &offer,
             &network,
             &OtherContainerLink::from_records(ctx, &links)?,
         );
-        let claimed =
-            services::allocate::find_missing_services(ctx, record.network.as_ref(), &own.services)?;
+
+        let claimed = services::allocate::find_missing_services(
+            ctx,
+            record.network.as_ref(),
+            &share.services,
+        )?;
         lock_ignoring_poison(&driver.new_services)
             .insert(records::endpoint_id_of_attachment(record).into(), claimed);
-        let attempt = || add_services_and_ports(ctx, record, &links, &own, BackendHealth::Starting);
-        let new = match attempt() {
-            // A container that has ended may still have the port.
+
+        let attempt =
+            || add_services_and_ports(ctx, record, &links, &share, BackendHealth::Starting);
+        let updated = match attempt() {
+            // An exited container may still hold the port, so delete stale endpoints and retry.
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                delete_ended().and_then(|()| attempt())?
+                delete_ended()?;
+                attempt()?
             }
-            new => new?,
+            updated => updated?,
         };
-        service_labels::deregister_other_links_as_backends(ctx, &new, &links);
-        // A Docker that is starting listens already, but responds only after it has started its containers.
+        service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
+
+        // Warn only if Docker's socket is unreachable: a starting Docker already listens, but
+        // responds only after it has started its containers.
         let sockets = || Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
-        let listens = || {
+        let is_docker_listening = || {
             mirrored_network::running_docker_sockets(&sockets())
                 .next()
                 .is_some()
         };
-        if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) && !listens() {
+        if updated.backend.is_some()
+            && !driver.api_responds.load(Ordering::Relaxed)
+            && !is_docker_listening()
+        {
             let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
-            let new = agent::raise_or_clear_failure_warning(
+            let warning = agent::raise_or_clear_failure_warning(
                 API_UNREACHABLE_WARNING,
-                Some(escape_and_truncate(&found.container.name)),
+                Some(escape_and_truncate(&starting.container.name)),
                 hint,
             );
-            new.into_iter().for_each(|text| ctx.warn(text));
+            if let Some(text) = warning {
+                ctx.warn(text);
+            }
         }
         Ok(())
     });
-    match joined {
-        Err(error) if !is_binding => warn_labels_not_applied(ctx, &found.container.name, &error),
-        joined => joined?,
+
+    match result {
+        Err(error) if !must_apply => warn_labels_not_applied(ctx, &starting.container.name, &error),
+        result => result?,
     }
     Ok(())
 }
 
 fn warn_labels_not_applied(ctx: &Context, container: &str, error: &Error) {
     let name = escape_and_truncate(container);
-    let why = format_error_line(error);
+    let reason = format_error_line(error);
     ctx.warn_once(format!(
-        "container `{name}` is running, but some of its labels were not applied: {why}"
+        "container `{name}` is running, but some of its labels were not applied: {reason}"
     ));
 }
 
@@ -176,50 +199,54 @@ pub(super) fn drop_state_and_failed_start_services(
 ) {
     lock_ignoring_poison(&driver.lifted).remove(endpoint);
     let claimed = lock_ignoring_poison(&driver.new_services).remove(endpoint);
-    if let Some(claimed) = claimed.filter(|_| !has_run) {
+    if !has_run && let Some(claimed) = claimed {
         claimed.remove_if_unused(ctx);
     }
 }
 
-/// Gives a link the services and ports that it lacks of `own`. With new services, it gets this health.
+/// Adds the services and ports of `share` that a link does not have yet. If its services change,
+/// the link's health is set to `health`.
 fn add_services_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    own: &ServicesAndPorts,
+    share: &ServicesAndPorts,
     health: BackendHealth,
 ) -> Result<AttachmentRecord> {
-    if own.is_empty() {
+    if share.is_empty() {
         return Ok(record.clone());
     }
+
     let _lock = ctx.lock_target(&record.owner.target)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
-    let addresses = service_labels::list_service_addresses(ctx, &network, &own.services)?;
-    let mut now = edit_stored_attachment_fields(ctx, record, |it| {
-        multihomed::add_reply_routes_to_record(it, &network);
-        if own.services != it.service_names() {
-            multihomed::add_service_routes_to_record(it, &network, &addresses, others);
+    let addresses = service_labels::list_service_addresses(ctx, &network, &share.services)?;
+    let mut current = edit_stored_attachment_fields(ctx, record, |stored| {
+        multihomed::add_reply_routes_to_record(stored, &network);
+        if share.services != stored.service_names() {
+            multihomed::add_service_routes_to_record(stored, &network, &addresses, others);
         }
     })?;
-    if let Some(sandbox) = &now.sandbox {
-        let place = ResolvedTarget::from_sandbox(
-            &now.owner.target,
+
+    if let Some(sandbox) = &current.sandbox {
+        let resolved_target = ResolvedTarget::from_sandbox(
+            &current.owner.target,
             sandbox,
             &ContainerWaitOptions::default(),
         )?;
-        add_reply_and_service_routes(ctx, &now, &place)?;
+        add_reply_and_service_routes(ctx, &current, &resolved_target)?;
     }
-    if !own.services.is_empty() && own.services != now.service_names() {
-        now = backend::set_services(ctx, &now, &own.services, health)?;
+
+    if !share.services.is_empty() && share.services != current.service_names() {
+        current = backend::set_services(ctx, &current, &share.services, health)?;
     }
-    if own.ports.is_empty() {
-        Ok(now)
+    if share.ports.is_empty() {
+        Ok(current)
     } else {
-        publish_label_ports(ctx, &now, &own.ports)
+        publish_label_ports(ctx, &current, &share.ports)
     }
 }
 
-/// Replaces the ports that a link has from the label, and keeps those of `-p`.
+/// Replaces a link's ports from the `netpipe.publish` label, and keeps its ports from `-p`.
 fn publish_label_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -228,113 +255,119 @@ fn publish_label_ports(
     if record.labelled_ports == ports {
         return Ok(record.clone());
     }
-    let mut all = record.publish.clone();
-    all.retain(|port| !record.labelled_ports.contains(port));
-    merge_published_ports(&mut all, ports);
-    publish::replace_published_ports(ctx, record, all)
+
+    let mut published = record.publish.clone();
+    published.retain(|port| !record.labelled_ports.contains(port));
+    merge_published_ports(&mut published, ports);
+    publish::replace_published_ports(ctx, record, published)
         .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))?;
-    edit_stored_attachment_fields(ctx, record, |it| it.labelled_ports = ports.to_vec())
+    edit_stored_attachment_fields(ctx, record, |stored| stored.labelled_ports = ports.to_vec())
 }
 
-/// Changes fields of the current record that no router depends on.
+/// Applies `change` to the stored attachment record. Only for fields that no router depends on.
 fn edit_stored_attachment_fields(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    let after = record_update::update_attachment_record_only(ctx, &record.owner, change)?;
-    after.ok_or_else(|| Error::not_found("the container has left the network"))
+    let updated = record_update::update_attachment_record_only(ctx, &record.owner, change)?;
+    updated.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
-/// Adds the routing table for a link's answers and the routes to its services, if Docker has moved the link to this place.
+/// Adds the routing table for a link's replies and the routes to its services, if Docker has moved
+/// the link into `resolved_target`.
 fn add_reply_and_service_routes(
     ctx: &Context,
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let Some(link) = site.inside.link_by_mac(record.mac) else {
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
         return Ok(());
     };
+
     let mut moved = record.clone();
     moved.owner.ifname = link.name.parse()?;
     let steps =
-        policy_routing_step::plan_route_and_rule_additions(&moved, &site.inside).into_iter();
+        policy_routing_step::plan_route_and_rule_additions(&moved, &open_target.inside).into_iter();
     let mut steps = Vec::from_iter(steps.map(Step::Policy));
     for spec in record
         .routes
         .iter()
-        .filter(|it| multihomed::is_host_route_to_service_ip(it))
+        .filter(|route| multihomed::is_host_route_to_service_ip(route))
     {
         let dev = moved.owner.ifname.clone();
         let route = (*spec).into();
-        if !site.inside.has_route(&dev, &route) {
+        if !open_target.inside.has_route(&dev, &route) {
             steps.push(Step::AddRoute(RouteWithIfName { dev, route }));
         }
     }
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
+
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Removes a backend's routes to its services that lie in the subnets of a joining link, until
-/// [`restore_service_routes`]. Docker refuses to give a link an address whose subnet has a route (`checkRouteConflict`
-/// in libnetwork/osl).
+/// Temporarily removes a backend's service routes that lie in the subnets of a joining link, until
+/// [`restore_service_routes`]. Docker refuses to give a link an address whose subnet has a route
+/// (`checkRouteConflict` in libnetwork/osl).
 pub(super) fn remove_service_routes_during_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let mut lifted = Vec::new();
-    for route in &site.inside.routes {
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let mut displaced = Vec::new();
+    for route in &open_target.inside.routes {
         let spec = RouteSpec {
             metric: Some(route.metric),
             ..RouteSpec::new(route.destination, route.gateway)
         };
-        let mut own = record
+        let mut addresses = record
             .addresses
             .iter()
             .copied()
             .chain(record.engine_local_address());
         if multihomed::is_host_route_to_service_ip(&spec)
-            && own.any(|own| own.contains(route.destination.ip()))
-            && let Some(name) = site.inside.link_name(route.link)
+            && addresses.any(|address| address.contains(route.destination.ip()))
+            && let Some(name) = open_target.inside.link_name(route.link)
         {
             let dev = name.parse()?;
             let route = route.clone();
-            lifted.push(RouteWithIfName { dev, route });
+            displaced.push(RouteWithIfName { dev, route });
         }
     }
-    let steps = Vec::from_iter(lifted.iter().cloned().map(Step::DelRoute));
-    if !lifted.is_empty() {
+
+    let steps = Vec::from_iter(displaced.iter().cloned().map(Step::DelRoute));
+    if !displaced.is_empty() {
         lock_ignoring_poison(&driver.lifted)
-            .insert(records::endpoint_id_of_attachment(record).into(), lifted);
+            .insert(records::endpoint_id_of_attachment(record).into(), displaced);
     }
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Restores the routes of [`remove_service_routes_during_join`], and adds those of the link itself. After a failed
-/// `Join`, a repair does that.
+/// Restores the routes that [`remove_service_routes_during_join`] removed, and adds the link's own
+/// routes. After a failed `Join`, a repair restores them instead.
 pub(super) fn restore_service_routes(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
     sandbox: &Path,
 ) -> Result<()> {
-    let lifted =
+    let displaced =
         lock_ignoring_poison(&driver.lifted).remove(records::endpoint_id_of_attachment(record));
-    if lifted.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
+    if displaced.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
         return Ok(());
     }
-    let place = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
-    add_reply_and_service_routes(ctx, record, &place)?;
-    let steps = Vec::from_iter(lifted.into_iter().flatten().map(Step::AddRoute));
-    let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))
+
+    let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
+    add_reply_and_service_routes(ctx, record, &resolved_target)?;
+    let steps = Vec::from_iter(displaced.into_iter().flatten().map(Step::AddRoute));
+    let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))
 }
 
-/// Moves the labels' effect to the link that is about to get the ports of `-p`. Only a backend can share those, and
-/// they may repeat the ports of the label.
+/// Moves the container's labelled services and ports to the link that is about to get the `-p`
+/// ports. Only a backend can share `-p` ports, and they may duplicate the label's ports.
 pub(super) fn move_services_and_ports_to(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -346,6 +379,7 @@ pub(super) fn move_services_and_ports_to(
     else {
         return Ok(());
     };
+
     let links = list_other_attachments(ctx, record, id, cookie)?;
     let can_serve = !links.is_empty()
         && service_labels::read_network_with_internal_flag(ctx, record)?
@@ -359,68 +393,83 @@ pub(super) fn move_services_and_ports_to(
         let mut ports = link.publish.iter();
         fits && link.is_docker_endpoint() && ports.all(|port| link.labelled_ports.contains(port))
     };
+
     let Some(former) = links.iter().find(is_movable) else {
         return Ok(());
     };
-    let own = ServicesAndPorts {
+
+    let share = ServicesAndPorts {
         services: former.service_names(),
         ports: former.labelled_ports.clone(),
     };
     let health = former.backend_health();
-    // The agent finds out when a link that is still joining can have connections.
+    // A link that is still joining gets no health yet; the agent sets it once the link can take
+    // connections.
     let health = health.filter(|_| !record.awaits_engine_move());
+
     publish_label_ports(ctx, former, &[])?;
-    let new = add_services_and_ports(
+    let updated = add_services_and_ports(
         ctx,
         record,
         &links,
-        &own,
+        &share,
         health.unwrap_or(BackendHealth::Starting),
     )?;
-    service_labels::deregister_other_links_as_backends(ctx, &new, &links);
+    service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
     Ok(())
 }
 
-/// Applies the labels of a running container: one that `Join` has not identified, or one that has left the network
-/// in which it was a backend. It is too late to fail the start, so a refusal is a warning.
-pub(super) fn apply_to_running_container(ctx: &Context, found: &Container) -> Result<()> {
-    if !found.labels.has_services_or_ports() {
+/// Applies the service and port labels of a running container that `Join` did not identify, or that
+/// has left the network in which it was a backend. The start can no longer be failed, so errors
+/// become warnings.
+pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -> Result<()> {
+    if !container.labels.has_services_or_ports() {
         return Ok(());
     }
-    let mut labels = found.labels.clone();
+
+    let mut labels = container.labels.clone();
     ctx.connect_engine()?
         .remove_image_labels(&mut labels, &ctx.interrupt)?;
     let labels = labels.parse();
-    // The agent reports a mistake with the other labels that have no effect.
+    // Ignore invalid labels here: the agent reports them along with other labels that have no
+    // effect.
     let offer = labels.offer.unwrap_or_default();
-    let target = Target::Container(found.name.clone());
+
+    let target = Target::Container(container.name.clone());
     let _lock = ctx.lock_target(&target)?;
-    for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {
-        let mut all = ctx.registry()?.attachments_of_target(&target)?.into_iter();
-        let Some(record) = all.find(|it| records::endpoint_id_of_attachment(it) == endpoint.id)
+    if offer.is_empty() {
+        return Ok(());
+    }
+
+    for endpoint in &container.endpoints {
+        let mut attachments = ctx.registry()?.attachments_of_target(&target)?.into_iter();
+        let Some(record) =
+            attachments.find(|record| records::endpoint_id_of_attachment(record) == endpoint.id)
         else {
             continue;
         };
-        let links = list_other_attachments(ctx, &record, &found.id, record.netns_cookie)?;
+
+        let links = list_other_attachments(ctx, &record, &container.id, record.netns_cookie)?;
         let network = service_labels::read_network_with_internal_flag(ctx, &record)?;
-        let own = service_labels::select_for_link(
+        let share = service_labels::select_for_link(
             &offer,
             &network,
             &OtherContainerLink::from_records(ctx, &links)?,
         );
+
         match add_services_and_ports(
             ctx,
             &record,
             &links,
-            &own,
-            found.check.unwrap_or(BackendHealth::Healthy),
+            &share,
+            container.check.unwrap_or(BackendHealth::Healthy),
         ) {
-            Ok(new) if !own.services.is_empty() => {
-                service_labels::deregister_other_links_as_backends(ctx, &new, &links);
+            Ok(updated) if !share.services.is_empty() => {
+                service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
             }
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
-            Err(error) => warn_labels_not_applied(ctx, &found.name, &error),
+            Err(error) => warn_labels_not_applied(ctx, &container.name, &error),
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Updates the records from Docker's API, which alone tells where a link went and who has an address.
+//! Updates netpipe's records from Docker's API, the only source for which container got a link or
+//! an address.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -27,7 +28,8 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord, EngineNetworkName
 use netpipe_spec::Target;
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// The time in which Docker takes a link or address that it asked for, unless it was killed.
+/// How long Docker may take to use a link or address that it requested. After that, Docker is
+/// assumed to have been killed.
 const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The differences between the records and Docker's list of containers.
@@ -39,14 +41,15 @@ pub struct UnsyncedContainersAndEndpoints {
     pub unclaimed: Vec<String>,
 }
 
-/// The links and addresses that no container had at one time.
+/// The endpoints and addresses that belonged to no container at the time of one check.
 #[derive(Default)]
 pub(super) struct EndpointsAndIpsWithoutContainer {
     endpoints: Vec<String>,
     addresses: Vec<ContainerIpReservation>,
 }
 
-/// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
+/// Compares the attachment records with Docker's container list. Does not query Docker if the host
+/// has no endpoints.
 pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAndEndpoints> {
     if !ctx
         .registry()?
@@ -54,6 +57,7 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAn
     {
         return Ok(UnsyncedContainersAndEndpoints::default());
     }
+
     let listed = address_owner::list_containers_with_retries(ctx, None, || true)?;
     Ok(diff_records_and_containers(
         &records::list_endpoint_attachments(ctx)?,
@@ -61,7 +65,8 @@ pub fn compare_records_with_docker(ctx: &Context) -> Result<UnsyncedContainersAn
     ))
 }
 
-/// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
+/// Returns whether a record has the details that only Docker's API provides. Records from earlier
+/// releases lack the DNS settings.
 fn has_container_details_filled_in(record: &AttachmentRecord) -> bool {
     !record.awaits_engine_move() && record.dns.is_some()
 }
@@ -74,9 +79,15 @@ fn diff_records_and_containers(
     let mut by_name = HashMap::new();
     for container in listed {
         by_name.insert(container.name.as_str(), container);
-        by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
+        by_endpoint.extend(
+            container
+                .endpoints
+                .iter()
+                .map(|endpoint| (&*endpoint.id, container)),
+        );
     }
-    let mut found = UnsyncedContainersAndEndpoints::default();
+
+    let mut diff = UnsyncedContainersAndEndpoints::default();
     for record in records {
         let name = record.owner.target.to_string();
         let endpoint = endpoint_id_of_attachment(record);
@@ -89,18 +100,19 @@ fn diff_records_and_containers(
             Some(container) => Some(container),
             None => {
                 let unclaimed = record.awaits_engine_move().then(|| endpoint.to_owned());
-                found.unclaimed.extend(unclaimed);
+                diff.unclaimed.extend(unclaimed);
                 by_name.get(name.as_str())
             }
         };
-        found.containers.extend(stale.map(|stale| stale.id.clone()));
+        diff.containers.extend(stale.map(|stale| stale.id.clone()));
     }
-    found
+    diff
 }
 
 impl DockerDriver {
-    /// Frees the links and addresses that the engine at `socket` has not claimed in two comparisons,
-    /// 20 seconds apart. Returns the time until the next one, if anything still waits.
+    /// Frees the links and addresses that the engine at `socket` has left unclaimed in two
+    /// comparisons, 20 seconds apart. Returns the time until the next comparison, or `None` if
+    /// nothing is unclaimed.
     pub fn free_unclaimed(
         &self,
         ctx: &Context,
@@ -108,11 +120,14 @@ impl DockerDriver {
         mut endpoints: Vec<String>,
         keeps_addresses: impl FnOnce() -> bool,
     ) -> Result<Option<Duration>> {
-        let before = lock_ignoring_poison(&self.unclaimed).remove(socket);
-        let (mut overdue, waiting) = match before {
-            Some((since, before)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => (before, None),
+        let previous = lock_ignoring_poison(&self.unclaimed).remove(socket);
+        let (mut overdue, waiting) = match previous {
+            Some((since, previous)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => {
+                (previous, None)
+            }
             waiting => (EndpointsAndIpsWithoutContainer::default(), waiting),
         };
+
         for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
             self.delete_orphaned_endpoint(ctx, &id)?;
         }
@@ -124,25 +139,26 @@ impl DockerDriver {
         if endpoints.is_empty() && addresses.is_empty() {
             return Ok(None);
         }
+
         let unclaimed = EndpointsAndIpsWithoutContainer {
             endpoints,
             addresses,
         };
         let waiting = waiting.unwrap_or((Instant::now(), unclaimed));
-        let left = UNCLAIMED_GRACE_PERIOD.saturating_sub(waiting.0.elapsed());
+        let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(waiting.0.elapsed());
         lock_ignoring_poison(&self.unclaimed).insert(socket.into(), waiting);
-        Ok(Some(left))
+        Ok(Some(remaining))
     }
 
     /// Deletes an endpoint whose `DeleteEndpoint` never arrived.
     fn delete_orphaned_endpoint(&self, ctx: &Context, id: &str) -> Result<()> {
-        let own = ctx.with_new_store_connection(ctx.interrupt.clone());
-        let deleted = endpoint::delete(self, &own, id);
-        own.records.refresh_local_copy(&deleted);
-        own.take_warnings()
-            .into_iter()
-            .for_each(|text| ctx.warn(text));
-        deleted
+        let cleanup_ctx = ctx.with_new_store_connection(ctx.interrupt.clone());
+        let result = endpoint::delete(self, &cleanup_ctx, id);
+        cleanup_ctx.records.refresh_local_copy(&result);
+        for warning in cleanup_ctx.take_warnings() {
+            ctx.warn(warning);
+        }
+        result
     }
 
     /// Updates a container's records from Docker: where it moved the links that netpipe left on the
@@ -151,7 +167,7 @@ impl DockerDriver {
     pub fn sync_container(
         &self,
         ctx: &Context,
-        container: &str,
+        container_id: &str,
     ) -> Result<Vec<Result<AttachmentRecord>>> {
         if !ctx
             .registry()?
@@ -159,31 +175,34 @@ impl DockerDriver {
         {
             return Ok(Vec::new());
         }
-        let found = ctx
+
+        let container = ctx
             .connect_engine()?
-            .inspect_container(container, &ctx.interrupt)?;
-        let Some(pid) = found.pid else {
+            .inspect_container(container_id, &ctx.interrupt)?;
+        let Some(pid) = container.pid else {
             return Ok(Vec::new());
         };
+
         let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
-        let ids = found
+        let ids = container
             .endpoints
             .iter()
-            .map(|it| AttachmentFilter::EngineId(&it.id));
-        let any = Vec::from_iter(ids.chain([AttachmentFilter::Sandbox(&sandbox)]));
-        let mut records = ctx.registry()?.find_attachments(&any)?;
+            .map(|endpoint| AttachmentFilter::EngineId(&endpoint.id));
+        let filters = Vec::from_iter(ids.chain([AttachmentFilter::Sandbox(&sandbox)]));
+        let mut records = ctx.registry()?.find_attachments(&filters)?;
         records.retain(AttachmentRecord::is_docker_endpoint);
         if records.is_empty() {
             return Ok(Vec::new());
         }
+
         let synced = records.into_iter().filter_map(|record| {
             let is_recorded =
                 |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id_of_attachment(&record);
-            match found.endpoints.iter().find(is_recorded) {
-                Some(endpoint) => {
-                    sync_endpoint_record_from_container(ctx, &record, &found, endpoint, &sandbox)
-                        .transpose()
-                }
+            match container.endpoints.iter().find(is_recorded) {
+                Some(endpoint) => sync_endpoint_record_from_container(
+                    ctx, &record, &container, endpoint, &sandbox,
+                )
+                .transpose(),
                 None if record.sandbox.as_ref() == Some(&sandbox) => self
                     .delete_orphaned_endpoint(ctx, endpoint_id_of_attachment(&record))
                     .err()
@@ -193,12 +212,12 @@ impl DockerDriver {
         });
         let mut synced: Vec<_> = synced.collect();
         synced.extend(
-            service_labels::apply_to_running_container(ctx, &found)
+            service_labels::apply_to_running_container(ctx, &container)
                 .err()
                 .map(Err),
         );
         synced.extend(
-            ports::publish_on_new_default_route_link(ctx, &found, &sandbox)
+            ports::publish_on_new_default_route_link(ctx, &container, &sandbox)
                 .err()
                 .map(Err),
         );
@@ -209,29 +228,36 @@ impl DockerDriver {
 fn sync_endpoint_record_from_container(
     ctx: &Context,
     record: &AttachmentRecord,
-    found: &Container,
+    container: &Container,
     endpoint: &ContainerEndpoint,
     sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
-    let target = &Target::Container(found.name.clone());
+    let target = &Target::Container(container.name.clone());
     if has_container_details_filled_in(record) && record.owner.target == *target {
         return Ok(None);
     }
+
     let locks = ctx.lock_targets([&record.owner.target, target])?;
     let registry = ctx.registry()?;
     if registry.attachment(&record.owner)?.as_ref() != Some(record) {
-        // The container that takes its former name may have set it aside.
+        // The record has changed: a container that took over its former name may have renamed it.
+        // Start again with the current record.
         drop(locks);
-        let now = records::find_endpoint_attachment(ctx, &endpoint.id)?.filter(|now| now != record);
-        return now.map_or(Ok(None), |now| {
-            sync_endpoint_record_from_container(ctx, &now, found, endpoint, sandbox)
+        let current = records::find_endpoint_attachment(ctx, &endpoint.id)?
+            .filter(|current| current != record);
+        return current.map_or(Ok(None), |current| {
+            sync_endpoint_record_from_container(ctx, &current, container, endpoint, sandbox)
         });
     }
-    let record = &access::apply_access_lists_after_start(ctx, record, found)?;
+
+    let record = &access::apply_access_lists_after_start(ctx, record, container)?;
     let dns = Some(Box::new(dns::collect_container_names_and_servers(
-        found, endpoint,
+        container, endpoint,
     )));
-    let compose = record.compose.clone().or_else(|| found.compose_identity());
+    let compose = record
+        .compose
+        .clone()
+        .or_else(|| container.compose_identity());
     if !record.awaits_engine_move() && record.owner.target == *target {
         let after = AttachmentRecord {
             dns,
@@ -241,9 +267,12 @@ fn sync_endpoint_record_from_container(
         registry.update_attachment(record, &after)?;
         return converge(ctx, ConvergeScope::Renamed(record, &after)).map(|_| None);
     }
-    let place = ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
-    let mut site = OpenTarget::open(ctx, &place, |_| inspect::list_sysctl_keys(record))?;
-    let Some(after) = build_record_for_moved_link(ctx, record, &mut site, endpoint)? else {
+
+    let resolved_target =
+        ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
+    let mut open_target =
+        OpenTarget::open(ctx, &resolved_target, |_| inspect::list_sysctl_keys(record))?;
+    let Some(after) = build_record_for_moved_link(ctx, record, &mut open_target, endpoint)? else {
         return Ok(None);
     };
     let after = AttachmentRecord {
@@ -251,31 +280,36 @@ fn sync_endpoint_record_from_container(
         compose,
         ..after
     };
+
     rename_or_remove_conflicting_record(ctx, &after.owner)?;
     registry.rename_attachment(record, &after)?;
     converge(ctx, ConvergeScope::Renamed(record, &after))?;
-    site.executor(ctx)
+    open_target
+        .executor(ctx)
         .run_steps(&[owner_mark_step_after_rename(record, &after)])?;
-    if let Some(space) = &after.network {
+    if let Some(network) = &after.network {
         for ip in &after.reserved {
-            address_owner::record_container_as_owner(ctx, space, *ip, found)?;
+            address_owner::record_container_as_owner(ctx, network, *ip, container)?;
         }
     }
-    let all = registry.attachments_of_target(target)?;
+
+    let attachments = registry.attachments_of_target(target)?;
     let repaired = repair::repair_attachment(
         ctx,
-        &mut site,
+        &mut open_target,
         &after,
-        &all,
+        &attachments,
         repair::NetAdminRepairMode::AddMissing,
     )?;
     let after = repaired.unwrap_or(after);
-    let link = site.inside.link(&after.owner.ifname);
+
+    let link = open_target.inside.link(&after.owner.ifname);
     let is_as_docker_left_it = link
         .is_some_and(|link| link.up && (after.shares_parent_mac() || link.mac == Some(after.mac)));
     if after.should_announce_addresses() && is_as_docker_left_it {
-        // Neighbours may still map the addresses to the previous start's MAC.
-        site.executor(ctx).run_steps(&[Step::Announce {
+        // Announce the addresses, because neighbours may still map them to the MAC from the
+        // previous start.
+        open_target.executor(ctx).run_steps(&[Step::Announce {
             dev: after.owner.ifname.clone(),
             port: after.host_ifname.clone(),
             mac: after.mac,
@@ -285,7 +319,8 @@ fn sync_endpoint_record_from_container(
     Ok(Some(after))
 }
 
-/// The updated record of a link that Docker has moved into this target; none if it is not there.
+/// Builds the updated record of a link that Docker has moved into the target. Returns `None` if the
+/// link is not there.
 fn build_record_for_moved_link(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -297,48 +332,58 @@ fn build_record_for_moved_link(
     else {
         return Ok(None);
     };
-    let inside = &open_target.inside;
+
+    let netns_state = &open_target.inside;
     let mut after = record.clone();
     after.owner.target = open_target.place.target.clone();
     after.owner.ifname = link.name.parse()?;
     after.sandbox.clone_from(&open_target.place.sandbox);
-    after.netns_cookie = inside.cookie;
+    after.netns_cookie = netns_state.cookie;
     after.boot_id = ctx.boot_id()?.to_owned();
+
     if record.is_routed_by_docker() {
-        let routes = inside.routes.iter();
-        let defaults = routes.filter(|route| route.link == link.index && route.is_default());
-        after.gateways = defaults.filter_map(|route| route.gateway).collect();
+        after.gateways = netns_state
+            .routes
+            .iter()
+            .filter(|route| route.link == link.index && route.is_default())
+            .filter_map(|route| route.gateway)
+            .collect();
         after.default_route &= !after.gateways.is_empty();
     }
-    if let Some(own) = &mut after.engine_network {
-        own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
+    if let Some(membership) = &mut after.engine_network {
+        membership.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
     }
-    let aliases = endpoint.aliases.iter().filter_map(|text| text.parse().ok());
-    let aliases = aliases.filter(|alias| !record.aliases.contains(alias));
+    let aliases = endpoint
+        .aliases
+        .iter()
+        .filter_map(|text| text.parse().ok())
+        .filter(|alias| !record.aliases.contains(alias));
     after.aliases.extend(aliases);
     Ok(Some(after))
 }
 
-/// Frees a name that another container's record has. That container may run under a new name, which
-/// Docker will report, or may have ended without an event.
+/// Frees the name `owner` if another container's record has it. That container may have been
+/// renamed, which Docker will report, or may have exited without an event.
 fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(former) = registry.attachment(owner)? else {
         return Ok(());
     };
-    let place = match target_state::query_for_record(ctx, &former)? {
-        TargetState::Here(place) if former.is_docker_endpoint() => place,
-        TargetState::Here(place) if former.engine_network.is_some() => {
-            return engine_network::rename_record_to_id_with_alias(ctx, &former, &place);
+
+    let resolved_target = match target_state::query_for_record(ctx, &former)? {
+        TargetState::Here(resolved_target) if former.is_docker_endpoint() => resolved_target,
+        TargetState::Here(resolved_target) if former.engine_network.is_some() => {
+            return engine_network::rename_record_to_id_with_alias(ctx, &former, &resolved_target);
         }
         TargetState::Here(_) | TargetState::Stopped if !former.is_docker_endpoint() => {
             return Err(name_taken_by_container_error(owner));
         }
         _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
     };
-    let aside =
+
+    let placeholder =
         records::driver_call_for_unknown_container(endpoint_id_of_attachment(&former))?.target;
-    rekey_record_and_update_link_mark(ctx, &former, &place, aside)
+    rekey_record_and_update_link_mark(ctx, &former, &resolved_target, placeholder)
 }
 
 #[cfg(test)]
@@ -367,6 +412,7 @@ mod tests {
             }],
             ..ListedContainer::default()
         }];
+
         for (case, recorded, is_stale, is_unclaimed) in [
             ("current", ("web", "e1", true), false, false),
             ("just moved", ("docker-e1", "e1", false), true, false),
@@ -375,9 +421,9 @@ mod tests {
             ("never taken", ("docker-e2", "e2", false), false, true),
             ("removed", ("db", "e2", true), false, false),
         ] {
-            let found = diff_records_and_containers(&[record(recorded)], &listed);
-            assert_eq!(found.containers.contains("4f"), is_stale, "{case}");
-            assert_eq!(found.unclaimed == ["e2"], is_unclaimed, "{case}");
+            let container = diff_records_and_containers(&[record(recorded)], &listed);
+            assert_eq!(container.containers.contains("4f"), is_stale, "{case}");
+            assert_eq!(container.unclaimed == ["e2"], is_unclaimed, "{case}");
         }
     }
 }

@@ -1,5 +1,6 @@
-//! netavark's call `create`: checks a new network, and fills in what Podman's own drivers would
-//! (containers/common, libnetwork/netavark/config.go). Podman stores the answer.
+//! netavark's `create` command: validates a new network, and fills in the defaults that Podman's
+//! built-in drivers would (containers/common, libnetwork/netavark/config.go). Podman stores the
+//! returned network.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -25,14 +26,14 @@ use netpipe_sys::route::{self, Route};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ipam::network as networks;
 
-/// Who has chosen the link.
+/// How a Podman network's link was chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LinkChoice {
-    /// The user, by an option that only netpipe has.
+    /// The user named the link with a netpipe-specific option.
     Named,
-    /// It leads to a LAN, as the parent of Podman's macvlan does.
+    /// The link leads to a LAN, like the parent of Podman's macvlan driver.
     Lan,
-    /// A bridge of the network's own, as Podman's bridge driver makes one.
+    /// The network gets its own bridge, as with Podman's bridge driver.
     Own,
 }
 
@@ -48,10 +49,11 @@ pub(super) fn validate_and_complete_network(
 
 fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> Result<()> {
     check_ipam_driver(network)?;
-    for one in network.subnets.iter_mut().flatten() {
-        let subnet = IpNetwork::new(one.subnet.network(), one.subnet.prefix());
-        one.subnet = subnet.unwrap_or(one.subnet);
+    for entry in network.subnets.iter_mut().flatten() {
+        let subnet = IpNetwork::new(entry.subnet.network(), entry.subnet.prefix());
+        entry.subnet = subnet.unwrap_or(entry.subnet);
     }
+
     let link = fill_link_option(ctx, network)?;
     let (_, args) = network.build_attach_args(&[], &IfName::eth_numbered(0))?;
     let registered = match &args.link {
@@ -66,6 +68,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
             "",
         )?;
     }
+
     let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
     let driver = match network.ipam_driver() {
         Some("dhcp") => "dhcp",
@@ -76,58 +79,79 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         {
             "dhcp"
         }
-        // Podman allocates no addresses for a driver that it does not know.
+        // Podman allocates no addresses for an IPAM driver that it does not know, which leaves that
+        // to netpipe.
         _ => "netpipe",
     };
-    let mut notes = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
-    // Podman later makes up a gateway for a subnet without one: note which are real.
-    let given: Vec<_> = network.subnets().filter_map(|one| one.gateway).collect();
-    notes.insert(USER_GATEWAYS_KEY.into(), join_ips_with_spaces(&given));
+
+    let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
+    // Record which gateways the user specified, because Podman later invents a gateway for a subnet
+    // without one.
+    let user_gateways: Vec<_> = network
+        .subnets()
+        .filter_map(|entry| entry.gateway)
+        .collect();
+    ipam_options.insert(
+        USER_GATEWAYS_KEY.into(),
+        join_ips_with_spaces(&user_gateways),
+    );
     if link == LinkChoice::Own && driver == "netpipe" {
         fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
-    let has_gateways =
-        registered.is_some() || !args.options.gateways.iter().all(|ip| given.contains(ip));
+
+    let has_gateways = registered.is_some()
+        || !args
+            .options
+            .gateways
+            .iter()
+            .all(|ip| user_gateways.contains(ip));
     if link != LinkChoice::Named && !has_gateways {
-        notes.insert(
+        ipam_options.insert(
             ASSUMED_GATEWAYS_KEY.into(),
             join_ips_with_spaces(&fill_missing_gateways(ctx, network)?),
         );
     }
-    let gateways: Vec<_> = network.subnets().filter_map(|one| one.gateway).collect();
+
+    let gateways: Vec<_> = network
+        .subnets()
+        .filter_map(|entry| entry.gateway)
+        .collect();
     if link == LinkChoice::Own && args.options.vlan.is_none() && !gateways.is_empty() {
-        notes.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
+        ipam_options.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
     }
-    // Podman refuses DNS servers for a network without its own DNS.
+    // Move the DNS servers into `ipam_options`: Podman rejects them on a network that has its DNS
+    // disabled.
     if let Some(servers) = network.network_dns_servers.take() {
-        notes.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
+        ipam_options.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
     }
+
     warn_of_missing_nat_dns_or_ipv6(ctx, network, link);
-    (network.dns_enabled, network.ipam_options) = (false, Some(notes));
+    (network.dns_enabled, network.ipam_options) = (false, Some(ipam_options));
     network
         .build_attach_args(&[], &IfName::eth_numbered(0))
         .map(drop)
 }
 
-fn join_ips_with_spaces(all: &[IpAddr]) -> String {
-    let all: Vec<_> = all.iter().map(ToString::to_string).collect();
-    all.join(" ")
+fn join_ips_with_spaces(ips: &[IpAddr]) -> String {
+    let texts: Vec<_> = ips.iter().map(ToString::to_string).collect();
+    texts.join(" ")
 }
 
 fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
-    network.subnets().map(|one| one.subnet).collect()
+    network.subnets().map(|entry| entry.subnet).collect()
 }
 
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
     if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
-        let why = format!("there is no IPAM option `{}`", escape_and_truncate(key));
-        return Err(Error::usage(why).with_hint("leave it out"));
+        let message = format!("there is no IPAM option `{}`", escape_and_truncate(key));
+        return Err(Error::usage(message).with_hint("leave it out"));
     }
+
     match network.ipam_driver() {
         Some(driver @ ("dhcp" | "none")) if network.subnets().next().is_some() => {
-            let why = format!("--ipam-driver {driver} cannot be used with --subnet");
-            Err(Error::usage(why).with_hint("leave one of the two out"))
+            let message = format!("--ipam-driver {driver} cannot be used with --subnet");
+            Err(Error::usage(message).with_hint("leave one of the two out"))
         }
         None | Some("dhcp" | "host-local" | "netpipe" | "none") => Ok(()),
         Some(driver) => Err(Error::usage(format!(
@@ -138,13 +162,20 @@ fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     }
 }
 
-/// Writes the link into the options, so that it is the same at each start.
+/// Writes the chosen link into the network's options, so that every container's start uses the same
+/// link.
 fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<LinkChoice> {
     let translated = network.translated_options()?;
     let mut options = network.options.take().unwrap_or_default();
+
     let link = if has_attach_point_option(&translated.all) {
-        let named = |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
-        if let Some(name) = translated.interface.as_ref().filter(|name| !named(name)) {
+        let is_named_by_option =
+            |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
+        if let Some(name) = translated
+            .interface
+            .as_ref()
+            .filter(|name| !is_named_by_option(name))
+        {
             ctx.warn(format!(
                 "the interface name `{name}` is not used, because an option specifies the link"
             ));
@@ -158,49 +189,61 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     } else {
         fill_default_bridge_or_parent(ctx, network, &translated, &mut options)?
     };
+
     network.options = Some(options);
     Ok(link)
 }
 
-/// The link that Podman's own drivers would take. Which of them was meant shows in the other options.
+/// Writes into `options` the link that Podman's built-in drivers would use. The other options
+/// reveal which of those drivers was meant.
 fn fill_default_bridge_or_parent(
     ctx: &Context,
     network: &NetavarkNetwork,
-    told: &TranslatedOptions,
+    translated: &TranslatedOptions,
     options: &mut DriverOptionMap,
 ) -> Result<LinkChoice> {
-    let is_on_nic = builtin_driver_options::get_nic_mode(&told.all).is_some()
+    let is_on_nic = builtin_driver_options::get_nic_mode(&translated.all).is_some()
         || network.ipam_driver() == Some("dhcp");
-    let found = told.interface.as_ref();
-    let found = found.map(|name| links::find(&mut ctx.open_host_netlink()?, name));
-    let found = found.transpose()?.flatten();
-    let has_vlan = told.all.contains_key("vlan");
-    // A VLAN of a bridge may have the subnet that the host has elsewhere.
-    let shared =
+    let existing_link = match &translated.interface {
+        Some(name) => links::find(&mut ctx.open_host_netlink()?, name)?,
+        None => None,
+    };
+    let has_vlan = translated.all.contains_key("vlan");
+
+    // Ignore an overlap if `vlan` is set: a VLAN on a bridge may reuse a subnet that the host has
+    // elsewhere.
+    let host_overlap =
         builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?
             .filter(|_| !has_vlan);
     let uplink = engine_host::find_default_route_interface(ctx)?;
-    // Podman refuses a bridge in a subnet of the host.
-    let both = shared.as_ref().zip(uplink.as_ref());
-    let is_in_lan = both.is_some_and(|((_, link), name)| link.name == name.as_str());
-    let is_managed = !(is_on_nic || told.is_unmanaged || has_vlan || network.internal);
-    let lacks_gateway = is_managed && shared.is_none() && network.subnets().next().is_some();
-    if let Some(bridge) = found.as_ref().filter(|it| it.is_bridge() && lacks_gateway) {
+    // Podman refuses a bridge in one of the host's subnets, so the uplink's subnet must mean a LAN
+    // network.
+    let overlap_and_uplink = host_overlap.as_ref().zip(uplink.as_ref());
+    let is_in_lan = overlap_and_uplink.is_some_and(|((_, link), name)| link.name == name.as_str());
+
+    let is_managed = !(is_on_nic || translated.is_unmanaged || has_vlan || network.internal);
+    let lacks_gateway = is_managed && host_overlap.is_none() && network.subnets().next().is_some();
+    if let Some(bridge) = existing_link
+        .as_ref()
+        .filter(|link| link.is_bridge() && lacks_gateway)
+    {
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
             "the bridge `{name}` keeps its addresses, so the host is not the gateway; for that, give it \
              one: netpipe bridge add {name} --address ADDRESS"
         ));
     }
-    let (key, name, link) = match (&told.interface, shared) {
-        (Some(name), _) if told.is_unmanaged => ("bridge", name.clone(), LinkChoice::Lan),
-        (Some(name), _) if found.is_some() || is_on_nic => {
+
+    let (key, name, link) = match (&translated.interface, host_overlap) {
+        (Some(name), _) if translated.is_unmanaged => ("bridge", name.clone(), LinkChoice::Lan),
+        (Some(name), _) if existing_link.is_some() || is_on_nic => {
             ("parent", name.clone(), LinkChoice::Lan)
         }
         (None, _) if is_on_nic || is_in_lan => {
-            let missing =
+            let no_uplink_error =
                 || Error::usage("the network names no parent, and the host has no default route");
-            let name = uplink.ok_or_else(|| missing().with_hint("name one: -o parent=eth0"))?;
+            let name =
+                uplink.ok_or_else(|| no_uplink_error().with_hint("name one: -o parent=eth0"))?;
             ("parent", name, LinkChoice::Lan)
         }
         (_, Some((subnet, link))) => {
@@ -211,14 +254,15 @@ fn fill_default_bridge_or_parent(
         (Some(name), None) => ("bridge", name.clone(), LinkChoice::Own),
         (None, None) => match bridge::name_for_network_id(&network.id) {
             Some(name) => ("bridge", name, LinkChoice::Own),
-            // The check of the request says that it names no link.
+            // The later validation of the request reports that no link is named.
             None => return Ok(LinkChoice::Named),
         },
     };
+
     options.insert(key.into(), name.as_str().into());
     if has_vlan
-        && found.is_some_and(|link| link.is_bridge())
-        && builtin_driver_options::get_nic_mode(&told.all).is_none()
+        && existing_link.is_some_and(|link| link.is_bridge())
+        && builtin_driver_options::get_nic_mode(&translated.all).is_none()
     {
         options.insert("vlan-filtering".into(), "true".into());
     }
@@ -230,49 +274,60 @@ fn list_host_routes(ctx: &Context) -> Result<Vec<Route>> {
         .or_fail_with(|| "cannot read the host's routes".into())
 }
 
-/// Whether the link has a registered network, whose addresses go before those of DHCP.
+/// Returns whether the link has a registered network, whose addresses take precedence over DHCP.
 fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<bool> {
     let link = networks::resolve_attach_link_arg(ctx, args.link.clone())?
         .link
         .name;
-    let own = NetworkName::default_for_link(&link, args.options.vlan);
-    let mut all = networks::list(ctx)?.into_iter();
-    Ok(all.any(|(name, spec)| {
-        name == own || spec.bridge.as_ref() == Some(&link) && spec.vlan == args.options.vlan
+    let default_name = NetworkName::default_for_link(&link, args.options.vlan);
+    let mut registered = networks::list(ctx)?.into_iter();
+    Ok(registered.any(|(name, spec)| {
+        name == default_name
+            || spec.bridge.as_ref() == Some(&link) && spec.vlan == args.options.vlan
     }))
 }
 
-/// Gives a bridge's network the subnets that it lacks. A plugin is not told those of Podman's other
-/// networks. Podman takes the lowest free one from 10.89.0.0 on, so these are random ones far above.
+/// Adds random subnets for the address families that a bridge network lacks. A plugin is not told
+/// the subnets of Podman's other networks. Podman takes the lowest free subnet from 10.89.0.0
+/// upwards, so these are picked far above that.
 fn fill_missing_subnets_at_random(
     ctx: &Context,
     network: &mut NetavarkNetwork,
     has_addresses: bool,
 ) -> Result<()> {
-    let own = subnets_of_network(network);
-    let lacks = |v4: bool| network.ipv6_enabled && own.iter().all(|one| one.is_ipv4() != v4);
-    let wanted = [!has_addresses || lacks(true), lacks(false)];
+    let subnets = subnets_of_network(network);
+    let lacks = |is_ipv4: bool| {
+        network.ipv6_enabled && subnets.iter().all(|subnet| subnet.is_ipv4() != is_ipv4)
+    };
+    let needs_subnet = [!has_addresses || lacks(true), lacks(false)];
+
     let routes = list_host_routes(ctx)?
         .into_iter()
-        .filter(|one| !one.is_default());
-    let mut used: Vec<_> = routes.map(|one| one.destination).collect();
+        .filter(|route| !route.is_default());
+    let mut used: Vec<_> = routes.map(|route| route.destination).collect();
     used.extend(
         networks::list(ctx)?
             .into_iter()
             .flat_map(|(_, spec)| spec.subnets),
     );
-    let dice = RandomState::new();
-    for (v4, _) in [true, false].into_iter().zip(wanted).filter(|(_, is)| *is) {
-        let mut tried = (0..MAX_RANDOM_SUBNET_ATTEMPTS)
-            .filter_map(|nth| private_subnet_from_bits(v4, dice.hash_one(nth)));
-        let free = tried.find(|one| !used.iter().any(|other| subnets_overlap(*one, *other)));
-        let full =
+
+    let random = RandomState::new();
+    for (is_ipv4, _) in [true, false]
+        .into_iter()
+        .zip(needs_subnet)
+        .filter(|(_, is_needed)| *is_needed)
+    {
+        let mut candidates = (0..MAX_RANDOM_SUBNET_ATTEMPTS)
+            .filter_map(|attempt| private_subnet_from_bits(is_ipv4, random.hash_one(attempt)));
+        let free =
+            candidates.find(|subnet| !used.iter().any(|other| subnets_overlap(*subnet, *other)));
+        let exhausted_error =
             || Error::conflict("the host leaves no private subnet free").with_hint("pass --subnet");
         network
             .subnets
             .get_or_insert_default()
             .push(NetavarkSubnet {
-                subnet: free.ok_or_else(full)?,
+                subnet: free.ok_or_else(exhausted_error)?,
                 gateway: None,
                 lease_range: None,
             });
@@ -282,10 +337,10 @@ fn fill_missing_subnets_at_random(
 
 const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
 
-/// A /24 of 10.128.0.0/9, or a /64 of fd00::/8 (RFC 4193).
-fn private_subnet_from_bits(v4: bool, bits: u64) -> Option<IpNetwork> {
+/// Builds a /24 in 10.128.0.0/9, or a /64 in fd00::/8 (RFC 4193), from random `bits`.
+fn private_subnet_from_bits(is_ipv4: bool, bits: u64) -> Option<IpNetwork> {
     let [a, b, ..] = bits.to_be_bytes();
-    if v4 {
+    if is_ipv4 {
         IpNetwork::new(Ipv4Addr::new(10, 128 | a, b, 0).into(), 24).ok()
     } else {
         let prefix = u128::from((0xfd_u64 << 56) | (bits >> 8)) << 64;
@@ -293,24 +348,25 @@ fn private_subnet_from_bits(v4: bool, bits: u64) -> Option<IpNetwork> {
     }
 }
 
-/// Gives each subnet without a gateway the host's router there, or else its first address, as Podman
-/// does. Returns these.
+/// Gives each subnet without a gateway the host's router in that subnet, or else the subnet's first
+/// address, as Podman does. Returns the gateways that were filled in.
 fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Vec<IpAddr>> {
-    let defaults = list_host_routes(ctx)?.into_iter().filter(Route::is_default);
-    let routers: Vec<_> = defaults.filter_map(|route| route.gateway).collect();
+    let default_routes = list_host_routes(ctx)?.into_iter().filter(Route::is_default);
+    let routers: Vec<_> = default_routes.filter_map(|route| route.gateway).collect();
+
     let mut assumed = Vec::new();
-    for one in network.subnets.iter_mut().flatten() {
-        if one.gateway.is_none() {
-            let subnet = one.subnet;
+    for entry in network.subnets.iter_mut().flatten() {
+        if entry.gateway.is_none() {
+            let subnet = entry.subnet;
             let router = routers.iter().copied().find(|ip| subnet.contains(*ip));
-            one.gateway = router.or_else(|| first_usable_ip_of_subnet(subnet));
-            assumed.extend(one.gateway);
+            entry.gateway = router.or_else(|| first_usable_ip_of_subnet(subnet));
+            assumed.extend(entry.gateway);
         }
     }
     Ok(assumed)
 }
 
-/// Says what Podman's own drivers would have done, and netpipe does not.
+/// Warns about features that Podman's built-in drivers would provide, but netpipe does not.
 fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, link: LinkChoice) {
     if link == LinkChoice::Own && !network.internal {
         ctx.warn(
@@ -327,6 +383,7 @@ fn warn_of_missing_nat_dns_or_ipv6(ctx: &Context, network: &NetavarkNetwork, lin
                 .into(),
         );
     }
+
     let subnets = subnets_of_network(network);
     if network.ipv6_enabled && !subnets.is_empty() && !subnets.iter().any(IpNetwork::is_ipv6) {
         ctx.warn("--ipv6 gives no address without a --subnet for IPv6".into());

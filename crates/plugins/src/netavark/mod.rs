@@ -1,5 +1,5 @@
-//! netpipe as a plugin of Podman's netavark, called with the command as its first word and JSON on
-//! standard input.
+//! netpipe as a plugin of Podman's netavark. The command is the first argument, and the request is
+//! JSON on standard input.
 
 mod create;
 mod network;
@@ -40,35 +40,34 @@ use netpipe_sys::{sysctl, syslog};
 use network::{DNS_SERVERS_KEY, NetavarkNetwork};
 use ports::NetavarkPortMapping;
 
-/// The most bytes of a request.
 const MAX_REQUEST_BYTES: u64 = 4 << 20;
 
-/// No subcommand clashes with these: `netpipe setup` takes no path.
-pub(super) fn is_netavark_invocation(words: &[OsString]) -> bool {
-    let words = words.iter().skip(1).map(|word| word.to_str());
-    let words: Option<Vec<_>> = words.collect();
-    match words.as_deref() {
+/// Returns whether the arguments are those of a netavark plugin call. No netpipe subcommand clashes
+/// with them, because `netpipe setup` takes no path.
+pub(super) fn is_netavark_invocation(args: &[OsString]) -> bool {
+    let plugin_args: Option<Vec<_>> = args.iter().skip(1).map(|arg| arg.to_str()).collect();
+    match plugin_args.as_deref() {
         Some(["create" | "info"]) => true,
         Some(["setup" | "teardown", netns]) => netns.starts_with('/'),
         _ => false,
     }
 }
 
-pub(super) fn run_plugin(words: &[OsString], warn: WarningPrinter<'_>) -> PluginReply {
-    let answer = dispatch_command(words, warn);
-    let is_error = answer.is_err();
-    let body = answer.unwrap_or_else(|error| Some(json!({ "error": format_error_line(&error) })));
+pub(super) fn run_plugin(args: &[OsString], warn: WarningPrinter<'_>) -> PluginReply {
+    let result = dispatch_command(args, warn);
+    let is_error = result.is_err();
+    let body = result.unwrap_or_else(|error| Some(json!({ "error": format_error_line(&error) })));
     let text = body.map(|body| body.to_string());
     PluginReply { text, is_error }
 }
 
-fn dispatch_command(words: &[OsString], warn: WarningPrinter<'_>) -> Result<Option<Value>> {
-    let words: Vec<_> = words
+fn dispatch_command(args: &[OsString], warn: WarningPrinter<'_>) -> Result<Option<Value>> {
+    let args: Vec<_> = args
         .iter()
         .skip(1)
-        .map(|word| word.to_str().unwrap_or_default())
+        .map(|arg| arg.to_str().unwrap_or_default())
         .collect();
-    match words.as_slice() {
+    match args.as_slice() {
         ["info"] => Ok(Some(
             json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }),
         )),
@@ -94,7 +93,7 @@ fn read_request_from_stdin<T: DeserializeOwned>() -> Result<T> {
     serde_json::from_slice(&text).or_fail_with(|| "this is no request of netavark".into())
 }
 
-/// A call about one container.
+/// The request of netavark's `setup` or `teardown` for one container.
 #[derive(Debug, Deserialize)]
 struct ContainerRequest {
     container_id: String,
@@ -122,23 +121,26 @@ impl PerContainerOptions {
     fn merge_into_link_config(
         &self,
         options: &mut AttachLinkOptions,
-        labelled: AccessLists,
+        label_lists: AccessLists,
         warn: WarningPrinter<'_>,
     ) -> Result<()> {
         set_or_fail_if_present("ifname", &mut options.ifname, self.interface_name.clone())?;
         if let Some(mac) = &self.static_mac {
             set_or_fail_if_present("mac", &mut options.mac, mac.parse()?)?;
         }
-        let mut rest = self.options.clone().unwrap_or_default();
-        if let Some(name) = take_text_option(&mut rest, "host_interface_name") {
+
+        let mut remaining = self.options.clone().unwrap_or_default();
+        if let Some(name) = take_text_option(&mut remaining, "host_interface_name") {
             set_or_fail_if_present("host-ifname", &mut options.host_ifname, name.parse()?)?;
         }
-        let lists = take_access_list_options(&mut rest)?
-            .with_defaults(labelled)
+        let lists = take_access_list_options(&mut remaining)?
+            .with_defaults(label_lists)
             .with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
-        // Podman's own drivers ignore them, so a container that has some must start.
-        for key in rest.keys() {
+
+        // Only warn about other options: Podman's built-in drivers ignore them, so the container
+        // must still start.
+        for key in remaining.keys() {
             warn(&format!(
                 "`{}` has no effect on a container's connection: netpipe's options are those of the \
                  network",
@@ -149,21 +151,22 @@ impl PerContainerOptions {
     }
 }
 
-/// Takes the options `in` and `out`, which may also be written as the labels are.
+/// Removes and parses the options `in` and `out`, which may also be spelled `netpipe.in` and
+/// `netpipe.out`.
 fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists> {
     let mut labels = BTreeMap::new();
     for key in Vec::from_iter(options.keys().cloned()) {
         let label = format!("netpipe.{}", key.trim_start_matches("netpipe."));
-        let Some(known) = guess_access_label_from_typo(&label) else {
+        let Some(known_label) = guess_access_label_from_typo(&label) else {
             continue;
         };
-        if label != known {
+        if label != known_label {
             let error = Error::usage(format!(
                 "there is no option `{}`",
                 escape_and_truncate(&key)
             ));
-            let known = known.trim_start_matches("netpipe.");
-            return Err(error.with_hint(format!("did you mean `{known}`?")));
+            let suggestion = known_label.trim_start_matches("netpipe.");
+            return Err(error.with_hint(format!("did you mean `{suggestion}`?")));
         }
         labels.insert(label, take_text_option(options, &key).unwrap_or_default());
     }
@@ -191,134 +194,173 @@ fn handle_setup(
     netns: &str,
     warn: WarningPrinter<'_>,
 ) -> Result<Value> {
-    let call = request.to_driver_call(netns)?;
-    let target = call.target.clone();
+    let driver_call = request.to_driver_call(netns)?;
+    let target = driver_call.target.clone();
     let host = request.network.parse_options()?.host;
     let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
+
     let work = |ctx: &Context| {
         if request.network_options.static_ips.iter().flatten().count() > 0 {
             request.network.fill_subnets_from_registry(ctx)?;
         }
         let network = &request.network;
-        let found = find_container_if_podman_calls(&request.container_id, &|text| {
+        let container = find_container_if_podman_calls(&request.container_id, &|text| {
             ctx.warn_once(text.into());
         });
-        let found = found
+        let container = container
             .unwrap_or_else(|| Ok(Container::placeholder_for_unreadable(&request.container_id)))?;
+
         let record = service_labels::connect_or_retry_without_ports(
             ctx,
             &target,
-            &found.labels.parse().offer?,
-            |offer| connect_container(ctx, &request, target.clone(), &found, offer, warn),
+            &container.labels.parse().offer?,
+            |offer| connect_container(ctx, &request, target.clone(), &container, offer, warn),
         );
         let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
-        save_compose_identity(ctx, &mut record, found.compose_identity());
-        save_labels_unreadable_flag(ctx, &mut record, found.labels_unknown)?;
-        if requests_discovery_api_access(&found.labels) {
+        save_compose_identity(ctx, &mut record, container.compose_identity());
+        save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
+
+        if requests_discovery_api_access(&container.labels) {
             crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
         }
-        if found.check.is_some()
+        if container.check.is_some()
             && record.backend.is_some()
             && !health::agent_watches_engine(ctx, None)
         {
-            // Podman shows a plugin's output only if it fails.
+            // Also log to syslog, because Podman shows a plugin's output only if it fails.
             let warning = health::unwatched_health_check_warning(&record.owner.target);
             syslog::send_warning(&warning);
             ctx.warn(warning);
         }
-        let given = network
+
+        let network_servers = network
             .ips_in_ipam_option(DNS_SERVERS_KEY)
-            .filter(|all| !all.is_empty());
-        let own = found.dns;
-        // The agent learns a name's addresses only if it is the container's server.
-        let (given, own) = match given {
-            Some(given) if netpipe_dns::needs_netpipe_dns(ctx, &record) => {
-                (None, if own.is_empty() { given } else { own })
-            }
-            given => (given, own),
+            .filter(|servers| !servers.is_empty());
+        let container_servers = container.dns;
+        // If the container needs netpipe's DNS, the network's servers become its upstreams: the
+        // agent learns a name's addresses only by resolving it for the container.
+        let (network_servers, container_servers) = match network_servers {
+            Some(network_servers) if netpipe_dns::needs_netpipe_dns(ctx, &record) => (
+                None,
+                if container_servers.is_empty() {
+                    network_servers
+                } else {
+                    container_servers
+                },
+            ),
+            network_servers => (network_servers, container_servers),
         };
-        if given.is_none() && !own.is_empty() {
-            record_container_dns_servers(ctx, &record, &own, None);
+        if network_servers.is_none() && !container_servers.is_empty() {
+            record_container_dns_servers(ctx, &record, &container_servers, None);
         }
-        // Podman writes a container's own servers only if no network names any.
-        let given = given.map(|given| if own.is_empty() { given } else { own });
-        let agent = given
-            .is_none()
-            .then(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record));
-        Ok(build_setup_response_json(&record, given, agent.flatten()))
+
+        // Return the container's own servers instead of the network's: Podman writes them only if
+        // no network names any.
+        let network_servers = network_servers.map(|network_servers| {
+            if container_servers.is_empty() {
+                network_servers
+            } else {
+                container_servers
+            }
+        });
+        let agent_server = if network_servers.is_none() {
+            netpipe_dns::find_usable_netpipe_nameserver(ctx, &record)
+        } else {
+            None
+        };
+        Ok(build_setup_response_json(
+            &record,
+            network_servers,
+            agent_server,
+        ))
     };
-    ctx.for_origin(RequestOrigin::Driver(call))
+
+    ctx.for_origin(RequestOrigin::Driver(driver_call))
         .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work))
 }
 
 fn connect_container(
     ctx: &Context,
-    call: &ContainerRequest,
+    netavark_request: &ContainerRequest,
     target: Target,
     container: &Container,
     offer: &ServicesAndPorts,
     warn: WarningPrinter<'_>,
 ) -> Result<AttachmentRecord> {
-    let network = &call.network;
-    let own = &call.network_options;
-    let ips = own.static_ips.as_deref().unwrap_or_default();
-    let (_, mut args) = network.build_attach_args(ips, &own.interface_name)?;
-    own.merge_into_link_config(&mut args.options, container.labels.parse().lists?, warn)?;
+    let network = &netavark_request.network;
+    let container_options = &netavark_request.network_options;
+    let ips = container_options.static_ips.as_deref().unwrap_or_default();
+    let (_, mut args) = network.build_attach_args(ips, &container_options.interface_name)?;
+    container_options.merge_into_link_config(
+        &mut args.options,
+        container.labels.parse().lists?,
+        warn,
+    )?;
     if args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none() {
         let hostname = container.hostname.as_deref();
-        args.options.dhcp_hostname = hostname.and_then(|it| {
-            it.parse()
+        args.options.dhcp_hostname = hostname.and_then(|hostname| {
+            hostname
+                .parse()
                 .ok()
-                .or_else(|| DhcpHostname::from_text_lossy(it))
+                .or_else(|| DhcpHostname::from_text_lossy(hostname))
         });
     }
+
     if let Some((name, addresses)) = network.own_bridge_and_addresses() {
         bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
     }
+
     let mut request = attach::build_request(ctx, target, args)?;
     (request.ranges, request.exclude) = (network.lease_ranges(), network.gateway_exclusions());
     let (_, mut spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
     if !network.internal {
-        add_accept_ra_to_request(ctx, &mut request, &own.interface_name)?;
+        add_accept_ra_to_request(ctx, &mut request, &container_options.interface_name)?;
     }
-    let aliases = own.aliases.as_deref().unwrap_or_default();
+    let aliases = container_options.aliases.as_deref().unwrap_or_default();
     push_valid_aliases(ctx, &mut request.aliases, aliases);
     if spec.gives_default_route() {
         request.own_routes = network.is_default_route_disabled()? && !spec.internal;
     }
-    let ports = call.port_mappings.as_deref().unwrap_or_default();
+
+    let ports = netavark_request
+        .port_mappings
+        .as_deref()
+        .unwrap_or_default();
     if spec.has_outbound_nat() && !network.internal {
-        add_ports_and_route_to_request(ctx, call, &spec, &mut request)?;
+        add_ports_and_route_to_request(ctx, netavark_request, &spec, &mut request)?;
     } else if !ports.is_empty() {
-        // Not an error, for another network of the container may publish them.
+        // Only warn: another network of the container may publish the ports.
         ctx.warn(format!(
             "network `{}` publishes no ports (-p), because it has no NAT",
             escape_and_truncate(&network.name)
         ));
     }
+
     spec.internal |= network.internal;
-    let connected = || -> Result<usize> {
-        let inside = engine_network::read_container_netns_snapshot(ctx, &request.target)?;
-        Ok(inside
+    let count_connected_links = || -> Result<usize> {
+        let netns_state = engine_network::read_container_netns_snapshot(ctx, &request.target)?;
+        Ok(netns_state
             .links
             .iter()
-            .filter(|it| it.up && it.name != "lo")
+            .filter(|link| link.up && link.name != "lo")
             .count())
     };
-    let is_last = offer.is_empty() || connected()? + 1 >= container.networks as usize;
-    let others = service_labels::add_services_and_ports_to_request(
+    let is_last = offer.is_empty() || count_connected_links()? + 1 >= container.networks as usize;
+    let other_links = service_labels::add_services_and_ports_to_request(
         ctx,
         offer,
         &mut request,
         &spec,
         is_last,
     )?;
+
     let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
-    service_labels::deregister_other_links_as_backends(ctx, &record, &others);
+    service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
     Ok(record)
 }
 
-/// As with netavark's macvlan and ipvlan, a container in a LAN takes routes from router advertisements, but no addresses.
+/// Makes a container on a LAN accept routes, but not addresses, from router advertisements, as
+/// netavark's macvlan and ipvlan drivers do.
 fn add_accept_ra_to_request(
     ctx: &Context,
     request: &mut AttachRequest,
@@ -332,16 +374,18 @@ fn add_accept_ra_to_request(
                 && !ovs_bridge::exists(ctx, &request.link.name)?
         }
     };
-    let mtu = request.mtu.map(|it| it.0).or(parent.map(|link| link.mtu));
+
+    let mtu = request.mtu.map(|mtu| mtu.0).or(parent.map(|link| link.mtu));
     let has_ipv6 = mtu.is_some_and(|mtu| mtu >= IPV6_MIN_MTU)
         && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
-    let asks_itself = request
+    let uses_ra_addressing = request
         .addresses
         .iter()
-        .any(|it| matches!(it, AddressSpec::Slaac | AddressSpec::Dhcp6));
+        .any(|address| matches!(address, AddressSpec::Slaac | AddressSpec::Dhcp6));
+
     let key = |name| format!("net/ipv6/conf/{ifname}/{name}");
-    let is_set = |name| request.sysctls.iter().any(|it| it.key == key(name));
-    if !is_on_nic || !has_ipv6 || asks_itself || is_set("accept_ra") {
+    let is_set = |name| request.sysctls.iter().any(|sysctl| sysctl.key == key(name));
+    if !is_on_nic || !has_ipv6 || uses_ra_addressing || is_set("accept_ra") {
         return Ok(());
     }
 
@@ -352,33 +396,45 @@ fn add_accept_ra_to_request(
     Ok(())
 }
 
-/// The first of a container's networks with a way out gets its default route and its ports.
+/// Adds the published ports and the default route to the request. The container's first network
+/// with outbound access gets both; a later network's default route gets a higher metric.
 fn add_ports_and_route_to_request(
     ctx: &Context,
-    call: &ContainerRequest,
+    netavark_request: &ContainerRequest,
     network: &NetworkSpec,
     request: &mut AttachRequest,
 ) -> Result<()> {
-    let ports = ports::parse_port_mappings(call.port_mappings.as_deref().unwrap_or_default());
+    let ports = ports::parse_port_mappings(
+        netavark_request
+            .port_mappings
+            .as_deref()
+            .unwrap_or_default(),
+    );
     let ports = ports.map_err(|error| error.with_prefix("-p"))?;
-    let ifname = &call.network_options.interface_name;
+    let ifname = &netavark_request.network_options.interface_name;
     let ports = publish::select_ports_for_network(ctx, &request.target, ifname, network, ports)?;
     request.publish.extend(ports);
-    let behind = multihomed::metric_after_default_routes(
+
+    let fallback_metric = multihomed::metric_after_default_routes(
         &engine_network::read_container_netns_snapshot(ctx, &request.target)?,
     );
-    if let Some(metric) = behind.filter(|_| !request.own_routes) {
+    if !request.own_routes
+        && let Some(metric) = fallback_metric
+    {
         request.metric.get_or_insert(metric);
         request.default_route = true;
     }
-    // A later network of Podman's own takes the default route of IPv6: its metric is 100.
-    if behind.is_some() || network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
+
+    // Add reply routes with IPv6 too: a later built-in Podman network would take over the IPv6
+    // default route with its metric of 100.
+    if fallback_metric.is_some() || network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
         multihomed::add_reply_routes_to_request(request, network);
     }
     Ok(())
 }
 
-/// Removes a network's own bridge after its last container: no call tells of the network's end.
+/// Deletes a network's own bridge after its last container, because netavark makes no call when a
+/// network is removed.
 fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     if let Some((name, addresses)) = network.own_bridge_and_addresses()
         && let Err(error) = bridge::delete_if_unused(ctx, &name, &addresses)
@@ -387,33 +443,36 @@ fn delete_bridge_if_unused(ctx: &Context, network: &NetavarkNetwork) {
     }
 }
 
-/// The description of a connected container, as netavark has it. Without `given` DNS servers or the
-/// `agent`, it has those of its leases.
+/// Builds netavark's `setup` response. The DNS servers are `dns_servers`, else `agent_server`, else
+/// the servers from the DHCP leases.
 fn build_setup_response_json(
     record: &AttachmentRecord,
-    given: Option<Vec<IpAddr>>,
-    agent: Option<IpAddr>,
+    dns_servers: Option<Vec<IpAddr>>,
+    agent_server: Option<IpAddr>,
 ) -> Value {
-    let servers = given.or(agent.map(|agent| vec![agent]));
+    let servers = dns_servers.or(agent_server.map(|agent_server| vec![agent_server]));
     let leases = || record.leasing.leases.iter();
-    let leased = || leases().flat_map(|lease| lease.dns.clone()).collect();
+    let leased_servers = || leases().flat_map(|lease| lease.dns.clone()).collect();
+
     let domains = leases().flat_map(|lease| lease.domain.iter().chain(&lease.search));
     let mut domains: Vec<_> = domains.map(ToString::to_string).collect();
     domains.dedup();
-    if agent.is_some() {
+    if agent_server.is_some() {
         domains = crate::oci_hook::dns::choose_search_domains(&domains);
     }
+
     let subnets = record.static_and_leased_addresses().into_iter().map(|ip| {
-        let mut near = record
+        let mut subnet_gateways = record
             .gateways
             .iter()
             .filter(|gateway| ip.contains(**gateway));
-        json!({ "ipnet": ip, "gateway": near.next() })
+        json!({ "ipnet": ip, "gateway": subnet_gateways.next() })
     });
     let subnets: Vec<_> = subnets.collect();
+
     json!({
         "dns_search_domains": domains,
-        "dns_server_ips": servers.unwrap_or_else(leased),
+        "dns_server_ips": servers.unwrap_or_else(leased_servers),
         "interfaces": {
             record.owner.ifname.as_str(): { "mac_address": record.mac, "subnets": subnets },
         },
@@ -425,17 +484,20 @@ fn handle_teardown(
     netns: &str,
     warn: WarningPrinter<'_>,
 ) -> Result<()> {
-    // The link ends with the machine, and the record keeps the addresses for the next boot.
+    // During a shutdown, keep the record, so that the container gets its addresses back after the
+    // boot. The link disappears anyway.
     if boot::query_systemd_phase() == Some(BootPhase::Stopping) {
         return Ok(());
     }
-    let call = request.to_driver_call(netns)?;
+
+    let driver_call = request.to_driver_call(netns)?;
     let network = request.network.parse_options()?;
     let ctx = network
         .host
         .build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
-    let target = call.target.clone();
-    ctx.for_origin(RequestOrigin::Driver(call))
+    let target = driver_call.target.clone();
+
+    ctx.for_origin(RequestOrigin::Driver(driver_call))
         .run_final_operation(warn, |ctx| {
             let ifname = &request.network_options.interface_name;
             ctx.retry_after_store_outage(|ctx| {

@@ -1,4 +1,5 @@
-//! A network of Podman (netavark's `Network`), and what it asks for each of its containers.
+//! A Podman network (netavark's `Network`), and the attach arguments that it implies for each
+//! container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,22 +21,23 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam;
 
-/// netpipe's notes among the `ipam_options`, which Podman stores and does not read. Each is a list of
-/// addresses: the gateways that the user named, those that netpipe took for granted, those that the
-/// host has on the network's bridge, and the DNS servers.
+/// The keys under which netpipe keeps data in `ipam_options`, which Podman stores but does not
+/// read. Each value is a list of addresses: the gateways that the user specified, the gateways that
+/// netpipe assumed, the host's addresses on the network's bridge, and the DNS servers.
 pub(super) const USER_GATEWAYS_KEY: &str = "gateways";
 pub(super) const ASSUMED_GATEWAYS_KEY: &str = "assumed_gateways";
 pub(super) const BRIDGE_ADDRESSES_KEY: &str = "bridge_addresses";
 pub(super) const DNS_SERVERS_KEY: &str = "dns_servers";
 
-/// The least metric of a default route that may lead nowhere. Those of Podman's own networks have 99
-/// and 100, and so go first.
+/// The lowest metric for a default route whose gateway may lead nowhere. Podman's built-in networks
+/// use 99 and 100, and so take precedence.
 const FALLBACK_ROUTE_BASE_METRIC: u32 = 200;
 
 const OUTBOUND_ADDR_HINT: &str =
     "leave it out: netpipe's NAT takes the address of the outgoing interface";
 
-/// Options of Podman's own drivers, each with the one value that netpipe does, and the hint for others.
+/// Options of Podman's built-in drivers, each with the only value that netpipe supports and the
+/// hint for other values.
 const FIXED_VALUE_OPTIONS: [(&str, &str, &str); 5] = [
     (
         "bclim",
@@ -73,7 +75,7 @@ pub(super) struct NetavarkNetwork {
     routes: Option<Vec<NetavarkRoute>>,
     pub options: Option<DriverOptionMap>,
     pub ipam_options: Option<BTreeMap<String, String>>,
-    /// What Podman gets back unchanged.
+    /// All other fields, which are returned to Podman unchanged.
     #[serde(flatten)]
     rest: BTreeMap<String, Value>,
 }
@@ -102,76 +104,85 @@ struct NetavarkRoute {
     route_type: Option<String>,
 }
 
-/// A network's options, parted into netpipe's and those of Podman's own drivers.
+/// A network's options, after those of Podman's built-in drivers were translated or split off.
 pub(super) struct TranslatedOptions {
     pub all: DriverOptionMap,
-    /// The bridge or the parent, as Podman's own drivers are told it.
+    /// The bridge or parent interface, as named for Podman's built-in drivers.
     pub interface: Option<IfName>,
-    /// Whether that bridge is someone else's (`mode=unmanaged`).
+    /// Whether the bridge exists independently of the network (`mode=unmanaged`).
     pub is_unmanaged: bool,
     no_default_route: bool,
 }
 
 impl NetavarkNetwork {
     pub fn translated_options(&self) -> Result<TranslatedOptions> {
-        let mut all = self.options.clone().unwrap_or_default();
-        if all.contains_key(TENANT_OPTION) {
-            // netavark tells a plugin nothing when a network is removed.
+        let mut options = self.options.clone().unwrap_or_default();
+        if options.contains_key(TENANT_OPTION) {
+            // A tenant could never be cleaned up, because netavark does not notify a plugin when a
+            // network is removed.
             return Err(Error::usage("a Podman network cannot create a tenant").with_hint(
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network too",
             ));
         }
-        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut all)?;
-        for (key, done, hint) in FIXED_VALUE_OPTIONS {
-            take_option_with_one_allowed_value(&mut all, key, done, hint)?;
+
+        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
+        for (key, allowed, hint) in FIXED_VALUE_OPTIONS {
+            take_option_with_one_allowed_value(&mut options, key, allowed, hint)?;
         }
-        let mode = all.get("mode").and_then(Value::as_str);
+
+        let mode = options.get("mode").and_then(Value::as_str);
         let is_unmanaged = mode == Some("unmanaged");
         if is_unmanaged || mode == Some("managed") {
-            all.remove("mode");
+            options.remove("mode");
         }
-        let named = self.network_interface.as_deref();
-        let named = named.filter(|name| !name.is_empty()).map(str::parse);
+
+        let interface = self.network_interface.as_deref();
+        let interface = interface.filter(|name| !name.is_empty()).map(str::parse);
         Ok(TranslatedOptions {
-            no_default_route: take_bool_option(&mut all, "no_default_route")? == Some(true),
-            interface: bridge.map(Ok).or(named).transpose()?,
+            no_default_route: take_bool_option(&mut options, "no_default_route")? == Some(true),
+            interface: bridge.map(Ok).or(interface).transpose()?,
             is_unmanaged,
-            all,
+            all: options,
         })
     }
 
     pub fn parse_options(&self) -> Result<PluginNetworkOptions> {
         let TranslatedOptions {
-            mut all, interface, ..
+            all: mut options,
+            interface,
+            ..
         } = self.translated_options()?;
-        if let Some(name) = interface.filter(|_| !has_attach_point_option(&all)) {
-            all.insert("parent".into(), name.as_str().into());
+        if let Some(name) = interface.filter(|_| !has_attach_point_option(&options)) {
+            options.insert("parent".into(), name.as_str().into());
         }
-        PluginNetworkOptions::parse(all)
+        PluginNetworkOptions::parse(options)
     }
 
     pub fn subnets(&self) -> impl Iterator<Item = &NetavarkSubnet> {
         self.subnets.iter().flatten()
     }
 
-    /// Gives a network without subnets those of the registered one that it names, which tell the prefix
-    /// length of a container's `--ip`.
+    /// If the network has no subnets, copies them from the registered network that it names. They
+    /// supply the prefix length for a container's `--ip`.
     pub fn fill_subnets_from_registry(&mut self, ctx: &Context) -> Result<()> {
         let options = self.parse_options()?;
         let name = match options.link {
             Some(LinkArg::Network(name)) => Some(name),
             _ => options.attach.network,
         };
-        if let Some(name) = name.filter(|_| self.subnets().next().is_none()) {
-            let known = ipam::get_network_spec_or_fail(ctx, &name)?
+        if self.subnets().next().is_none()
+            && let Some(name) = name
+        {
+            let subnets = ipam::get_network_spec_or_fail(ctx, &name)?
                 .subnets
-                .into_iter();
-            let known = known.map(|subnet| NetavarkSubnet {
-                subnet,
-                gateway: None,
-                lease_range: None,
-            });
-            self.subnets = Some(known.collect());
+                .into_iter()
+                .map(|subnet| NetavarkSubnet {
+                    subnet,
+                    gateway: None,
+                    lease_range: None,
+                })
+                .collect();
+            self.subnets = Some(subnets);
         }
         Ok(())
     }
@@ -180,12 +191,15 @@ impl NetavarkNetwork {
         Ok(self.internal || self.translated_options()?.no_default_route)
     }
 
-    /// The value of `--ipam-driver`, or `netpipe`.
+    /// Returns the IPAM driver: the value of `--ipam-driver`, or `netpipe` once `create` has filled
+    /// it in.
     pub fn ipam_driver(&self) -> Option<&str> {
-        Some(self.ipam_options.as_ref()?.get("driver")?.as_str()).filter(|it| !it.is_empty())
+        Some(self.ipam_options.as_ref()?.get("driver")?.as_str())
+            .filter(|driver| !driver.is_empty())
     }
 
-    /// The addresses in one of netpipe's notes; none if the network lacks the note.
+    /// Returns the addresses that netpipe stored under `key` in `ipam_options`, or `None` if the
+    /// key is missing.
     pub fn ips_in_ipam_option(&self, key: &str) -> Option<Vec<IpAddr>> {
         let words = self.ipam_options.as_ref()?.get(key)?.split(' ');
         Some(words.filter_map(|word| word.parse().ok()).collect())
@@ -193,79 +207,98 @@ impl NetavarkNetwork {
 
     fn has_ip_in_ipam_option(&self, key: &str, ip: IpAddr) -> bool {
         self.ips_in_ipam_option(key)
-            .is_some_and(|all| all.contains(&ip))
+            .is_some_and(|ips| ips.contains(&ip))
     }
 
-    /// A subnet's gateway, unless Podman has made it up. Networks of earlier releases do not tell.
-    fn effective_gateway(&self, one: &NetavarkSubnet) -> Option<IpAddr> {
-        let is_given = |ip: &IpAddr| {
+    /// Returns a subnet's gateway, unless Podman invented it. Networks from earlier releases do not
+    /// record that, so their gateways always count.
+    fn effective_gateway(&self, entry: &NetavarkSubnet) -> Option<IpAddr> {
+        let is_from_user = |ip: &IpAddr| {
             self.ips_in_ipam_option(USER_GATEWAYS_KEY)
-                .is_none_or(|all| all.contains(ip))
+                .is_none_or(|ips| ips.contains(ip))
         };
-        one.gateway
-            .filter(|ip| is_given(ip) || self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip))
+        entry
+            .gateway
+            .filter(|ip| is_from_user(ip) || self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip))
     }
 
-    /// The bridge on which the host is the gateway, with its addresses.
+    /// Returns the network's own bridge, on which the host is the gateway, with the host's
+    /// addresses there.
     pub fn own_bridge_and_addresses(&self) -> Option<(IfName, Vec<IpNetwork>)> {
         let name = self.options.as_ref()?.get("bridge")?.as_str()?;
-        let all = self.ips_in_ipam_option(BRIDGE_ADDRESSES_KEY)?.into_iter();
-        let all = all.filter_map(|ip| self.ip_with_subnet_prefix(ip).ok());
-        Some((name.parse().ok()?, all.collect()))
+        let addresses = self
+            .ips_in_ipam_option(BRIDGE_ADDRESSES_KEY)?
+            .into_iter()
+            .filter_map(|ip| self.ip_with_subnet_prefix(ip).ok())
+            .collect();
+        Some((name.parse().ok()?, addresses))
     }
 
-    /// The ranges from which free addresses come (`--ip-range`).
+    /// Returns the ranges from which addresses are allocated (`--ip-range`).
     pub fn lease_ranges(&self) -> Vec<AddressRange> {
-        let of = |one: &NetavarkSubnet| {
-            let range = one.lease_range.as_ref()?;
+        let lease_range_of = |entry: &NetavarkSubnet| {
+            let range = entry.lease_range.as_ref()?;
             Some(AddressRange {
-                first: range.start_ip.unwrap_or(one.subnet.network()),
-                last: range.end_ip.unwrap_or(one.subnet.broadcast()),
+                first: range.start_ip.unwrap_or(entry.subnet.network()),
+                last: range.end_ip.unwrap_or(entry.subnet.broadcast()),
             })
         };
-        self.subnets().filter_map(of).collect()
+        self.subnets().filter_map(lease_range_of).collect()
     }
 
-    /// The gateways, which no container gets by chance.
+    /// Returns the gateways as ranges to exclude from automatic allocation.
     pub fn gateway_exclusions(&self) -> Vec<AddressRange> {
-        let all = self.subnets().filter_map(|one| self.effective_gateway(one));
-        all.map(AddressRange::from).collect()
+        self.subnets()
+            .filter_map(|entry| self.effective_gateway(entry))
+            .map(AddressRange::from)
+            .collect()
     }
 
-    /// The request for a container with these addresses, and with free ones of the other families.
+    /// Builds the attach arguments for a container with the static `ips`. Address families without
+    /// a static address use `auto`.
     pub fn build_attach_args(
         &self,
         ips: &[IpAddr],
         ifname: &IfName,
     ) -> Result<(HostGlobalOptions, AttachLinkArgs)> {
-        let lacks =
-            |one: &&NetavarkSubnet| ips.iter().all(|ip| ip.is_ipv4() != one.subnet.is_ipv4());
-        let free: Vec<_> = self.subnets().filter(lacks).map(|one| one.subnet).collect();
-        let fixed = ips.iter().map(|ip| {
+        let lacks_static_ip =
+            |entry: &&NetavarkSubnet| ips.iter().all(|ip| ip.is_ipv4() != entry.subnet.is_ipv4());
+        let auto_subnets: Vec<_> = self
+            .subnets()
+            .filter(lacks_static_ip)
+            .map(|entry| entry.subnet)
+            .collect();
+        let static_addresses = ips.iter().map(|ip| {
             self.ip_with_subnet_prefix(*ip)?
                 .to_string()
                 .parse::<AddressSpec>()
         });
-        let mut addresses: Vec<AddressSpec> = fixed.collect::<Result<_>>()?;
+        let mut addresses: Vec<AddressSpec> = static_addresses.collect::<Result<_>>()?;
         addresses.extend(match self.ipam_driver() {
             Some("dhcp") => Some(AddressSpec::Dhcp),
             Some("none") => Some(AddressSpec::None),
-            _ => (ips.is_empty() || !free.is_empty()).then_some(AddressSpec::Auto),
+            _ => (ips.is_empty() || !auto_subnets.is_empty()).then_some(AddressSpec::Auto),
         });
+
         let network = self.parse_options()?;
         let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
         let mut args = network.build_attach_args(addresses, hint)?;
-        let is_its =
-            |one: &&NetavarkSubnet| lacks(one) || ips.iter().any(|ip| one.subnet.contains(*ip));
-        let own = self.subnets().filter(is_its);
-        let mut gateways: Vec<_> = own.filter_map(|one| self.effective_gateway(one)).collect();
+
+        let is_used = |entry: &&NetavarkSubnet| {
+            lacks_static_ip(entry) || ips.iter().any(|ip| entry.subnet.contains(*ip))
+        };
+        let used_subnets = self.subnets().filter(is_used);
+        let mut gateways: Vec<_> = used_subnets
+            .filter_map(|entry| self.effective_gateway(entry))
+            .collect();
         gateways.retain(|gateway| !ips.contains(gateway));
         self.add_routes_to_link_config(&mut args.options, gateways, ifname)?;
-        args.options.subnets.splice(..0, free);
+        args.options.subnets.splice(..0, auto_subnets);
         Ok((network.host, args))
     }
 
-    /// Adds the routes of the network, and a default route by the first gateway of each family.
+    /// Adds the network's routes to `options`, and a default route via the first gateway of each
+    /// address family.
     fn add_routes_to_link_config(
         &self,
         options: &mut AttachLinkOptions,
@@ -275,11 +308,13 @@ impl NetavarkNetwork {
         let is_leased = self.ipam_driver() == Some("dhcp");
         if self.is_default_route_disabled()? {
             if is_leased {
-                let why = "`no_default_route` and --internal cannot refuse a DHCP server's router";
-                return Err(Error::usage(why).with_hint("pass --subnet, or a high `metric`"));
+                let message =
+                    "`no_default_route` and --internal cannot refuse a DHCP server's router";
+                return Err(Error::usage(message).with_hint("pass --subnet, or a high `metric`"));
             }
             gateways.clear();
         }
+
         for route in self.routes.iter().flatten() {
             let route = route.to_route_spec()?;
             match route.via.filter(|_| route.is_default()) {
@@ -290,32 +325,39 @@ impl NetavarkNetwork {
                 None => options.routes.push(route),
             }
         }
+
         let mut has_route = [false; 2];
         gateways.retain(|ip| !std::mem::replace(&mut has_route[usize::from(ip.is_ipv6())], true));
-        let is_unsure = |ip: &IpAddr| {
+        let may_lead_nowhere = |ip: &IpAddr| {
             self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)
                 || self.has_ip_in_ipam_option(BRIDGE_ADDRESSES_KEY, *ip)
         };
-        if options.metric.is_none() && !gateways.is_empty() && gateways.iter().all(is_unsure) {
-            // Each of a container's networks needs a metric of its own.
-            let nth = ifname
+        if options.metric.is_none() && !gateways.is_empty() && gateways.iter().all(may_lead_nowhere)
+        {
+            // Derive the metric from the interface number, because each of a container's networks
+            // needs a different metric.
+            let interface_number = ifname
                 .as_str()
                 .trim_start_matches(|c: char| !c.is_ascii_digit());
-            options.metric =
-                Some(FALLBACK_ROUTE_BASE_METRIC + u32::from(nth.parse::<u8>().unwrap_or_default()));
+            options.metric = Some(
+                FALLBACK_ROUTE_BASE_METRIC
+                    + u32::from(interface_number.parse::<u8>().unwrap_or_default()),
+            );
         }
+
         options.gateways.splice(..0, gateways);
         if options.gateways.is_empty() && !options.default_route && !is_leased {
-            // It is the metric of a route that this container does not get.
+            // Drop the metric, because this container gets no default route to apply it to.
             options.metric = None;
         }
         Ok(())
     }
 
     fn ip_with_subnet_prefix(&self, ip: IpAddr) -> Result<IpNetwork> {
-        let found = self.subnets().find(|one| one.subnet.contains(ip));
-        let found = found.and_then(|one| IpNetwork::new(ip, one.subnet.prefix()).ok());
-        found.ok_or_else(|| Error::usage(format!("{ip} is in no subnet of the network")))
+        self.subnets()
+            .find(|entry| entry.subnet.contains(ip))
+            .and_then(|entry| IpNetwork::new(ip, entry.subnet.prefix()).ok())
+            .ok_or_else(|| Error::usage(format!("{ip} is in no subnet of the network")))
     }
 }
 
@@ -329,6 +371,7 @@ impl NetavarkRoute {
                 "give each --route a gateway",
             ));
         }
+
         let via = self.gateway.map(|ip| format!(",via={ip}"));
         let metric = self.metric.map(|metric| format!(",metric={metric}"));
         let [via, metric] = [via, metric].map(Option::unwrap_or_default);

@@ -1,4 +1,4 @@
-//! The ports of `podman run -p`. netavark tells them to each of the container's networks.
+//! Parses the ports of `podman run -p`. netavark passes them to each of the container's networks.
 
 use serde::Deserialize;
 
@@ -11,25 +11,25 @@ pub(super) struct NetavarkPortMapping {
     host_ip: String,
     host_port: u16,
     container_port: u16,
-    /// The number of ports.
+    /// The number of consecutive ports in the mapping.
     range: u16,
-    /// One, or several with commas between them.
+    /// One protocol name, or several separated by commas.
     protocol: String,
 }
 
-pub(super) fn parse_port_mappings(all: &[NetavarkPortMapping]) -> Result<Vec<PortMapping>> {
+pub(super) fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PortMapping>> {
     let mut ports = Vec::new();
-    for one in all {
-        let address = Some(one.host_ip.as_str()).filter(|text| !text.is_empty());
+    for mapping in mappings {
+        let address = Some(mapping.host_ip.as_str()).filter(|text| !text.is_empty());
         let address = address.map(netpipe_spec::parse_ip).transpose()?;
-        for protocol in one.protocol.split(',') {
-            let protocol = Some(protocol).filter(|word| !word.is_empty());
+        for protocol in mapping.protocol.split(',') {
+            let protocol = Some(protocol).filter(|name| !name.is_empty());
             ports.push(PortMapping {
                 fabric: false,
                 address,
-                host: one.host_port,
-                port: one.container_port,
-                count: one.range.max(1),
+                host: mapping.host_port,
+                port: mapping.container_port,
+                count: mapping.range.max(1),
                 protocol: protocol.unwrap_or("tcp").parse()?,
             });
         }

@@ -1,4 +1,5 @@
-//! A network of Podman's means the same after Podman has stored it, or is refused in plain words.
+//! Fuzz test: a Podman network either fails with a printable error, or gives the same attach
+//! arguments after being stored and reloaded.
 
 use super::network::NetavarkNetwork;
 use netpipe_fuzz::assert_error_printable;
@@ -11,17 +12,18 @@ const SAMPLE_NETWORK_JSON: &str = r#"{"name":"a","id":"1","driver":"netpipe","ne
 
 #[test]
 fn networks_keep_meaning_after_storage() {
-    let meaning = |network: &NetavarkNetwork| {
+    let describe = |network: &NetavarkNetwork| {
         let args = network.build_attach_args(&[[10, 0, 0, 5].into()], &IfName::eth_numbered(0));
         let args = args.inspect_err(assert_error_printable).ok();
         args.map(|(_, args)| format!("{args:?} {:?}", network.lease_ranges()))
     };
-    meaning(&serde_json::from_str(SAMPLE_NETWORK_JSON).unwrap()).unwrap();
+    describe(&serde_json::from_str(SAMPLE_NETWORK_JSON).unwrap()).unwrap();
+
     netpipe_fuzz::fuzz_bytes(400, &[SAMPLE_NETWORK_JSON.into()], &|text| {
         if let Ok(network) = serde_json::from_slice::<NetavarkNetwork>(text) {
             let stored = serde_json::to_vec(&network).unwrap();
-            let again = serde_json::from_slice(&stored).unwrap();
-            assert_eq!(meaning(&again), meaning(&network));
+            let reloaded = serde_json::from_slice(&stored).unwrap();
+            assert_eq!(describe(&reloaded), describe(&network));
         }
     });
 }

@@ -1,9 +1,10 @@
-//! The DNS servers of containers that connect at their start.
+//! Sets the DNS servers of containers that the OCI hook connects.
 //!
-//! Docker 26 and later name their own server in a container's resolv.conf after the hook, and only if
-//! nobody has changed the file (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an empty
-//! file during the hook, and writes over it (`completeNetworkSetup` in libpod/container_internal.go).
-//! For these containers, the hook leaves a process behind that waits for the engine's change.
+//! Docker 26 and later write their embedded server to a container's resolv.conf after the hook, and
+//! only if the file is unmodified (`rebuildDNS` in libnetwork/sandbox_dns_unix.go). Podman 5 has an
+//! empty file during the hook, and overwrites it later (`completeNetworkSetup` in
+//! libpod/container_internal.go). For these containers, the hook leaves a background process that
+//! waits for the engine's write.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -25,44 +26,50 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
-/// How long an engine may take to connect a container, and to name its servers.
+/// How long to wait for the engine to connect a container and write its resolv.conf.
 const RESOLV_CONF_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The files from which engines take a container's servers.
+/// The host files from which engines copy a container's DNS servers.
 const HOST_RESOLV_CONF_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 
-/// What engines write if the host has no server that containers reach.
+/// The nameservers that engines write if the host has none that containers can reach.
 const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
 const FALLBACK_NAMESERVERS_IPV6: &str =
     "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers keeps its
-/// file, and gets netpipe only in the place of Docker's server. A list `out` that needs netpipe makes it the only
-/// server in every case.
+/// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers
+/// keeps its file, and netpipe only replaces Docker's embedded server. If an outbound access list
+/// needs netpipe's DNS, netpipe always becomes the only server.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,
     records: &[&AttachmentRecord],
 ) {
-    let needy = records.iter().find(|record| needs_netpipe_dns(ctx, record));
-    let is_alone = needy.is_some();
-    if is_disabled_by_label(&starting.container.labels) && !is_alone {
+    let record_needing_dns = records.iter().find(|record| needs_netpipe_dns(ctx, record));
+    let is_only_server = record_needing_dns.is_some();
+    if is_disabled_by_label(&starting.container.labels) && !is_only_server {
         return;
     }
-    let own = &starting.container.dns;
-    let is_noted = if is_alone {
-        starting.gets_dockers_server || !own.is_empty()
+
+    let container_servers = &starting.container.dns;
+    let records_servers = if is_only_server {
+        starting.gets_dockers_server || !container_servers.is_empty()
     } else {
-        starting.gets_dockers_server && !own.is_empty()
+        starting.gets_dockers_server && !container_servers.is_empty()
     };
-    for record in records.iter().filter(|_| is_noted) {
-        record_container_dns_servers(ctx, record, own, starting.container.pid);
+    if records_servers {
+        for record in records {
+            record_container_dns_servers(ctx, record, container_servers, starting.container.pid);
+        }
     }
-    if let Some(record) = needy.filter(|_| is_noted) {
-        // The first query may go to 127.0.0.11, where Docker's server is closed.
+    if records_servers && let Some(record) = record_needing_dns {
+        // Reload now: the container's first query may go to 127.0.0.11, where Docker's server is
+        // blocked.
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
-    let may_change = own.is_empty() || is_alone && !starting.gets_dockers_server;
+
+    let may_change =
+        container_servers.is_empty() || is_only_server && !starting.gets_dockers_server;
     let Some(file) = starting
         .container
         .resolv_conf
@@ -71,7 +78,9 @@ pub fn set_agent_as_first_nameserver(
     else {
         return;
     };
-    // A tenant's names are told nowhere else. An internal network has the highest metric.
+
+    // Prefer a tenant's link, because only its server resolves the tenant's names. Among those,
+    // internal networks come last, having the highest metric.
     let mut records = records.to_vec();
     records.sort_by_key(|record| {
         (
@@ -85,76 +94,88 @@ pub fn set_agent_as_first_nameserver(
     else {
         return;
     };
+
     let process = starting.container.pid;
     let listed = NetpipeNameserver { server, process };
-    let engines = match (starting.is_docker(), starting.gets_dockers_server) {
+    let source = match (starting.is_docker(), starting.gets_dockers_server) {
         (true, true) => ResolvConfSource::DockersServer,
         (true, false) => ResolvConfSource::DockersCopy,
         (false, _) => ResolvConfSource::Podmans,
     };
+
     let cookie = records[0].netns_cookie;
     agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
-    let done = PrependAgentNameserverEdit {
+    let result = PrependAgentNameserverEdit {
         hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
             .are_other_nameservers_hidden(cookie),
         file,
         listed,
-        is_alone,
-        engines,
+        is_alone: is_only_server,
+        engines: source,
     }
     .apply_now_or_in_background();
-    if let Err(error) = done {
+    if let Err(error) = result {
         ctx.warn(format!("cannot set {server} as its DNS server: {error}"));
     }
 }
 
-/// Whether the servers of a file are those that an engine gives by itself, and nobody's choice. It
-/// leaves out those of loopback, and may leave out those of IPv6.
-fn has_only_inherited_nameservers(text: &str, hosts: &[String]) -> bool {
-    let told = resolv_conf::parse_nameservers(text);
+/// Returns whether the nameservers in `text` are an engine's defaults rather than a user's choice.
+/// An engine copies the host's servers without loopback addresses, and possibly without IPv6
+/// addresses.
+fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
+    let listed = resolv_conf::parse_nameservers(text);
     let defaults = format!("{FALLBACK_NAMESERVERS_IPV4}{FALLBACK_NAMESERVERS_IPV6}");
-    let mut sources = hosts.iter().chain([&defaults]);
-    told.is_empty()
+    let mut sources = host_files.iter().chain([&defaults]);
+
+    listed.is_empty()
         || sources.any(|source| {
-            let all = resolv_conf::parse_nameservers(source);
-            let far = all.iter().copied().filter(|server| !server.is_loopback());
-            all == told
-                || far.clone().eq(told.clone())
-                || far.filter(IpAddr::is_ipv4).eq(told.clone())
+            let source_servers = resolv_conf::parse_nameservers(source);
+            let non_loopback = source_servers
+                .iter()
+                .copied()
+                .filter(|server| !server.is_loopback());
+            source_servers == listed
+                || non_loopback.clone().eq(listed.clone())
+                || non_loopback.filter(IpAddr::is_ipv4).eq(listed.clone())
         })
 }
 
-/// Does what Docker 28 does after the hook to a file that nobody has changed (`TransformForLegacyNw`).
+/// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
+/// (`TransformForLegacyNw`).
 fn without_loopback_nameservers(text: &str) -> String {
-    let is_far = |line: &&str| {
+    let is_kept = |line: &&str| {
         !resolv_conf::parse_nameservers(line)
             .iter()
             .any(IpAddr::is_loopback)
     };
-    let far = text.lines().filter(is_far).flat_map(|line| [line, "\n"]);
-    let far: String = far.collect();
-    if resolv_conf::parse_nameservers(&far).is_empty() {
-        far + FALLBACK_NAMESERVERS_IPV4
+    let filtered: String = text
+        .lines()
+        .filter(is_kept)
+        .flat_map(|line| [line, "\n"])
+        .collect();
+
+    if resolv_conf::parse_nameservers(&filtered).is_empty() {
+        filtered + FALLBACK_NAMESERVERS_IPV4
     } else {
-        far
+        filtered
     }
 }
 
-/// The lines that an engine gives a container.
+/// What the engine writes into a container's resolv.conf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum ResolvConfSource {
     DockersServer,
-    /// The host's file, or the servers in Docker's configuration.
+    /// Docker's copy of the host's resolv.conf, or the servers in Docker's configuration.
     DockersCopy,
     Podmans,
 }
 
-/// The listing of netpipe before the engine's servers.
+/// A pending edit that lists netpipe before the engine's servers in a resolv.conf.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PrependAgentNameserverEdit {
     file: PathBuf,
     listed: NetpipeNameserver,
-    /// Whether netpipe takes the place of all other servers.
+    /// Whether netpipe replaces all other nameservers.
     #[serde(default)]
     is_alone: bool,
     #[serde(default)]
@@ -163,13 +184,14 @@ pub struct PrependAgentNameserverEdit {
 }
 
 impl PrependAgentNameserverEdit {
-    /// The option of `netpipe hook` that has one of these, as JSON.
+    /// The option of `netpipe hook` that passes this edit, as JSON, to the background process.
     pub const CLI_OPTION_NAME: &str = "listing";
 
     fn apply_now_or_in_background(&self) -> io::Result<()> {
         if self.apply_if_file_ready()? {
             return Ok(());
         }
+
         let option = format!(
             "--{}={}",
             Self::CLI_OPTION_NAME,
@@ -179,7 +201,8 @@ impl PrependAgentNameserverEdit {
     }
 
     fn apply_if_file_ready(&self) -> io::Result<bool> {
-        // Closing a file that is open for writing is a change to inotify.
+        // Open the file read-only first: closing a writable file would trigger the inotify watch
+        // again.
         let conf = ResolvConf::read(&self.file)?;
         let is_written = match self.engines {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
@@ -193,18 +216,21 @@ impl PrependAgentNameserverEdit {
     }
 
     fn insert_agent_nameserver(&self, conf: &mut ResolvConf) {
-        let hosts =
+        let read_host_files =
             || HOST_RESOLV_CONF_FILES.map(|path| fs::read_to_string(path).unwrap_or_default());
-        let is_hosts =
-            || conf.listed.is_none() && has_only_inherited_nameservers(&conf.engines, &hosts());
-        let is_nobodys_choice = match self.engines {
+        let is_inherited_from_host = || {
+            conf.listed.is_none()
+                && has_only_inherited_nameservers(&conf.engines, &read_host_files())
+        };
+        let is_engine_default = match self.engines {
             ResolvConfSource::DockersServer => conf.has_only_docker_nameserver(),
-            ResolvConfSource::DockersCopy => is_hosts(),
+            ResolvConfSource::DockersCopy => is_inherited_from_host(),
             ResolvConfSource::Podmans => {
-                netns_upstreams::find_podman_dns_server(conf).is_some() || is_hosts()
+                netns_upstreams::find_podman_dns_server(conf).is_some() || is_inherited_from_host()
             }
         };
-        if is_nobodys_choice || self.is_alone {
+
+        if is_engine_default || self.is_alone {
             (conf.listed, conf.is_alone) = (Some(self.listed), self.is_alone);
             conf.hides_fallback = self.hides_fallback && !conf.has_only_docker_nameserver();
             if self.engines == ResolvConfSource::DockersCopy {
@@ -213,34 +239,37 @@ impl PrependAgentNameserverEdit {
         }
     }
 
-    /// Waits until the engine has named its servers, and lists netpipe.
+    /// Waits until the engine has written its nameservers, then applies the edit.
     pub fn wait_and_apply(&self) -> io::Result<()> {
-        let end = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
+        let deadline = Instant::now() + RESOLV_CONF_WAIT_TIMEOUT;
         let changes = watch::open_directory_watch(self.file.parent().unwrap_or(&self.file))?;
-        while Instant::now() < end {
+
+        while Instant::now() < deadline {
             watch::discard_inotify_events(&changes);
             match self.apply_if_file_ready() {
                 Ok(false) => {
-                    Interrupt::default().wait_any_readable(&[changes.as_fd()], Some(end))?;
+                    Interrupt::default().wait_any_readable(&[changes.as_fd()], Some(deadline))?;
                 }
                 // The container has been removed.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-                done => return done.map(drop),
+                result => return result.map(drop),
             }
         }
         Err(io::Error::other("its engine has set no DNS servers"))
     }
 }
 
-/// The search list for a container whose engine takes netpipe as its only server: with the
-/// domains of its leases, or else the host's.
+/// Returns the search list for a container whose only nameserver is netpipe: netpipe's domain, then
+/// the domains of its leases, or else the host's.
 pub fn choose_search_domains(leased: &[String]) -> Vec<String> {
     let text = match leased {
         [] => fs::read_to_string(HOST_RESOLV_CONF_FILES[0]).unwrap_or_default(),
         _ => format!("search {}", leased.join(" ")),
     };
-    let all = resolv_conf::search_list_with_netpipe_domain_first(&text).into_iter();
-    all.map(ToOwned::to_owned).collect()
+    resolv_conf::search_list_with_netpipe_domain_first(&text)
+        .into_iter()
+        .map(ToOwned::to_owned)
+        .collect()
 }
 
 #[cfg(test)]
@@ -250,9 +279,9 @@ mod tests {
     };
 
     fn resolv_conf_text(servers: &str) -> String {
-        let lines = servers.split_whitespace();
-        lines
-            .map(|one| ["nameserver ", one, "\n"].concat())
+        servers
+            .split_whitespace()
+            .map(|server| ["nameserver ", server, "\n"].concat())
             .collect()
     }
 
@@ -262,7 +291,8 @@ mod tests {
             resolv_conf_text("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2"),
             resolv_conf_text(""),
         ];
-        for (servers, wanted) in [
+
+        for (servers, expected) in [
             ("", true),
             ("127.0.0.1 192.0.2.1 fd00::1 192.0.2.2", true),
             ("192.0.2.1 fd00::1 192.0.2.2", true),
@@ -276,7 +306,7 @@ mod tests {
         ] {
             assert_eq!(
                 has_only_inherited_nameservers(&resolv_conf_text(servers), &hosts),
-                wanted,
+                expected,
                 "{servers}"
             );
         }
@@ -288,7 +318,8 @@ mod tests {
             without_loopback_nameservers(&resolv_conf_text("::1 192.0.2.1")),
             resolv_conf_text("192.0.2.1")
         );
-        let own = without_loopback_nameservers("nameserver 127.0.0.53\nsearch lan");
-        assert_eq!(own, format!("search lan\n{FALLBACK_NAMESERVERS_IPV4}"));
+
+        let filtered = without_loopback_nameservers("nameserver 127.0.0.53\nsearch lan");
+        assert_eq!(filtered, format!("search lan\n{FALLBACK_NAMESERVERS_IPV4}"));
     }
 }

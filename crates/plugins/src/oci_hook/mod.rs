@@ -1,4 +1,4 @@
-//! The OCI hook for the stage `createRuntime`: connects a container before its first instruction.
+//! The OCI hook for the `createRuntime` stage: connects a container before its process starts.
 
 pub mod dns;
 mod labels;
@@ -26,14 +26,15 @@ use netpipe_sys::netns::PinnedProcDir;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
 
-/// The hook's own deadline. It is shorter than the engine's, which would lose the error message.
+/// The hook's own timeout. It is shorter than the engine's timeout, which would discard the hook's
+/// error message.
 const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
 
-/// How long the runtime may take to write the state.
+/// How long to wait for the runtime to write the container's state to standard input.
 const STDIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects the container whose state is on standard input. `network` is that of the device which
-/// brought the hook. An error fails the start.
+/// Connects the container whose OCI state is on standard input. `network` is the network of the
+/// device that triggered the hook. An error fails the container's start.
 pub fn connect_starting_container(
     host: &HostGlobalOptions,
     network: Option<&NetworkName>,
@@ -43,30 +44,35 @@ pub fn connect_starting_container(
     interrupt.set_alarm(RUN_TIMEOUT_SECS)?;
     let starting =
         StartingContainer::from_oci_state_json(&read_oci_state_bytes_from_stdin(&interrupt)?)?;
-    // Engines show a hook's output only if it fails.
+
+    // Also log warnings to syslog, because engines show a hook's output only if it fails.
     let warn = |text: &str| {
         warn(text);
         syslog::send_warning(&format!("container {}: {text}", starting.container.name));
     };
+
     let labels = OciHookLabels::parse(&starting.container.labels);
     let has_lists = starting.container.labels.has_access_lists();
-    // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
-    let asks = network.is_some()
+    // A failure in netpipe must not stop a container that requests no link. Invalid labels count as
+    // a request.
+    let wants_links = network.is_some()
         || has_lists
         || !starting.devices.is_empty()
         || labels
             .as_ref()
             .ok()
             .is_none_or(OciHookLabels::has_link_requests);
-    let done = labels.and_then(|labels| {
+
+    let result = labels.and_then(|labels| {
         if starting.is_new {
             labels.lists.clone().reject_misleading()?;
         }
         let mut settings = host.load_settings()?;
         settings.engine = Some(starting.engine_url(settings.engine.take()));
         let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
+
         let mut starting = starting.clone();
-        // If the store fails here, the attachment fails too and says why.
+        // Ignore a store error here: the attach below fails too, and reports it.
         let _ = recount_networks_without_own_links(&ctx, &mut starting);
         let starting = Rc::new(starting);
         let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
@@ -76,16 +82,19 @@ pub fn connect_starting_container(
             })
         })
     });
-    let Err(error) = done else { return done };
-    // Without its links, a container may still have other networks, or get recorded links from the agent.
+    let Err(error) = result else { return result };
+
+    // Invalid access lists are fatal even for an optional attach: the container may still have
+    // other networks, or get its recorded links from the agent.
     if has_lists && error.kind() == ErrorKind::Usage {
         return Err(error);
     }
     let optional = starting.container.labels.get(OPTIONAL_LABEL);
-    if !asks || optional.is_some_and(|text| parse_bool_label(text) == Some(true)) {
+    if !wants_links || optional.is_some_and(|text| parse_bool_label(text) == Some(true)) {
         warn(&error.to_string());
         return Ok(Vec::new());
     }
+
     let error = match error.kind() {
         ErrorKind::Interrupted(libc::SIGALRM) => Error::failed(format!(
             "its links were not created within {RUN_TIMEOUT_SECS} s"
@@ -97,26 +106,30 @@ pub fn connect_starting_container(
     )))
 }
 
-/// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
+/// Runs the background process that the hook leaves behind to edit a container's resolv.conf.
+/// Errors go to syslog, because nothing reads its output.
 pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
-    let cannot = || "cannot set the agent as a container's DNS server".to_owned();
-    let listing: PrependAgentNameserverEdit = serde_json::from_str(json).or_fail_with(cannot)?;
-    let done = listing.wait_and_apply().or_fail_with(cannot);
-    done.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
+    let context = || "cannot set the agent as a container's DNS server".to_owned();
+    let edit: PrependAgentNameserverEdit = serde_json::from_str(json).or_fail_with(context)?;
+    let result = edit.wait_and_apply().or_fail_with(context);
+    result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
-/// Whether this process is the hook of a container that asks for nothing, which has to start whatever
-/// has failed here. The failure goes to the system's log then.
+/// Returns whether this process is the hook of a container that requests no links, and so must
+/// start despite any failure. If so, logs `error` to syslog.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
-    let container = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR);
-    let log = |id: String| {
-        syslog::send_warning(&format!("container {}: {error}", escape_and_truncate(&id)));
+    let Ok(id) = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR) else {
+        return false;
     };
-    container.map(log).is_ok()
+
+    syslog::send_warning(&format!("container {}: {error}", escape_and_truncate(&id)));
+    true
 }
 
-/// Podman's networks are known only by their interfaces. But Podman runs this hook once for each device and once for
-/// the annotations, and a pod keeps its links while a container restarts.
+/// Corrects a Podman container's network count, which is derived from its interfaces, by excluding
+/// links that netpipe attached earlier. Such links exist because Podman runs this hook once per
+/// device and once for the annotations, and because a pod keeps its links while a container
+/// restarts.
 fn recount_networks_without_own_links(
     ctx: &Context,
     starting: &mut StartingContainer,
@@ -124,14 +137,19 @@ fn recount_networks_without_own_links(
     if starting.is_docker() || starting.container.networks == 0 || !ctx.records.store_exists() {
         return Ok(());
     }
+
     let target = starting.container.name.parse()?;
     let pid = starting.container.pid.unwrap_or_default();
-    let boot = ctx.boot_id()?;
+    let boot_id = ctx.boot_id()?;
     let cookie = PinnedProcDir::open(pid)?.open_netns()?.cookie()?;
-    let mut own = ctx.registry()?.attachments_of_target(&target)?;
-    own.retain(|it| it.engine_network.is_none() && it.is_in_netns(boot, cookie));
+
+    let mut attachments = ctx.registry()?.attachments_of_target(&target)?;
+    attachments
+        .retain(|record| record.engine_network.is_none() && record.is_in_netns(boot_id, cookie));
     starting.recount_networks_excluding(&Vec::from_iter(
-        own.iter().map(|it| it.owner.ifname.as_str()),
+        attachments
+            .iter()
+            .map(|record| record.owner.ifname.as_str()),
     ));
     Ok(())
 }
@@ -146,21 +164,24 @@ fn attach_requested_links(
     networks.extend(network.map(ToString::to_string));
     networks.sort();
     networks.dedup();
+
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.build_attach_requests(ctx, &target)?;
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
+
     let attach = |offer: &ServicesAndPorts| {
         let mut requests = requests.clone();
         labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
-        let asks = !requests.is_empty() || !labels.lists.is_empty();
-        if !asks && starting.is_new && !ctx.registry()?.target_has_attachments(&target)? {
+        let wants_links = !requests.is_empty() || !labels.lists.is_empty();
+        if !wants_links && starting.is_new && !ctx.registry()?.target_has_attachments(&target)? {
             return Ok(Vec::new());
         }
         start_hook::attach_starting_container(ctx, &target, requests)
     };
-    let all = &starting.container.labels;
-    let needs_ports =
-        all.has_services_or_ports() && (starting.is_docker() || all.is_annotation(PUBLISH_LABEL));
+
+    let container_labels = &starting.container.labels;
+    let needs_ports = container_labels.has_services_or_ports()
+        && (starting.is_docker() || container_labels.is_annotation(PUBLISH_LABEL));
     let mut outcomes = if needs_ports {
         attach(&labels.offer)?
     } else {
@@ -169,34 +190,35 @@ fn attach_requested_links(
     for outcome in &mut outcomes {
         save_labels_unreadable_flag(ctx, &mut outcome.record, starting.container.labels_unknown)?;
     }
+
     let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
     crate::oci_hook::dns::set_agent_as_first_nameserver(ctx, starting, &records);
-    for record in records
-        .iter()
-        .filter(|_| requests_discovery_api_access(&starting.container.labels))
-    {
-        crate::discovery_client::grant_api_access_or_warn(ctx, &starting.container.id, record);
+    if requests_discovery_api_access(&starting.container.labels) {
+        for record in &records {
+            crate::discovery_client::grant_api_access_or_warn(ctx, &starting.container.id, record);
+        }
     }
     Ok(outcomes)
 }
 
-/// Reads what the runtime writes. Fails at once on a terminal.
+/// Reads the container's OCI state from standard input. Fails immediately if that is a terminal.
 fn read_oci_state_bytes_from_stdin(interrupt: &Interrupt) -> Result<Vec<u8>> {
     let mut input = std::io::stdin().lock();
     let no_state = || Error::usage("there is no state of a container on standard input");
     if input.is_terminal() {
         return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
     }
+
     let mut state = Vec::new();
-    let mut part = [0; 16 << 10];
+    let mut buffer = [0; 16 << 10];
     loop {
         if !interrupt.wait_readable(&input, STDIN_READ_TIMEOUT)? {
             return Err(no_state().with_hint(CALLED_BY_ENGINES_HINT));
         }
         let length = input
-            .read(&mut part)
+            .read(&mut buffer)
             .or_fail_with(|| "cannot read the state".into())?;
-        state.extend_from_slice(&part[..length]);
+        state.extend_from_slice(&buffer[..length]);
         if length == 0 {
             return Ok(state);
         }

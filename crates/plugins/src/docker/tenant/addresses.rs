@@ -1,8 +1,10 @@
-//! The addresses of a container whose Docker network has another allocator than netpipe's.
+//! Chooses a container's addresses in a tenant's network when the Docker network does not use
+//! netpipe's IPAM driver.
 //!
-//! Docker's own allocator knows only one host, and a driver cannot change its choice. So netpipe keeps Docker's
-//! address only if it is free in the tenant's network. Otherwise it chooses another, and puts that on the link after
-//! Docker has configured the link, before the container's first instruction.
+//! Docker's default IPAM driver knows only one host, and a network driver cannot change its choice.
+//! So netpipe keeps Docker's address only if it is free in the tenant's network. Otherwise netpipe
+//! picks another address, and sets it after Docker has configured the link and before the
+//! container's process starts.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -24,62 +26,73 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, subnets_overlap};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
-/// Chooses a container's addresses, given those that Docker has `offered`, after so many were `lost` to others.
+/// Chooses a container's addresses, preferring those that Docker `offered`. `conflicts` counts the
+/// earlier attempts that lost their address to another container.
 pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
     name: &NetworkName,
     spec: &NetworkSpec,
     offered: &[IpNetwork],
-    lost: u32,
+    conflicts: u32,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let mut chosen = Vec::new();
-    for own in offered {
-        let ip = own.ip();
+    for offered_address in offered {
+        let ip = offered_address.ip();
         let mut subnets = spec.subnets.iter();
-        let around = subnets.clone().find(|subnet| subnet.contains(ip));
-        let Some(subnet) = around.or_else(|| subnets.find(|it| it.is_ipv4() == own.is_ipv4()))
+        let containing = subnets.clone().find(|subnet| subnet.contains(ip));
+        let Some(subnet) = containing
+            .or_else(|| subnets.find(|subnet| subnet.is_ipv4() == offered_address.is_ipv4()))
         else {
             continue;
         };
-        let is_kept_off = pool::is_gateway_or_excluded(spec, ip);
-        if around.is_some() && !is_kept_off && !registry.is_address_used(name, ip)? {
+
+        let is_excluded = pool::is_gateway_or_excluded(spec, ip);
+        if containing.is_some() && !is_excluded && !registry.is_address_used(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
             continue;
         }
-        if around.is_some() && is_requested_static_ip(driver, ctx, name, ip) {
+        if containing.is_some() && is_requested_static_ip(driver, ctx, name, ip) {
             let hint = format!("see `netpipe ip list {name}`, and specify another address");
             return Err(
                 Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint),
             );
         }
+
         let spec = NetworkSpec {
             subnets: vec![*subnet],
             ..spec.clone()
         };
         let pool = AddressPool {
-            // The low addresses are left to the allocators of the hosts, and to fixed addresses.
-            from_top: around.is_some() || ctx.records.is_awaiting_hosts_after_restore()?,
+            // Allocate from the top, leaving the low addresses to each host's Docker IPAM and to
+            // static addresses.
+            from_top: containing.is_some() || ctx.records.is_awaiting_hosts_after_restore()?,
             ..AddressPool::new(name, &spec, &[])
         };
         chosen.extend(retry_after_reclaiming_addresses(ctx, name, &[], || {
-            pool.find_free_addresses(&registry, lost)
+            pool.find_free_addresses(&registry, conflicts)
         })?);
     }
     Ok(chosen)
 }
 
-/// An offer that leaves the address of each of a network's families open.
+/// Returns one wildcard address per address family of the network, as an offer that leaves the
+/// choice to netpipe.
 pub fn wildcard_address_per_family(spec: &NetworkSpec) -> Vec<IpNetwork> {
-    let all = [IpAddr::from([0; 4]), IpAddr::from([0; 16])].into_iter();
-    let has = |ip: &IpAddr| spec.subnets.iter().any(|it| it.is_ipv4() == ip.is_ipv4());
-    all.filter(has)
+    [IpAddr::from([0; 4]), IpAddr::from([0; 16])]
+        .into_iter()
+        .filter(|ip| {
+            spec.subnets
+                .iter()
+                .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
+        })
         .flat_map(|ip| IpNetwork::new(ip, 0))
         .collect()
 }
 
-/// Whether a container has asked for this address. A starting Docker cannot be asked.
+/// Returns whether a container has requested `ip` as its static address. Returns false while Docker
+/// is starting and cannot be queried.
 fn is_requested_static_ip(
     driver: &DockerDriver,
     ctx: &Context,
@@ -88,23 +101,31 @@ fn is_requested_static_ip(
 ) -> bool {
     let engine = ctx.connect_engine().ok();
     let engine = engine.filter(|_| driver.api_responds.load(Ordering::Relaxed));
-    let fixed = engine.and_then(|mut engine| engine.list_static_addresses(name, &ctx.interrupt));
-    fixed.is_some_and(|all| all.contains(&ip))
+    let static_ips =
+        engine.and_then(|mut engine| engine.list_static_addresses(name, &ctx.interrupt));
+    static_ips.is_some_and(|ips| ips.contains(&ip))
 }
 
-/// Docker's address if the container can keep it beside its own, so that the address which Docker's API shows
-/// works on this host. With IPv6 the kernel could choose it as the source of packets for other hosts.
+/// Returns Docker's IPv4 address if the container can keep it as a second address, so that the
+/// address shown by Docker's API works on this host. An IPv6 address is never kept, because the
+/// kernel could choose it as the source for other hosts.
 pub fn docker_address_to_keep(
     ctx: &Context,
     spec: &NetworkSpec,
     offered: &[IpNetwork],
 ) -> Result<Option<IpNetwork>> {
-    let own = offered.iter().find(|own| own.is_ipv4() && own.prefix() > 0);
-    let Some(own) = own.filter(|_| spec.is_routed() && !spec.layer2) else {
+    if !spec.is_routed() || spec.layer2 {
+        return Ok(None);
+    }
+    let Some(docker_ip) = offered.iter().find(|ip| ip.is_ipv4() && ip.prefix() > 0) else {
         return Ok(None);
     };
+
     let subnets = super::list_tenant_subnets(ctx, spec)?;
-    Ok((!subnets.iter().any(|subnet| subnets_overlap(*subnet, *own))).then_some(*own))
+    let overlaps_tenant = subnets
+        .iter()
+        .any(|subnet| subnets_overlap(*subnet, *docker_ip));
+    Ok((!overlaps_tenant).then_some(*docker_ip))
 }
 
 /// Replaces the addresses that Docker has put on a link with those of the record, also in the container's /etc/hosts.
@@ -113,51 +134,71 @@ pub fn replace_docker_ips_with_recorded(
     record: &AttachmentRecord,
     sandbox: &Path,
 ) -> Result<()> {
-    let place = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
-    let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
-    let Some(link) = site.inside.link_by_mac(record.mac) else {
+    let resolved_target = ifname::resolve_sandbox_target(&sandbox.to_string_lossy())?;
+    let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+    let Some(link) = open_target.inside.link_by_mac(record.mac) else {
         return Ok(());
     };
-    let held = site.inside.addresses.iter();
-    let held = held.filter(|held| held.link == link.index && !held.link_scope);
-    let held: Vec<_> = held.map(|held| held.ip).collect();
+    let link_ips: Vec<_> = open_target
+        .inside
+        .addresses
+        .iter()
+        .filter(|address| address.link == link.index && !address.link_scope)
+        .map(|address| address.ip)
+        .collect();
     let dev = link.name.parse()?;
-    let local = record.engine_local_address();
+    let local_address = record.engine_local_address();
+
     let mut steps = Vec::new();
-    let mut pairs = Vec::new();
-    for own in record.addresses.iter().filter(|own| !held.contains(own)) {
-        let dockers = held.iter().find(|held| held.is_ipv4() == own.is_ipv4());
-        if let Some(dockers) = dockers {
+    let mut replacements = Vec::new();
+    for recorded_ip in record
+        .addresses
+        .iter()
+        .filter(|recorded_ip| !link_ips.contains(recorded_ip))
+    {
+        let docker_ip = link_ips
+            .iter()
+            .find(|ip| ip.is_ipv4() == recorded_ip.is_ipv4());
+        if let Some(docker_ip) = docker_ip {
             steps.extend(address_swap_steps(
                 &dev,
-                *dockers,
-                *own,
-                local == Some(*dockers),
+                *docker_ip,
+                *recorded_ip,
+                local_address == Some(*docker_ip),
             ));
-            pairs.push((dockers.ip(), own.ip()));
+            replacements.push((docker_ip.ip(), recorded_ip.ip()));
         }
     }
     if steps.is_empty() {
         return Ok(());
     }
-    first_failed_step_error(site.executor(ctx).run_steps_best_effort(&steps))?;
+
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
     let starting = StartingContainer::find_by_netns_or_none(&Netns::open(sandbox)?);
-    let Some(file) = starting.map(|found| found.docker_hosts_file()) else {
+    let Some(file) = starting.map(|starting| starting.docker_hosts_file()) else {
         return Ok(());
     };
-    hosts_file::rewrite_addresses(&file, &pairs).or_file_error("change", &file)
+    hosts_file::rewrite_addresses(&file, &replacements).or_file_error("change", &file)
 }
 
-/// The steps that make `own` the first address of its family on a link. With `stays`, Docker's follows it.
-fn address_swap_steps(dev: &IfName, dockers: IpNetwork, own: IpNetwork, stays: bool) -> Vec<Step> {
+/// Returns the steps that replace `docker_ip` with `new_ip` as the link's first address of its
+/// family. With `keep_docker_ip`, Docker's IPv4 address is added back as the second.
+fn address_swap_steps(
+    dev: &IfName,
+    docker_ip: IpNetwork,
+    new_ip: IpNetwork,
+    keep_docker_ip: bool,
+) -> Vec<Step> {
     let add = |ip| Step::new_add_address(NetnsSide::Target, dev, ip);
     let del = |ip| Step::new_delete_address(NetnsSide::Target, dev, ip);
-    if own.is_ipv6() {
-        return vec![add(own), del(dockers)];
+    if new_ip.is_ipv6() {
+        return vec![add(new_ip), del(docker_ip)];
     }
-    // A link loses its routes with its last address, and a second address of a subnet with the first.
-    let interim = IpNetwork::from(own.ip());
-    let mut steps = vec![add(interim), del(dockers), add(own), del(interim)];
-    steps.extend(stays.then(|| add(dockers)));
+
+    // Hold an interim /32 during the swap: a link loses its routes with its last address, and loses
+    // a subnet's secondary addresses with the primary one.
+    let interim = IpNetwork::from(new_ip.ip());
+    let mut steps = vec![add(interim), del(docker_ip), add(new_ip), del(interim)];
+    steps.extend(keep_docker_ip.then(|| add(docker_ip)));
     steps
 }

@@ -1,7 +1,9 @@
-//! Docker networks with `-o tenant=NAME`. Each creates the tenant's network of its own name, or joins it.
+//! Docker networks with `-o tenant=NAME`. Each creates or joins the tenant's network that has the
+//! same name as the Docker network.
 //!
-//! Docker tells a driver no name, so `CreateNetwork` only records the request. netpipe reads the name from
-//! Docker's API once the network exists: at Docker's event, or for the first container if that comes earlier.
+//! Docker does not pass a network's name to the driver, so `CreateNetwork` only records the
+//! request. netpipe reads the name from Docker's API once the network exists: on Docker's event, or
+//! for the first container if that comes earlier.
 
 pub(super) mod addresses;
 mod default_pools;
@@ -22,58 +24,63 @@ use netpipe_spec::{
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{self, docker_declared};
 
-/// `CreateNetwork`: records what the network asks for.
+/// Handles `CreateNetwork` for a tenant's network, by recording what the network declares.
 pub(super) fn handle_create_network(
     driver: &DockerDriver,
     request: &network::CreateNetworkRequest,
 ) -> Result<()> {
-    let begun = driver.pending.expire_and_count();
-    let created = driver.run_with_store(|ctx| {
-        let wanted = network::parse_create_network_options(ctx, request)?;
-        let tenant = wanted.tenant.clone();
+    let pending_count = driver.pending.expire_and_count();
+    let result = driver.run_with_store(|ctx| {
+        let options = network::parse_create_network_options(ctx, request)?;
+        let tenant = options.tenant.clone();
         let tenant = tenant.ok_or_else(|| Error::usage("the option `tenant` has no value"))?;
-        // Earlier versions make no `GwAllocCheck`, and no call between the move of a link and the container's start.
-        let others = begun.checked_sub(1).ok_or_else(|| {
+        // No pending creation means Docker before 28, which sends no `GwAllocCheck`, and makes no
+        // call between moving a link and starting the container.
+        let other_pending = pending_count.checked_sub(1).ok_or_else(|| {
             Error::usage("the option `tenant` needs Docker 28 or later").with_hint(format!(
                 "instead, run: netpipe network add NAME --tenant {tenant}"
             ))
         })?;
-        // The tenant keeps an exit whose link is down or missing at the moment.
-        if let Some(exit) = &wanted.exit
+
+        // Validate only a new exit: the tenant keeps its current exit even while that link is down
+        // or missing.
+        if let Some(exit) = &options.exit
             && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
         {
             exit::validate::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
             exit::validate::require_host_has_exit_link_or_ip(ctx, exit)?;
         }
+
         let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
         let declaration = TenantNetworkDeclaration {
-            lists: wanted.lists.clone(),
-            exit: wanted.exit.clone(),
-            ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, others)?
+            lists: options.lists.clone(),
+            exit: options.exit.clone(),
+            ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
         };
         let network = DockerNetworkRecord {
             declaration: Some(declaration),
             words: [
                 vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")],
-                wanted.words.clone(),
+                options.words.clone(),
             ]
             .concat(),
-            ..request.build_base_record(ctx, wanted)
+            ..request.build_base_record(ctx, options)
         };
         records::write_network_record(ctx, &network)
     });
+
     driver.pending.mark_creation_finished();
-    created
+    result
 }
 
-/// Builds the declaration from the subnets in `CreateNetwork`. `others` counts the other networks that Docker is creating
-/// at the same time.
+/// Builds the declaration from the subnets in `CreateNetwork`. `other_pending` is the number of
+/// other networks that Docker is creating concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
     tenant: TenantName,
     request: &network::CreateNetworkRequest,
-    others: usize,
+    other_pending: usize,
 ) -> Result<TenantNetworkDeclaration> {
     let mut declaration = TenantNetworkDeclaration {
         tenant,
@@ -88,6 +95,7 @@ fn build_declaration_taking_pool_tokens(
         exit: None,
         has_had_lists: false,
     };
+
     for subnet in request.subnets() {
         let pool = subnet.pool_subnet();
         let gateway = subnet.gateway_ip()?;
@@ -99,10 +107,11 @@ fn build_declaration_taking_pool_tokens(
                 .push(driver.pending.take_pool_token(gateway)?);
         } else if let Some(pool) = pool {
             declaration.pools.push(pool);
-            if default_pools::is_subnet_chosen_by_docker(ctx, pool, others)? {
+            if default_pools::is_subnet_chosen_by_docker(ctx, pool, other_pending)? {
                 continue;
             }
         }
+
         let Some(pool) = pool else { continue };
         declaration.subnets.push(pool);
         declaration.gateways.extend(gateway);
@@ -111,24 +120,25 @@ fn build_declaration_taking_pool_tokens(
             .exclude
             .extend(auxiliary.map(AddressRange::from));
     }
+
     declaration.to_network_request(false).validated()?;
     reject_host_subnet_overlap(ctx, &declaration.subnets)?;
     Ok(declaration)
 }
 
 fn reject_host_subnet_overlap(ctx: &Context, subnets: &[IpNetwork]) -> Result<()> {
-    builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?.map_or(
-        Ok(()),
-        |(subnet, link)| {
-            let link = escape_and_truncate(&link.name);
-            let why = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
-            Err(Error::conflict(why).with_hint("specify another subnet, or none"))
-        },
-    )
+    let Some((subnet, link)) = builtin_driver_options::find_host_subnet_overlap(ctx, subnets)?
+    else {
+        return Ok(());
+    };
+
+    let link = escape_and_truncate(&link.name);
+    let message = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
+    Err(Error::conflict(message).with_hint("specify another subnet, or none"))
 }
 
-/// Creates or joins the tenant's network for a Docker network, and updates `network` with the name. Returns none
-/// for a network without the option.
+/// Creates or joins the tenant's network for a Docker network, and stores its name in `network`.
+/// Returns `None` for a network without the `tenant` option.
 pub(super) fn create_or_join_network(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
@@ -136,25 +146,35 @@ pub(super) fn create_or_join_network(
     if network.declaration.is_none() {
         return Ok(None);
     }
+
     if network.tenant_network_name().is_none() {
-        let all = ctx
+        let docker_networks = ctx
             .connect_engine()?
             .list_docker_networks(None, &ctx.interrupt)?;
-        let found = all.into_iter().flatten().find(|it| it.id == network.id);
-        let found = found.ok_or_else(|| Error::not_found("Docker does not list the network"))?;
-        let link = format!("net:{}", NetworkName::parse_or_shorten(&found.name)?);
+        let listed = docker_networks
+            .into_iter()
+            .flatten()
+            .find(|listed| listed.id == network.id);
+        let listed = listed.ok_or_else(|| Error::not_found("Docker does not list the network"))?;
+        let link = format!("net:{}", NetworkName::parse_or_shorten(&listed.name)?);
         *network = update_docker_network_record(ctx, &network.id, |network| {
             network.words.splice(..1, [link]);
         })?;
     }
+
     let Some(name) = network.tenant_network_name() else {
         return Ok(None);
     };
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
-    let is_first = |it: &TenantNetworkDeclaration| {
-        (!it.lists.is_empty() || it.exit.is_some()) && !it.has_had_lists
+
+    let is_first_with_lists = |declaration: &TenantNetworkDeclaration| {
+        (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
     };
-    if network.declaration.as_ref().is_some_and(is_first) {
+    if network
+        .declaration
+        .as_ref()
+        .is_some_and(is_first_with_lists)
+    {
         *network = update_docker_network_record(ctx, &network.id, |network| {
             if let Some(declaration) = &mut network.declaration {
                 declaration.has_had_lists = true;
@@ -169,40 +189,47 @@ fn update_docker_network_record(
     id: &str,
     change: impl FnOnce(&mut DockerNetworkRecord),
 ) -> Result<DockerNetworkRecord> {
-    // The network may be in removal, and its record must then not return.
+    // Take the lock and reload: the network may be being deleted, and its record must not be
+    // written back then.
     let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
     let mut network = records::load_network_record(ctx, id)?;
     change(&mut network);
     records::write_network_record(ctx, &network).map(|()| network)
 }
 
-/// Compares the records with Docker's list: new networks join their tenants, and those whose `DeleteNetwork` never
-/// arrived are removed. Returns the networks that cannot join.
+/// Compares the network records with Docker's list: new networks join their tenants, and networks
+/// whose `DeleteNetwork` never arrived are deleted. Returns a problem report for each network that
+/// cannot join.
 pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
-    let mut refused = Vec::new();
-    // Read the records first, since Docker lists a network before its record has a name.
+    let mut problems = Vec::new();
+    // Read the records before Docker's list: a record gets its name only after Docker lists the
+    // network, so a named record missing from the list was deleted.
     let mut recorded = ctx.registry()?.docker_networks()?;
     recorded.retain(|network| network.declaration.is_some());
     if recorded.is_empty() || ctx.records.up_to_date_registry()?.is_none() {
-        return Ok(refused);
+        return Ok(problems);
     }
+
     let Some(listed) = ctx
         .connect_engine()?
         .list_docker_networks(None, &ctx.interrupt)?
     else {
-        return Ok(refused);
+        return Ok(problems);
     };
+
     for mut network in recorded {
-        let found = listed.iter().find(|found| found.id == network.id);
-        match (found, network.tenant_network_name()) {
-            (Some(found), None) => {
+        let docker_network = listed
+            .iter()
+            .find(|docker_network| docker_network.id == network.id);
+        match (docker_network, network.tenant_network_name()) {
+            (Some(docker_network), None) => {
                 // Docker shows the same error at each start of a container.
                 if let Err(error) = create_or_join_network(ctx, &mut network) {
-                    let name = escape_and_truncate(&found.name);
-                    let why = format!("no container can start on the Docker network `{name}`");
+                    let name = escape_and_truncate(&docker_network.name);
+                    let summary = format!("no container can start on the Docker network `{name}`");
                     let hint = format!("run `docker network rm {name}`, and correct its options");
-                    let detail = crate::format_error_line(&error.with_prefix(&why));
-                    refused.push(UnrepairedProblemReport::new("engine", name, detail, &hint));
+                    let detail = crate::format_error_line(&error.with_prefix(&summary));
+                    problems.push(UnrepairedProblemReport::new("engine", name, detail, &hint));
                 }
             }
             (None, Some(_)) => {
@@ -212,12 +239,15 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
             _ => {}
         }
     }
-    Ok(refused)
+    Ok(problems)
 }
 
-/// The tenant's networks, whose subnets no address of Docker's may shadow.
+/// Returns the subnets of all networks of the tenant, which no address assigned by Docker may
+/// shadow.
 fn list_tenant_subnets(ctx: &Context, spec: &NetworkSpec) -> Result<Vec<IpNetwork>> {
-    let all = ipam::network::list(ctx)?.into_iter();
-    let own = all.filter(|(_, other)| other.tenant == spec.tenant);
-    Ok(own.flat_map(|(_, other)| other.subnets).collect())
+    Ok(ipam::network::list(ctx)?
+        .into_iter()
+        .filter(|(_, other)| other.tenant == spec.tenant)
+        .flat_map(|(_, other)| other.subnets)
+        .collect())
 }

@@ -1,8 +1,8 @@
-//! Connects Docker's calls about a new network with `-o tenant`, which share no id.
+//! Correlates Docker's calls for a new network with `-o tenant`, which have no ID in common.
 //!
-//! `GwAllocCheck` has the options, and comes first. With `--ipam-driver netpipe`, the requests for pools and their
-//! gateways follow. They cannot name the tenant's network, so such a pool has only a token, which `CreateNetwork`
-//! finds by the gateway and records.
+//! `GwAllocCheck` comes first, and has the options. With `--ipam-driver netpipe`, the requests for
+//! pools and their gateways follow. These cannot name the tenant's network, so the pool gets only a
+//! token. `CreateNetwork` finds the token by the gateway address, and records it.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Mutex;
@@ -18,34 +18,37 @@ use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_tenants::ipam::network;
 
-/// The time in which a busy Docker goes on from its first call to `CreateNetwork`.
+/// The maximum time that a busy Docker takes from its first call for a network to `CreateNetwork`.
 pub const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Networks that begin within this time are created together, as by Compose.
+/// Networks whose creation begins within this window count as created together, as Compose does.
 const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct PendingTenantNetworks {
-    /// When Docker began each of the networks that it is creating.
+    /// The start time of each tenant network that Docker is creating.
     begun: Mutex<Vec<Instant>>,
-    /// The gateways of their pools, with the tokens.
+    /// The gateway of each pending pool, with the pool's token.
     gateways: Mutex<Vec<(IpAddr, String)>>,
 }
 
 impl PendingTenantNetworks {
-    /// Notes that Docker begins a network. One without the option ends the wait for those that have failed
-    /// before `CreateNetwork`, since its pools must not be taken for theirs.
+    /// Records that Docker has begun to create a network. A network without the `tenant` option
+    /// expires older pending entries, whose creation must have failed, so that its pools are not
+    /// mistaken for a tenant's.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
-        let mut begun = lock_ignoring_poison(&self.begun);
-        // The agent creates kept networks at any time, and their pools have names.
-        let is_kept = options
+        let mut start_times = lock_ignoring_poison(&self.begun);
+        // Ignore mirrored networks: the agent creates them at any time, and their pools name their
+        // network.
+        let is_mirror = options
             .link
             .as_ref()
-            .is_some_and(|it| it.starts_with("net:"));
+            .is_some_and(|link| link.starts_with("net:"));
+
         if options.tenant.is_some() {
-            begun.push(Instant::now());
-        } else if !is_kept {
-            begun.retain(|since| since.elapsed() < CONCURRENT_CREATION_WINDOW);
+            start_times.push(Instant::now());
+        } else if !is_mirror {
+            start_times.retain(|since| since.elapsed() < CONCURRENT_CREATION_WINDOW);
         }
     }
 
@@ -53,39 +56,45 @@ impl PendingTenantNetworks {
         lock_ignoring_poison(&self.begun).pop();
     }
 
-    /// The number of networks that Docker is creating.
+    /// Drops expired entries, and returns the number of tenant networks that Docker is creating.
     pub fn expire_and_count(&self) -> usize {
-        let mut begun = lock_ignoring_poison(&self.begun);
-        begun.retain(|since| since.elapsed() < NETWORK_CREATION_TIMEOUT);
-        begun.len()
+        let mut start_times = lock_ignoring_poison(&self.begun);
+        start_times.retain(|since| since.elapsed() < NETWORK_CREATION_TIMEOUT);
+        start_times.len()
     }
 
-    /// Answers the request for a pool's gateway. A pool without a subnet gets an address that no other has.
-    pub fn allocate_gateway(&self, pool: &DockerPool, wanted: Option<IpAddr>) -> Result<IpNetwork> {
+    /// Chooses the gateway for a pending pool. A pool without a subnet gets a dummy address that no
+    /// other pending pool has.
+    pub fn allocate_gateway(
+        &self,
+        pool: &DockerPool,
+        requested: Option<IpAddr>,
+    ) -> Result<IpNetwork> {
         let mut gateways = lock_ignoring_poison(&self.gateways);
-        let nth = |nth: u16| match pool.subnet {
-            IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(nth.into())),
-            IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, nth)),
+        let dummy_address = |dummy_address: u16| match pool.subnet {
+            IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(dummy_address.into())),
+            IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, dummy_address)),
         };
         let is_free = |ip: &IpAddr| gateways.iter().all(|(other, _)| other != ip);
-        let usual = match pool.subnet.prefix() {
-            0 => (1..=u16::MAX).map(nth).find(is_free),
+        let default_gateway = match pool.subnet.prefix() {
+            0 => (1..=u16::MAX).map(dummy_address).find(is_free),
             _ => first_usable_ip_of_subnet(pool.subnet),
         };
-        let gateway = wanted.or(usual);
-        let gateway = gateway.and_then(|ip| IpNetwork::new(ip, pool.subnet.prefix()).ok());
-        let no_room = || Error::usage(format!("{} has no room for a gateway", pool.subnet));
-        let gateway = gateway.ok_or_else(no_room)?;
-        // `CreateNetwork` could not tell two pools with one gateway apart.
+        let gateway = requested
+            .or(default_gateway)
+            .and_then(|ip| IpNetwork::new(ip, pool.subnet.prefix()).ok())
+            .ok_or_else(|| Error::usage(format!("{} has no room for a gateway", pool.subnet)))?;
+
+        // Reject a duplicate gateway: `CreateNetwork` identifies a pool by its gateway.
         if gateways.iter().any(|(other, _)| *other == gateway.ip()) {
-            let why = format!("Docker is creating another network with the gateway {gateway}");
-            return Err(Error::conflict(why).with_hint("try again"));
+            let message = format!("Docker is creating another network with the gateway {gateway}");
+            return Err(Error::conflict(message).with_hint("try again"));
         }
         gateways.push((gateway.ip(), pool.token.clone()));
         Ok(gateway)
     }
 
-    /// Whether a pool without a name has this gateway.
+    /// Returns whether a pending pool has this gateway.
     pub fn has_gateway(&self, gateway: IpAddr) -> bool {
         lock_ignoring_poison(&self.gateways)
             .iter()
@@ -95,58 +104,73 @@ impl PendingTenantNetworks {
     /// Takes the token of the pool with this gateway.
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
         let mut gateways = lock_ignoring_poison(&self.gateways);
-        let at = gateways.iter().position(|(ip, _)| Some(*ip) == gateway);
-        at.map(|at| gateways.remove(at).1).ok_or_else(|| {
+        let index = gateways.iter().position(|(ip, _)| Some(*ip) == gateway);
+        index.map(|index| gateways.remove(index).1).ok_or_else(|| {
             Error::usage("a network with the option `tenant` accepts no IPAM options")
                 .with_hint("leave --ipam-opt out")
         })
     }
 
-    /// Forgets a pool, whose network Docker may have failed to create.
+    /// Forgets a pending pool when Docker releases it, which happens if the network's creation
+    /// fails.
     pub fn remove_pool(&self, pool: &DockerPool) {
         lock_ignoring_poison(&self.gateways).retain(|(_, token)| *token != pool.token);
     }
 }
 
-/// The Docker network that has a pool without a name.
+/// Returns the Docker network whose declaration has the token of this placeholder pool.
 fn find_docker_network_by_pool_token(
     ctx: &Context,
     pool: &DockerPool,
 ) -> Result<Option<DockerNetworkRecord>> {
     let has_pool = |network: &DockerNetworkRecord| {
-        let declaration = network.declaration.as_ref();
-        declaration.is_some_and(|it| it.tokens.contains(&pool.token))
+        network
+            .declaration
+            .as_ref()
+            .is_some_and(|declaration| declaration.tokens.contains(&pool.token))
     };
-    let all = ctx.registry()?.docker_networks()?;
-    Ok(all.into_iter().find(has_pool))
+    Ok(ctx
+        .registry()?
+        .docker_networks()?
+        .into_iter()
+        .find(has_pool))
 }
 
-/// The same pool in the tenant's network. With `joins`, a missing network is created.
+/// Resolves a placeholder pool to the matching pool of the tenant's network; returns any other pool
+/// unchanged. With `may_create`, a missing network is created.
 pub fn resolve_or_create_pool_network(
     ctx: &Context,
     pool: &DockerPool,
-    joins: bool,
+    may_create: bool,
 ) -> Result<DockerPool> {
     if !pool.has_placeholder_network() {
         return Ok(pool.clone());
     }
-    let lost = || {
+
+    let no_record_error = || {
         Error::not_found("netpipe has no record of this network's addresses")
             .with_hint("remove it and create it again: docker network rm, docker network create")
     };
-    let mut owner = find_docker_network_by_pool_token(ctx, pool)?.ok_or_else(lost)?;
-    if joins {
-        super::create_or_join_network(ctx, &mut owner)?;
+    let mut docker_network =
+        find_docker_network_by_pool_token(ctx, pool)?.ok_or_else(no_record_error)?;
+    if may_create {
+        super::create_or_join_network(ctx, &mut docker_network)?;
     }
-    let name = owner.tenant_network_name().ok_or_else(lost)?;
+
+    let name = docker_network
+        .tenant_network_name()
+        .ok_or_else(no_record_error)?;
     let subnets = network::find(ctx, &name)?.unwrap_or_default().subnets;
-    let is_meant = |subnet: &IpNetwork| match pool.subnet.prefix() {
+    let matches_pool = |subnet: &IpNetwork| match pool.subnet.prefix() {
         0 => subnet.is_ipv4() == pool.subnet.is_ipv4(),
         _ => *subnet == pool.subnet,
     };
     Ok(DockerPool {
         network: name,
-        subnet: subnets.into_iter().find(is_meant).ok_or_else(lost)?,
+        subnet: subnets
+            .into_iter()
+            .find(matches_pool)
+            .ok_or_else(no_record_error)?,
         ..pool.clone()
     })
 }

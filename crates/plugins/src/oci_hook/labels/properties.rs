@@ -1,4 +1,5 @@
-//! A container's labels mean requests of `attach`, or are refused in plain words.
+//! Fuzz test: a container's labels either parse as `attach` requests, or fail with a printable
+//! error.
 
 use super::{ATTACH_LABEL, OciHookLabels, parse_label_as_attach_args};
 use netpipe_fuzz::assert_error_printable;
@@ -12,25 +13,34 @@ fn labels_parse_or_give_printable_error() {
         "netpipe.publish=8080:80, 127.0.0.1:53-54:63-64/udp,[fd00::1]:1:1",
         "netpipe.attach=br0 auto --\x07",
     ];
+
     netpipe_fuzz::fuzz_text(200, &samples, &|text| {
-        let all = text.split('|').filter_map(|label| label.split_once('='));
-        let all = all.map(|(key, value)| (key.into(), value.into())).collect();
-        let Ok(labels) = OciHookLabels::parse(&all).inspect_err(assert_error_printable) else {
+        let label_map = text.split('|').filter_map(|label| label.split_once('='));
+        let label_map = label_map
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect();
+        let Ok(labels) = OciHookLabels::parse(&label_map).inspect_err(assert_error_printable)
+        else {
             return;
         };
+
         assert!(labels.lines.len() <= 64);
         for (number, line) in labels.lines {
             assert_eq!(
-                all[ATTACH_LABEL].lines().nth(number - 1).unwrap().trim(),
+                label_map[ATTACH_LABEL]
+                    .lines()
+                    .nth(number - 1)
+                    .unwrap()
+                    .trim(),
                 line
             );
             if let Ok(args) = parse_label_as_attach_args(line).inspect_err(assert_error_printable) {
-                // Quotes change nothing.
+                // Quoting every argument must not change the result.
                 let words = shlex::split(line).unwrap();
                 let quoted = words.iter().map(|word| word.replace('\'', "'\\''"));
                 let quoted: Vec<_> = quoted.map(|word| format!("'{word}'")).collect();
-                let again = parse_label_as_attach_args(&quoted.join(" ")).unwrap();
-                assert_eq!(format!("{again:?}"), format!("{args:?}"));
+                let reparsed = parse_label_as_attach_args(&quoted.join(" ")).unwrap();
+                assert_eq!(format!("{reparsed:?}"), format!("{args:?}"));
             }
         }
     });
