@@ -1,4 +1,4 @@
-//! The rows of leases: what is granted, until when, and which keys hang on it.
+//! The `leases` table: each lease's TTL and deadline, and the keys attached to it.
 
 use std::ops::Bound;
 
@@ -14,13 +14,13 @@ use super::tables::MvccTables;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeaseRow {
-    /// Seconds granted.
+    /// The granted TTL, in seconds.
     pub(super) ttl: i64,
     pub(super) deadline: UnixMillis,
 }
 
 impl LeaseRow {
-    /// A lease granted or renewed now.
+    /// Returns the row for a lease that is granted or renewed at `now`.
     pub(super) fn starting_at(ttl: i64, now: UnixMillis) -> Self {
         let millis = u64::try_from(ttl).unwrap_or(0).saturating_mul(1000);
         Self {
@@ -34,7 +34,7 @@ impl LeaseRow {
     }
 }
 
-/// Finds a lease, expired or not.
+/// Finds a lease by its ID, even if it has expired.
 pub(super) fn find(leases: &LayeredTable, id: LeaseId) -> KvResult<Option<LeaseRow>> {
     let Some(row) = leases.get(&encode_lease_key(id))? else {
         return Ok(None);
@@ -44,79 +44,87 @@ pub(super) fn find(leases: &LayeredTable, id: LeaseId) -> KvResult<Option<LeaseR
     Ok(Some(LeaseRow { ttl, deadline }))
 }
 
-/// Finds the leases whose time is over, the first to end first.
+/// Lists the expired leases with their deadlines, earliest first.
 pub(super) fn list_expired(
     leases: &LayeredTable,
     now: UnixMillis,
 ) -> KvResult<Vec<(UnixMillis, LeaseId)>> {
     if now == 0 {
-        // A replicated store, whose leader tells what has expired.
+        // `now` is 0 in a replicated store, where only the Raft leader decides which leases expire.
         return Ok(Vec::new());
     }
+
     let start = encode_lease_deadline_key(0, 0);
     let end = encode_lease_deadline_key(now.saturating_add(1), 0);
     let bounds = (
         Bound::Included(start.as_slice()),
         Bound::Excluded(end.as_slice()),
     );
-    let mut found = Vec::new();
+
+    let mut expired = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, _) = entry?;
         let (deadline, rest) = split_leading_unix_millis(key.value().get(1..).unwrap_or_default())?;
-        found.push((deadline, split_leading_i64(rest)?.0));
+        expired.push((deadline, split_leading_i64(rest)?.0));
     }
-    Ok(found)
+    Ok(expired)
 }
 
-/// Lists the keys of a lease, sorted.
+/// Lists the keys attached to a lease, sorted.
 pub(super) fn list_attached_keys(leases: &LayeredTable, id: LeaseId) -> KvResult<Vec<Vec<u8>>> {
     let start = encode_lease_index_key(id, &[]);
-    let mut found = Vec::new();
+    let mut keys = Vec::new();
     for entry in leases.range(layered_table::open_ended_bounds_from(&start))? {
         let entry = entry?;
         match entry.0.value().strip_prefix(start.as_slice()) {
-            Some(key) => found.push(key.to_vec()),
+            Some(key) => keys.push(key.to_vec()),
             None => break,
         }
     }
+
     assert_eq!(start.len(), LEASE_INDEX_PREFIX_BYTES);
-    Ok(found)
+    Ok(keys)
 }
 
-/// The whole seconds that are left of a lease, if it is live.
+/// Returns the whole seconds until a lease expires, or `None` if it has expired.
 pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
-    let left = lease.deadline.checked_sub(now).filter(|left| *left > 0)?;
-    Some(i64::try_from(left / 1000).unwrap_or(i64::MAX))
+    let millis = lease
+        .deadline
+        .checked_sub(now)
+        .filter(|millis| *millis > 0)?;
+    Some(i64::try_from(millis / 1000).unwrap_or(i64::MAX))
 }
 
-/// Lists the live leases, ascending.
+/// Lists the IDs of the unexpired leases, in ascending order.
 pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult<Vec<LeaseId>> {
     let start = encode_lease_key(0);
     let prefix = start.get(..1).unwrap_or_default();
-    let mut found = Vec::new();
+
+    let mut ids = Vec::new();
     for entry in leases.range((Bound::Included(prefix), Bound::Excluded(&b"m"[..])))? {
         let (key, row) = entry?;
         let (id, _) = split_leading_i64(key.value().get(1..).unwrap_or_default())?;
         let (deadline, _) = split_leading_unix_millis(row.value().get(8..).unwrap_or_default())?;
         if deadline > now {
-            found.push(id);
+            ids.push(id);
         }
     }
-    found.sort_unstable();
-    Ok(found)
+
+    ids.sort_unstable();
+    Ok(ids)
 }
 
 impl MvccTables {
-    /// Stores a lease in place of what there was under its id.
+    /// Stores a lease, replacing any lease with the same ID.
     pub(super) fn put_lease(&mut self, id: LeaseId, lease: LeaseRow) -> KvResult<()> {
         self.delete_lease(id)?;
         self.leases.insert(&encode_lease_key(id), lease.encode());
-        let place = encode_lease_deadline_key(lease.deadline, id);
-        self.leases.insert(&place, Vec::new());
+        let deadline_key = encode_lease_deadline_key(lease.deadline, id);
+        self.leases.insert(&deadline_key, Vec::new());
         Ok(())
     }
 
-    /// Removes a lease; its keys are the caller's to delete.
+    /// Removes a lease. The caller must delete the keys attached to it.
     pub(super) fn delete_lease(&mut self, id: LeaseId) -> KvResult<()> {
         if let Some(lease) = find(&self.leases, id)? {
             self.leases.remove(&encode_lease_key(id));
@@ -126,7 +134,7 @@ impl MvccTables {
         Ok(())
     }
 
-    /// Moves a key from one lease to another; 0 is none.
+    /// Moves a key from lease `from` to lease `to` in the index. Lease ID 0 means no lease.
     pub(super) fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) {
         if from != to && from != 0 {
             self.leases.remove(&encode_lease_index_key(from, key));

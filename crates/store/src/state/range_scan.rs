@@ -1,5 +1,5 @@
-//! Ranges, read a piece at a time: all of it as of one revision, whatever changes between the
-//! pieces.
+//! Reads a key range in chunks. All chunks show the same revision, whatever is written between
+//! them.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -17,27 +17,28 @@ use super::layered_table::MergedRowIter;
 use super::read::{MvccReader, RangeResponseBuilder, validate_range_request};
 use super::tables::{MvccTables, StoreRevisions};
 
-/// How many bytes can be copied in about the time that it takes to find a row.
+/// The cost of finding one row, as the number of bytes that could be copied in about that time.
 pub(super) const ROW_LOOKUP_COST_BYTES: usize = 1024;
 
-/// A read of a range that is under way.
+/// A range read in progress.
 pub struct RangeScan<'a> {
     span: KeySpan<'a>,
-    /// The revision that is read.
+    /// The revision at which the range is read.
     at: Revision,
-    /// The store's, when the read began.
+    /// The store's revision when the read began.
     revision: Revision,
-    /// Where `current` is to be read on; `None` at its end.
+    /// The key at which to resume in the `current` table, or `None` once that table is finished.
     key: Option<Cow<'a, [u8]>>,
-    /// Where `history` is to be read on; empty: where the span begins in it. It is never ahead of
-    /// `key`, for the next change may move the rows of `current` from there on to `history`.
+    /// The key at which to resume in the `history` table; empty means the start of the span. It is
+    /// never ahead of `resume_key`, because the next write may move rows from there on out of
+    /// `current` and into `history`.
     version: Vec<u8>,
     picked: RangeResponseBuilder<'a>,
     done: bool,
 }
 
 impl MvccReader<'_> {
-    /// Begins to read a range.
+    /// Validates a range request, and starts its scan.
     pub fn begin_range_scan<'a>(&self, request: &'a RangeRequest) -> KvResult<RangeScan<'a>> {
         validate_range_request(request, self.revisions())?;
         Ok(RangeScan::new(request, self.revisions()))
@@ -45,16 +46,16 @@ impl MvccReader<'_> {
 }
 
 impl<'a> RangeScan<'a> {
-    /// A read that [`validate_range_request`] has passed.
+    /// Starts a scan for a request that has passed [`validate_range_request`].
     pub(super) fn new(request: &'a RangeRequest, meta: StoreRevisions) -> Self {
-        let at = if request.revision > 0 {
+        let read_revision = if request.revision > 0 {
             request.revision
         } else {
             meta.revision
         };
         Self {
             span: KeySpan::new(&request.key, &request.range_end),
-            at,
+            at: read_revision,
             revision: meta.revision,
             key: Some(Cow::Borrowed(&request.key)),
             version: Vec::new(),
@@ -63,39 +64,45 @@ impl<'a> RangeScan<'a> {
         }
     }
 
-    /// Reads on for as long as `left`, in bytes copied, lasts; returns whether that was all.
+    /// Reads rows until `budget`, counted in bytes copied, is used up. Returns whether the range is
+    /// complete.
     ///
     /// # Errors
-    /// [`KvError::Compacted`]: what is left to be read is gone since the last piece; or a storage
-    /// failure.
-    pub fn read_next_chunk(&mut self, reader: &MvccReader<'_>, left: &mut usize) -> KvResult<bool> {
+    /// [`KvError::Compacted`] if the revision being read was compacted since the last chunk, or a
+    /// storage failure.
+    pub fn read_next_chunk(
+        &mut self,
+        reader: &MvccReader<'_>,
+        budget: &mut usize,
+    ) -> KvResult<bool> {
         if !self.done && self.at < reader.compacted_revision() {
             return Err(KvError::Compacted);
         }
-        let hidden = reader.expired_lease_ids()?;
-        self.read_chunk_from_tables(reader.tables(), reader.revision(), &hidden, left)
+
+        let expired_leases = reader.expired_lease_ids()?;
+        self.read_chunk_from_tables(reader.tables(), reader.revision(), &expired_leases, budget)
     }
 
-    /// As [`RangeScan::read_next_chunk`], of tables at a revision; `hidden` are the leases whose keys are as good
-    /// as deleted.
+    /// Like [`RangeScan::read_next_chunk`], for `tables` at `current_revision`. Keys attached to
+    /// `expired_leases` are treated as deleted.
     pub(super) fn read_chunk_from_tables(
         &mut self,
         tables: &MvccTables,
-        now: Revision,
-        hidden: &HashSet<LeaseId>,
-        left: &mut usize,
+        current_revision: Revision,
+        expired_leases: &HashSet<LeaseId>,
+        budget: &mut usize,
     ) -> KvResult<bool> {
-        if !self.done && *left > 0 {
-            self.done = if self.at < now {
-                self.scan_past_revision(tables, left)?
+        if !self.done && *budget > 0 {
+            self.done = if self.at < current_revision {
+                self.scan_past_revision(tables, budget)?
             } else {
-                self.scan_current_revision(tables, hidden, left)?
+                self.scan_current_revision(tables, expired_leases, budget)?
             };
         }
         Ok(self.done)
     }
 
-    /// The answer, once all is read.
+    /// Returns the response. Call this once the whole range is read.
     pub fn into_response(self) -> RangeResponse {
         self.picked.finish(self.revision)
     }
@@ -103,40 +110,43 @@ impl<'a> RangeScan<'a> {
     fn scan_current_revision(
         &mut self,
         tables: &MvccTables,
-        hidden: &HashSet<LeaseId>,
-        left: &mut usize,
+        expired_leases: &HashSet<LeaseId>,
+        budget: &mut usize,
     ) -> KvResult<bool> {
-        // Most often no lease is, and then a row needs no look.
+        // Usually no lease has expired, and then the row need not be decoded.
         let is_hidden = |row: &[u8]| -> KvResult<bool> {
-            Ok(!hidden.is_empty() && hidden.contains(&decode_mvcc_version(&[], row, false)?.lease))
+            Ok(!expired_leases.is_empty()
+                && expired_leases.contains(&decode_mvcc_version(&[], row, false)?.lease))
         };
+
         if let KeySpan::Point(key) = self.span {
             if let Some(row) = tables.current.get(key)?
                 && !is_hidden(row.value())?
             {
-                self.add_row_to_response(key, row.value(), left)?;
+                self.add_row_to_response(key, row.value(), budget)?;
             }
             return Ok(true);
         }
+
         let (Some((_, end)), Some(from)) = (self.span.bounds(), self.key.take()) else {
             return Ok(true);
         };
         for entry in tables.current.range((Bound::Included(&from), end))? {
             let (key, row) = entry?;
-            if *left == 0 {
+            if *budget == 0 {
                 self.version = escape_key_preserving_order(key.value());
                 return Ok(self.set_resume_key(key.value()));
             }
             if !is_hidden(row.value())? {
-                self.add_row_to_response(key.value(), row.value(), left)?;
+                self.add_row_to_response(key.value(), row.value(), budget)?;
             }
         }
         Ok(true)
     }
 
-    /// Reads below the current revision: a version is in `current` if it is the last one, else in
-    /// `history`.
-    fn scan_past_revision(&mut self, tables: &MvccTables, left: &mut usize) -> KvResult<bool> {
+    /// Reads at a revision before the current one. A key's latest version is in the `current`
+    /// table, and its older versions are in `history`.
+    fn scan_past_revision(&mut self, tables: &MvccTables, budget: &mut usize) -> KvResult<bool> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
@@ -151,90 +161,98 @@ impl<'a> RangeScan<'a> {
                 Some(escape_key_preserving_order(end)),
             ),
         };
+
         self.version = first.max(std::mem::take(&mut self.version));
         let first = Bound::Included(self.version.as_slice());
         let last = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut versions = tables.history.range((first, last))?.peekable();
+
         if let Some(from) = self.key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
                 let key = key.value();
                 let row = row.value();
-                if *left == 0 {
+                if *budget == 0 {
                     return Ok(self.set_resume_key(key));
                 }
                 if decode_mvcc_version(&[], row, false)?.mod_revision > self.at {
-                    *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES);
+                    *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
                     continue;
                 }
-                let place = escape_key_preserving_order(key);
-                if !self.scan_history_until(tables, &mut versions, Some(&place), left)? {
+
+                let escaped_key = escape_key_preserving_order(key);
+                if !self.scan_history_until(tables, &mut versions, Some(&escaped_key), budget)? {
                     return Ok(self.set_resume_key(key));
                 }
-                self.add_row_to_response(key, row, left)?;
-                // A change before the next piece may move this very version there.
-                self.version = key_after_all_versions(place);
+                self.add_row_to_response(key, row, budget)?;
+                // Skip this key's history from now on: a write before the next chunk may move this
+                // very version there.
+                self.version = key_after_all_versions(escaped_key);
             }
         }
-        self.scan_history_until(tables, &mut versions, None, left)
+
+        self.scan_history_until(tables, &mut versions, None, budget)
     }
 
-    /// Picks from `history` what was current at the revision read, up to a place; returns whether
-    /// it came there.
+    /// Adds the versions from `history` that were current at the revision being read, up to the
+    /// history key `until`. Returns whether it got that far within the budget.
     fn scan_history_until(
         &mut self,
         tables: &MvccTables,
         versions: &mut Peekable<MergedRowIter<'_>>,
         until: Option<&[u8]>,
-        left: &mut usize,
+        budget: &mut usize,
     ) -> KvResult<bool> {
         while let Some(entry) = versions.next_if(|entry| match (entry, until) {
-            (Ok((place, _)), Some(until)) => place.value() < until,
+            (Ok((history_key, _)), Some(until)) => history_key.value() < until,
             _ => true,
         }) {
-            let (place, row) = entry?;
-            if *left == 0 {
-                // It is behind if this is an older version of the key that was picked last.
-                if place.value() > self.version.as_slice() {
-                    self.version = place.value().to_vec();
+            let (history_key, row) = entry?;
+            if *budget == 0 {
+                // Never move the resume key backwards, which an older version of the key added last
+                // would do.
+                if history_key.value() > self.version.as_slice() {
+                    self.version = history_key.value().to_vec();
                 }
                 return Ok(false);
             }
-            let (ended, _) = split_leading_i64(row.value())?;
-            if self.at < ended {
-                let (key, begun) = decode_history_key(place.value())?;
-                if begun <= self.at {
-                    let end = tables.find_superseding_change(row.value())?;
+
+            let (ended_at, _) = split_leading_i64(row.value())?;
+            if self.at < ended_at {
+                let (key, created_at) = decode_history_key(history_key.value())?;
+                if created_at <= self.at {
+                    let ending_change = tables.find_superseding_change(row.value())?;
                     self.add_row_to_response(
                         &key,
-                        ChangeLogRow::decode(end.value())?.record,
-                        left,
+                        ChangeLogRow::decode(ending_change.value())?.record,
+                        budget,
                     )?;
                     continue;
                 }
             }
-            *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES);
+            *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
         }
         Ok(true)
     }
 
-    fn add_row_to_response(&mut self, key: &[u8], row: &[u8], left: &mut usize) -> KvResult<()> {
+    fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
         let copied = self.picked.add_row(key, row)?;
-        *left = left.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
+        *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
         Ok(())
     }
 
-    /// Has the next piece begin with a key of `current`; returns that there is more.
+    /// Makes the next chunk start at `key` in the `current` table. Always returns false, meaning
+    /// "not complete".
     fn set_resume_key(&mut self, key: &[u8]) -> bool {
         self.key = Some(Cow::Owned(key.to_vec()));
         false
     }
 }
 
-/// The place after all versions of a key in `history`, from that before them.
-fn key_after_all_versions(mut place: Vec<u8>) -> Vec<u8> {
-    if let Some(last) = place.last_mut() {
+/// Turns the `history` key just before all versions of a key into the one just after them.
+fn key_after_all_versions(mut escaped_key: Vec<u8>) -> Vec<u8> {
+    if let Some(last) = escaped_key.last_mut() {
         *last += 1;
     }
-    place
+    escaped_key
 }

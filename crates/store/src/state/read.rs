@@ -1,4 +1,4 @@
-//! Reads: ranges of keys as of a revision.
+//! Reads ranges of keys, and leases, at a given revision.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -13,7 +13,7 @@ use super::range_scan::RangeScan;
 use super::tables::{MvccTables, StoreRevisions};
 use super::{UnixMillis, lease};
 
-/// The answers to reads, from one state of the tables at one time.
+/// Serves reads from one state of the tables, at one point in time.
 pub struct MvccReader<'t> {
     tables: &'t MvccTables,
     meta: StoreRevisions,
@@ -21,7 +21,7 @@ pub struct MvccReader<'t> {
 }
 
 impl<'t> MvccReader<'t> {
-    /// Reads where the store stands.
+    /// Creates a reader by loading the store's current revisions.
     pub fn begin(tables: &'t MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
         Ok(Self { tables, meta, now })
@@ -44,15 +44,15 @@ impl<'t> MvccReader<'t> {
         self.tables
     }
 
-    /// Answers a range request, without the keys of expired leases unless it asks for an earlier
-    /// revision, at which they were there.
+    /// Serves a range request. Keys of expired leases are left out, unless the request is for an
+    /// earlier revision, at which they still existed.
     pub fn range(&self, request: &RangeRequest) -> KvResult<RangeResponse> {
         validate_range_request(request, self.meta)?;
         read_range(self.tables, self.meta, request, &self.expired_lease_ids()?)
     }
 
-    /// Returns what is left of a lease; see [`crate::Kv::lease_time_to_live`].
-    pub fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
+    /// Returns a lease's remaining time; see [`crate::Kv::lease_time_to_live`].
+    pub fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
         let unknown = LeaseTtl {
             id,
             ttl: -1,
@@ -60,13 +60,15 @@ impl<'t> MvccReader<'t> {
             keys: Vec::new(),
             revision: self.meta.revision,
         };
+
         let Some(lease) = lease::find(&self.tables.leases, id)? else {
             return Ok(unknown);
         };
         let Some(ttl) = lease::seconds_left(lease, self.now) else {
             return Ok(unknown);
         };
-        let keys = if keys {
+
+        let keys = if with_keys {
             lease::list_attached_keys(&self.tables.leases, id)?
         } else {
             Vec::new()
@@ -92,7 +94,7 @@ impl<'t> MvccReader<'t> {
     }
 }
 
-/// Refuses a range request that has no answer.
+/// Fails if a range request has an empty key, or a revision that is in the future or compacted.
 pub(super) fn validate_range_request(request: &RangeRequest, meta: StoreRevisions) -> KvResult<()> {
     if request.key.is_empty() {
         Err(KvError::EmptyKey)
@@ -105,65 +107,67 @@ pub(super) fn validate_range_request(request: &RangeRequest, meta: StoreRevision
     }
 }
 
-/// Answers a request that [`validate_range_request`] has passed; `hidden` are the leases whose keys are as good as
-/// deleted.
+/// Serves a request that has passed [`validate_range_request`]. Keys attached to `expired_leases`
+/// are treated as deleted.
 pub(super) fn read_range(
     tables: &MvccTables,
     meta: StoreRevisions,
     request: &RangeRequest,
-    hidden: &HashSet<LeaseId>,
+    expired_leases: &HashSet<LeaseId>,
 ) -> KvResult<RangeResponse> {
-    let mut walk = RangeScan::new(request, meta);
+    let mut scan = RangeScan::new(request, meta);
     loop {
-        let mut left = usize::MAX;
-        if walk.read_chunk_from_tables(tables, meta.revision, hidden, &mut left)? {
-            return Ok(walk.into_response());
+        let mut budget = usize::MAX;
+        if scan.read_chunk_from_tables(tables, meta.revision, expired_leases, &mut budget)? {
+            return Ok(scan.into_response());
         }
     }
 }
 
-/// The rows of an answer, as they are found in the order of their keys.
+/// Collects the rows of a range response, which arrive in key order.
 pub(super) struct RangeResponseBuilder<'a> {
     request: &'a RangeRequest,
     kvs: Vec<KeyValue>,
     count: i64,
-    /// How many rows are worth keeping: one more than the limit shows that there is more.
+    /// How many rows to keep at most. Keeping one more than the limit shows whether there are more.
     keep: usize,
 }
 
 impl<'a> RangeResponseBuilder<'a> {
     pub(super) fn new(request: &'a RangeRequest) -> Self {
-        // etcd takes the limit before it sorts by a target without an order, but for filters
-        // (`rangeLimit` in server/etcdserver/txn/range.go).
-        let filtered = [
+        // Like etcd, apply the limit before sorting if a sort target has no order, unless filters
+        // are set (`rangeLimit` in server/etcdserver/txn/range.go).
+        let has_filters = [
             request.min_mod_revision,
             request.max_mod_revision,
             request.min_create_revision,
             request.max_create_revision,
         ] != [0; 4];
-        let sorted = match request.sort_order {
+        let needs_all_rows = match request.sort_order {
             SortOrder::Descend => true,
             SortOrder::Ascend => request.sort_target != SortTarget::Key,
-            SortOrder::None => request.sort_target != SortTarget::Key && filtered,
+            SortOrder::None => request.sort_target != SortTarget::Key && has_filters,
         };
-        let keep = match usize::try_from(request.limit) {
-            Ok(limit) if limit > 0 && !sorted => limit.saturating_add(1),
+
+        let max_rows = match usize::try_from(request.limit) {
+            Ok(limit) if limit > 0 && !needs_all_rows => limit.saturating_add(1),
             _ => usize::MAX,
         };
         Self {
             request,
             kvs: Vec::new(),
             count: 0,
-            keep,
+            keep: max_rows,
         }
     }
 
-    /// Counts a row, and keeps it if it is wanted; returns how many bytes were copied.
+    /// Counts a row, and keeps it if the request needs it. Returns how many bytes were copied.
     pub(super) fn add_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<usize> {
         self.count += 1;
         if self.request.count_only || self.kvs.len() >= self.keep {
             return Ok(0);
         }
+
         let with_value = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
         let kv = decode_mvcc_version(key, row, with_value)?;
         let copied = kv.key.len() + kv.value.len();
@@ -174,34 +178,41 @@ impl<'a> RangeResponseBuilder<'a> {
     }
 
     fn passes_revision_filters(&self, kv: &KeyValue) -> bool {
-        let r = self.request;
+        let request = self.request;
         let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
-        within(kv.mod_revision, r.min_mod_revision, r.max_mod_revision)
-            && within(
-                kv.create_revision,
-                r.min_create_revision,
-                r.max_create_revision,
-            )
+        within(
+            kv.mod_revision,
+            request.min_mod_revision,
+            request.max_mod_revision,
+        ) && within(
+            kv.create_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
     }
 
     pub(super) fn finish(mut self, revision: Revision) -> RangeResponse {
         let target = self.request.sort_target;
         let order = self.request.sort_order;
         if (target, order) != (SortTarget::Key, SortOrder::None) {
-            // Stable, so that equal keys stay sorted by key in both directions.
+            // Use a stable sort, so that ties stay in key order in both directions.
             self.kvs.sort_by(|a, b| match order {
                 SortOrder::Descend => compare_by_sort_target(target, b, a),
                 SortOrder::None | SortOrder::Ascend => compare_by_sort_target(target, a, b),
             });
         }
+
         let limit = usize::try_from(self.request.limit)
             .ok()
             .filter(|limit| *limit > 0);
         let more = limit.is_some_and(|limit| self.kvs.len() > limit);
         self.kvs.truncate(limit.unwrap_or(usize::MAX));
         if self.request.keys_only {
-            self.kvs.iter_mut().for_each(|kv| kv.value = Vec::new());
+            for kv in &mut self.kvs {
+                kv.value = Vec::new();
+            }
         }
+
         RangeResponse {
             revision,
             kvs: self.kvs,

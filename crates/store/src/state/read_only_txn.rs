@@ -1,4 +1,4 @@
-//! Transactions that read alone: they need no [`super::MvccWriter`], and raise no revision.
+//! Read-only transactions, which need no [`super::MvccWriter`] and do not raise the revision.
 
 use crate::{KvError, KvResult, Op, Txn, TxnResponse};
 
@@ -7,8 +7,8 @@ use super::read::MvccReader;
 use super::{txn_compare, txn_validation};
 
 impl MvccReader<'_> {
-    /// Evaluates the compares, and begins to read what the branch taken asks for: the answer, but
-    /// for the responses, and the reads that they come of.
+    /// Evaluates the compares, and starts a scan for each range of the chosen branch. Returns the
+    /// transaction's response with empty `responses`, and the scans that will fill them.
     pub fn begin_read_only_txn<'a>(
         &self,
         txn: &'a Txn,
@@ -16,7 +16,8 @@ impl MvccReader<'_> {
         txn_validation::check_txn_is_well_formed(txn)?;
         let succeeded =
             txn_compare::choose_branches(self.tables(), self.revisions(), txn)?.succeeded;
-        let walks = txn_compare::success_or_failure_ops(txn, succeeded)
+
+        let scans = txn_compare::success_or_failure_ops(txn, succeeded)
             .iter()
             .map(|op| match op {
                 Op::Range(range) => self.begin_range_scan(range),
@@ -25,11 +26,12 @@ impl MvccReader<'_> {
                 ))),
             })
             .collect::<KvResult<_>>()?;
-        let answer = TxnResponse {
+
+        let response = TxnResponse {
             revision: self.revision(),
             succeeded,
             responses: Vec::new(),
         };
-        Ok((answer, walks))
+        Ok((response, scans))
     }
 }

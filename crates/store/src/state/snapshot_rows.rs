@@ -1,4 +1,4 @@
-//! All rows, to be sent elsewhere, and back.
+//! Exports all rows of the store as a snapshot, and imports them again.
 
 use std::ops::Bound;
 
@@ -17,8 +17,8 @@ use super::tables::{
     TABLE_NAMES,
 };
 
-/// The most bytes that a key or a row can have: twice the largest request that a cluster can be
-/// told to take.
+/// The maximum size of a key or a row: twice the largest request size that a cluster can be
+/// configured to accept.
 const MAX_KEY_OR_ROW_BYTES: usize = 32 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct SnapshotRow {
     pub row: Vec<u8>,
 }
 
-/// Where a copy of all rows has come to.
+/// The progress of a snapshot export: the current table, and the last key exported from it.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotCursor {
     table: usize,
@@ -36,41 +36,43 @@ pub struct SnapshotCursor {
     pub rows: u64,
 }
 
-/// Appends the next rows to `out`, until it holds `enough` bytes; returns whether there are more.
-/// Two members with the same state send the same rows.
+/// Appends the next rows to `out` until it holds `min_bytes`, and returns whether more rows may
+/// follow. Two members with the same state produce the same rows.
 pub fn encode_next_rows(
     txn: &ReadTransaction,
-    place: &mut SnapshotCursor,
-    enough: usize,
+    cursor: &mut SnapshotCursor,
+    min_bytes: usize,
     out: &mut Vec<u8>,
 ) -> KvResult<bool> {
-    while let Some(name) = TABLE_NAMES.get(place.table) {
+    while let Some(name) = TABLE_NAMES.get(cursor.table) {
         let table = match txn.open_table(redb_table_definition(name)) {
             Ok(table) => table,
             Err(TableError::TableDoesNotExist(_)) => {
-                (place.table, place.after) = (place.table + 1, None);
+                (cursor.table, cursor.after) = (cursor.table + 1, None);
                 continue;
             }
             Err(error) => return Err(error.into()),
         };
-        let after = place.after.take();
+
+        let after = cursor.after.take();
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for entry in table.range::<&[u8]>((from, Bound::Unbounded))? {
             let (key, row) = entry?;
             let key = key.value();
             let row = row.value();
             if *name == META_TABLE && key != REVISIONS_ROW_KEY {
-                // The other rows of this table belong to the copy itself.
+                // Skip the other `meta` rows, which are specific to this database.
                 continue;
             }
-            encode_row(out, place.table, key, row)?;
-            place.rows += 1;
-            if out.len() >= enough {
-                place.after = Some(key.to_vec());
+
+            encode_row(out, cursor.table, key, row)?;
+            cursor.rows += 1;
+            if out.len() >= min_bytes {
+                cursor.after = Some(key.to_vec());
                 return Ok(true);
             }
         }
-        place.table += 1;
+        cursor.table += 1;
     }
     Ok(false)
 }
@@ -88,21 +90,23 @@ fn encode_row(out: &mut Vec<u8>, table: usize, key: &[u8], row: &[u8]) -> KvResu
 }
 
 impl SnapshotRow {
-    /// Takes a row off the front of what [`encode_next_rows`] wrote.
+    /// Decodes one row from the front of `bytes`, as written by [`encode_next_rows`], and advances
+    /// `bytes` past it.
     pub fn decode_next(bytes: &mut &[u8]) -> KvResult<Self> {
-        let torn = || damaged_store_error("a row of a snapshot is damaged");
-        let (&table, rest) = bytes.split_first().ok_or_else(torn)?;
-        let (key_len, rest) = rest.split_first_chunk().ok_or_else(torn)?;
-        let (row_len, rest) = rest.split_first_chunk().ok_or_else(torn)?;
+        let damaged_error = || damaged_store_error("a row of a snapshot is damaged");
+        let (&table, rest) = bytes.split_first().ok_or_else(damaged_error)?;
+        let (key_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
+        let (row_len, rest) = rest.split_first_chunk().ok_or_else(damaged_error)?;
         let [key_len, row_len] = [key_len, row_len].map(|len| u32::from_be_bytes(*len) as usize);
         if usize::from(table) >= TABLE_NAMES.len()
             || key_len > MAX_KEY_OR_ROW_BYTES
             || row_len > MAX_KEY_OR_ROW_BYTES
         {
-            return Err(torn());
+            return Err(damaged_error());
         }
-        let (key, rest) = rest.split_at_checked(key_len).ok_or_else(torn)?;
-        let (row, rest) = rest.split_at_checked(row_len).ok_or_else(torn)?;
+
+        let (key, rest) = rest.split_at_checked(key_len).ok_or_else(damaged_error)?;
+        let (row, rest) = rest.split_at_checked(row_len).ok_or_else(damaged_error)?;
         *bytes = rest;
         Ok(Self {
             table,
@@ -112,49 +116,55 @@ impl SnapshotRow {
     }
 }
 
-/// Writes rows into a database that has none; returns about how many bytes they take.
+/// Writes rows into an empty database. Returns roughly how many bytes they take.
 pub fn import_rows_into_empty_db(
     txn: &WriteTransaction,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<u64> {
-    let mut live = 0_u64;
+    let mut total_bytes = 0_u64;
     let mut rows = rows.peekable();
     while let Some(first) = rows.peek() {
         let Ok(SnapshotRow { table, .. }) = first else {
             rows.next().transpose()?;
             continue;
         };
+
         let table = *table;
         let name = TABLE_NAMES.get(usize::from(table)).copied();
         let name = name.ok_or_else(|| {
             KvError::from_storage_error(crate::damaged_store_error("a table is unknown"))
         })?;
-        let mut open = txn.open_table(redb_table_definition(name))?;
-        let same = |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table);
-        let of_table = std::iter::from_fn(|| rows.next_if(same));
-        live = live.saturating_add_signed(insert_table_rows(&mut open, of_table)?);
+
+        let mut open_table = txn.open_table(redb_table_definition(name))?;
+        let is_same_table =
+            |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table);
+        let table_rows = std::iter::from_fn(|| rows.next_if(is_same_table));
+        total_bytes =
+            total_bytes.saturating_add_signed(insert_table_rows(&mut open_table, table_rows)?);
     }
-    Ok(live)
+    Ok(total_bytes)
 }
 
-/// Nearly all rows come in order, and redb appends those three times as fast as it inserts others.
+/// Inserts rows into a table, and returns their size. Nearly all rows arrive in key order, and redb
+/// appends those three times as fast as it inserts the rest.
 fn insert_table_rows(
     table: &mut Table<'_, &[u8], &[u8]>,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<i64> {
     let mut bytes = 0;
-    let mut others = Vec::new();
-    let mut end = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
+    let mut out_of_order = Vec::new();
+    let mut end_cursor = table.upper_bound_mut(Bound::<&[u8]>::Unbounded)?;
     for row in rows {
         let row = row?;
         bytes += stored_row_size(&row.key, &row.row);
-        match end.insert_before(row.key.as_slice(), row.row.as_slice()) {
-            Err(CursorError::UnorderedKey) => others.push(row),
+        match end_cursor.insert_before(row.key.as_slice(), row.row.as_slice()) {
+            Err(CursorError::UnorderedKey) => out_of_order.push(row),
             appended => appended?,
         }
     }
-    end.close()?;
-    for row in others {
+    end_cursor.close()?;
+
+    for row in out_of_order {
         table.insert(row.key.as_slice(), row.row.as_slice())?;
     }
     Ok(bytes)
@@ -164,59 +174,63 @@ pub fn iter_rows_of_all_tables(
     txn: &ReadTransaction,
 ) -> impl Iterator<Item = KvResult<SnapshotRow>> {
     const READ_CHUNK_BYTES: usize = 256 << 10;
-    let mut place = SnapshotCursor::default();
+    let mut cursor = SnapshotCursor::default();
     let mut bytes = Vec::new();
-    let mut done = 0;
-    let mut more = true;
+    let mut offset = 0;
+    let mut has_more = true;
+
     std::iter::from_fn(move || {
-        while done >= bytes.len() {
-            if !more {
+        while offset >= bytes.len() {
+            if !has_more {
                 return None;
             }
             bytes.clear();
-            done = 0;
-            match encode_next_rows(txn, &mut place, READ_CHUNK_BYTES, &mut bytes) {
-                Ok(another) => more = another,
+            offset = 0;
+            match encode_next_rows(txn, &mut cursor, READ_CHUNK_BYTES, &mut bytes) {
+                Ok(more_follow) => has_more = more_follow,
                 Err(error) => {
-                    more = false;
+                    has_more = false;
                     return Some(Err(error));
                 }
             }
         }
-        let mut rest = bytes.get(done..).unwrap_or_default();
+
+        let mut rest = bytes.get(offset..).unwrap_or_default();
         let row = SnapshotRow::decode_next(&mut rest);
-        done = bytes.len() - rest.len();
+        offset = bytes.len() - rest.len();
         Some(row)
     })
 }
 
-/// The same without those that the last compaction has ended, and [`super::purge_compacted_rows`] not removed yet.
+/// Like `iter_rows_of_all_tables`, but skips the compacted rows that
+/// [`super::purge_compacted_rows`] has not removed yet.
 pub fn iter_uncompacted_rows(
     txn: &ReadTransaction,
 ) -> KvResult<impl Iterator<Item = KvResult<SnapshotRow>>> {
     let (_, compacted) = super::read_store_revisions(txn)?;
     let end = encode_change_log_key(compacted, 0);
-    let is_ended = move |one: &SnapshotRow| match TABLE_NAMES.get(usize::from(one.table)) {
-        Some(&CHANGES_TABLE) => one.key.as_slice() < end.as_slice(),
-        Some(&HISTORY_TABLE) => one.row.as_slice() < end.as_slice(),
+    let is_compacted = move |row: &SnapshotRow| match TABLE_NAMES.get(usize::from(row.table)) {
+        Some(&CHANGES_TABLE) => row.key.as_slice() < end.as_slice(),
+        Some(&HISTORY_TABLE) => row.row.as_slice() < end.as_slice(),
         _ => false,
     };
-    Ok(iter_rows_of_all_tables(txn).filter(move |row| !row.as_ref().is_ok_and(&is_ended)))
+    Ok(iter_rows_of_all_tables(txn).filter(move |row| !row.as_ref().is_ok_and(&is_compacted)))
 }
 
 impl MvccTables {
-    /// All rows, with what is not in the database yet, for a store that counts time from another
-    /// moment: every lease begins anew there at `now`.
+    /// Returns all rows, including those not yet checkpointed, for import into a store with a
+    /// different clock. Every lease restarts its TTL at `now`.
     pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
-        let mut found = Vec::new();
+        let mut exported = Vec::new();
         for (table, rows) in (0..).zip(self.all_tables()) {
             for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
                 let (key, row) = entry?;
-                let copied = |key: &[u8], row: &[u8]| SnapshotRow {
+                let to_snapshot_row = |key: &[u8], row: &[u8]| SnapshotRow {
                     table,
                     key: key.to_vec(),
                     row: row.to_vec(),
                 };
+
                 let key = key.value();
                 let row = row.value();
                 let name = TABLE_NAMES
@@ -229,14 +243,17 @@ impl MvccTables {
                     (LEASES_TABLE, Some((b'l', id))) => {
                         let lease = LeaseRow::starting_at(split_leading_i64(row)?.0, now);
                         let (id, _) = split_leading_i64(id)?;
-                        found.push(copied(key, &lease.encode()));
-                        found.push(copied(&encode_lease_deadline_key(lease.deadline, id), &[]));
+                        exported.push(to_snapshot_row(key, &lease.encode()));
+                        exported.push(to_snapshot_row(
+                            &encode_lease_deadline_key(lease.deadline, id),
+                            &[],
+                        ));
                     }
-                    _ => found.push(copied(key, row)),
+                    _ => exported.push(to_snapshot_row(key, row)),
                 }
             }
         }
-        Ok(found)
+        Ok(exported)
     }
 }
 
@@ -273,18 +290,20 @@ mod tests {
         }
         writer.mark_compacted(15).unwrap();
         writer.finish();
+
         let txn = db.begin_write().unwrap();
         tables.write_checkpoint(&txn, 1).unwrap();
         txn.commit().unwrap();
+
         let unswept = begin_read_txn(&db);
-        let left = collect_rows(iter_uncompacted_rows(&unswept).unwrap());
-        assert!(left.len() < collect_rows(iter_rows_of_all_tables(&unswept)).len());
+        let uncompacted = collect_rows(iter_uncompacted_rows(&unswept).unwrap());
+        assert!(uncompacted.len() < collect_rows(iter_rows_of_all_tables(&unswept)).len());
 
         let txn = db.begin_write().unwrap();
         assert!(!purge_compacted_rows(&txn, usize::MAX).unwrap().1);
         txn.commit().unwrap();
         assert_eq!(
-            left,
+            uncompacted,
             collect_rows(iter_rows_of_all_tables(&begin_read_txn(&db)))
         );
     }

@@ -1,22 +1,23 @@
-//! The tables, and the one row of numbers that says where the store stands.
+//! The store's MVCC tables, and the row that holds its current and compacted revisions.
 //!
 //! | table     | key                       | row                                              |
 //! |-----------|---------------------------|--------------------------------------------------|
 //! | `current` | key                       | create, mod, version, lease, value               |
-//! | `history` | escaped key, mod revision | the place in `changes` of what ended this version |
-//! | `changes` | revision, order within    | put or delete, key, the record that it ended     |
+//! | `history` | escaped key, mod revision | the key of the `changes` row that superseded it  |
+//! | `changes` | revision, order within    | put or delete, key, the superseded record        |
 //! | `leases`  | `l` id                    | TTL, deadline                                    |
 //! |           | `d` deadline, id          | (finds what has expired)                         |
 //! |           | `k` id, key               | (finds the keys of a lease)                      |
 //! | `meta`    | `store`                   | format, revision, compacted revision             |
 //! |           | `generation`              | how often changes were checkpointed into redb
 //! |
-//! | `system`  | its owner's               | of a member of a cluster: users, roles, alarms   |
+//! | `system`  | caller's key              | a cluster member's users, roles and alarms       |
 //!
-//! A version moves from `current` to `changes` when it ends, where `history` finds it. So what is
-//! long is written at the end of a table: were it among the versions of its key, each checkpoint
-//! would write nearly all pages of a long history anew. A compaction visits the changes that it
-//! forgets and nothing else, and a put of a new key writes `current`, `changes` and `meta` only.
+//! When a version is superseded, it moves from `current` to `changes`, and `history` points to it.
+//! Large values are thus appended at the end of a table; if they were stored among their key's
+//! versions, each checkpoint would rewrite nearly all pages of a long history. A compaction visits
+//! only the changes that it discards, and a put of a new key writes only `current`, `changes` and
+//! `meta`.
 
 use std::sync::Arc;
 
@@ -29,11 +30,12 @@ use super::checkpoint::ChangesToCheckpoint;
 use super::codec::{damaged_store_error, split_leading_i64};
 use super::layered_table::{self, LayeredTable, RowBytes};
 
-/// The version of the tables' layout; a store with a higher one is refused. The files' own formats
-/// tell of lower ones.
+/// The version of the tables' layout. A store with a higher version is rejected; lower versions are
+/// recognised by the files' own formats.
 const FORMAT_VERSION: i64 = 2;
 
-/// The tables' names, in the order in which [`MvccTables::uncommitted_changes`] counts them.
+/// The tables' names, indexed by the table numbers that [`MvccTables::uncommitted_changes`]
+/// returns.
 pub(super) const TABLE_NAMES: [&str; 6] = [
     CURRENT_TABLE,
     HISTORY_TABLE,
@@ -53,7 +55,7 @@ pub(super) const SYSTEM_TABLE: &str = "system";
 pub(super) const REVISIONS_ROW_KEY: &[u8] = b"store";
 const GENERATION_KEY: &[u8] = b"generation";
 
-/// The tables, as they are after every change that was kept, and those under way.
+/// The store's tables, including all committed changes and any uncommitted ones.
 pub struct MvccTables {
     pub(super) current: LayeredTable,
     pub(super) history: LayeredTable,
@@ -64,31 +66,31 @@ pub struct MvccTables {
 }
 
 impl MvccTables {
-    /// The tables of a database; without one they are empty.
+    /// Opens the tables on top of a database snapshot, or empty tables if `image` is `None`.
     pub fn new(image: Option<&Arc<ReadTransaction>>) -> Self {
         Self::from_checkpoint(image, true)
     }
 
-    /// As [`MvccTables::new`], of a member of a cluster: what is changed is kept at once, so what might
-    /// be refused must be found out before anything is changed.
+    /// Like [`MvccTables::new`], for a cluster member. Changes cannot be rolled back, so a request
+    /// must be validated fully before anything is changed.
     pub fn new_without_rollback(image: &Arc<ReadTransaction>) -> Self {
         Self::from_checkpoint(Some(image), false)
     }
 
     fn from_checkpoint(image: Option<&Arc<ReadTransaction>>, revertible: bool) -> Self {
-        let rows = |name| LayeredTable::new(name, image.cloned(), revertible);
+        let open_table = |name| LayeredTable::new(name, image.cloned(), revertible);
         Self {
-            current: rows(CURRENT_TABLE),
-            history: rows(HISTORY_TABLE),
-            changes: rows(CHANGES_TABLE),
-            leases: rows(LEASES_TABLE),
-            meta: rows(META_TABLE),
-            system: rows(SYSTEM_TABLE),
+            current: open_table(CURRENT_TABLE),
+            history: open_table(HISTORY_TABLE),
+            changes: open_table(CHANGES_TABLE),
+            leases: open_table(LEASES_TABLE),
+            meta: open_table(META_TABLE),
+            system: open_table(SYSTEM_TABLE),
         }
     }
 
-    /// The same for another thread to read, whatever is changed here meanwhile. What the database does not
-    /// have yet is copied.
+    /// Returns a copy that another thread can read, unaffected by later changes. Changes that are
+    /// not yet in the database are cloned.
     pub fn snapshot(&self) -> Self {
         Self {
             current: self.current.snapshot(),
@@ -122,8 +124,8 @@ impl MvccTables {
         ]
     }
 
-    /// The changes since the last [`MvccTables::commit_in_memory`]: the table's number, the key, and the row;
-    /// `None` if it was removed.
+    /// Returns the changes since the last [`MvccTables::commit_in_memory`], each as the table
+    /// number, the key, and the new row or `None` for a deletion.
     pub fn uncommitted_changes(&self) -> impl Iterator<Item = (u8, &[u8], Option<&[u8]>)> {
         (0..).zip(self.all_tables()).flat_map(|(table, rows)| {
             rows.uncommitted_changes()
@@ -131,14 +133,18 @@ impl MvccTables {
         })
     }
 
-    /// Makes a change that [`MvccTables::uncommitted_changes`] told of; returns whether there is such a table.
+    /// Reapplies a change that [`MvccTables::uncommitted_changes`] returned. Returns whether the
+    /// table number is valid.
     pub fn replay_change(&mut self, table: u8, key: &[u8], row: Option<&[u8]>) -> bool {
-        let mut all = self.all_tables_mut();
-        let rows = all.get_mut(usize::from(table));
-        rows.map(|rows| rows.replay_change(key, row)).is_some()
+        let mut tables = self.all_tables_mut();
+        let Some(rows) = tables.get_mut(usize::from(table)) else {
+            return false;
+        };
+        rows.replay_change(key, row);
+        true
     }
 
-    /// Writes a row of `system`, or removes it.
+    /// Writes a row of the `system` table, or removes it if `row` is `None`.
     pub fn set_system_row(&mut self, key: &[u8], row: Option<&[u8]>) {
         match row {
             Some(row) => self.system.insert(key, row.to_vec()),
@@ -146,52 +152,55 @@ impl MvccTables {
         }
     }
 
-    /// Returns the rows of `system` whose keys begin like this, without that begin.
+    /// Returns the rows of the `system` table whose keys start with `prefix`, with the prefix
+    /// stripped.
     pub fn list_system_rows(&self, prefix: &[u8]) -> KvResult<Vec<(Vec<u8>, Vec<u8>)>> {
-        let mut found = Vec::new();
+        let mut rows = Vec::new();
         for entry in self
             .system
             .range(layered_table::open_ended_bounds_from(prefix))?
         {
             let (key, row) = entry?;
             match key.value().strip_prefix(prefix) {
-                Some(key) => found.push((key.to_vec(), row.value().to_vec())),
+                Some(key) => rows.push((key.to_vec(), row.value().to_vec())),
                 None => break,
             }
         }
-        Ok(found)
+        Ok(rows)
     }
 
-    /// The end of a version, from its row in `history`.
+    /// Returns the `changes` row that superseded a version, given the version's row in `history`.
     pub(super) fn find_superseding_change(&self, version: &[u8]) -> KvResult<RowBytes<'_>> {
         let row = self.changes.get(version)?;
         row.ok_or_else(|| damaged_store_error("a version of a key is missing"))
     }
 
-    /// Keeps what was changed.
+    /// Commits the pending changes in memory, so that they can no longer be rolled back.
     pub fn commit_in_memory(&mut self) {
-        self.all_tables_mut()
-            .into_iter()
-            .for_each(LayeredTable::commit_in_memory);
+        for table in self.all_tables_mut() {
+            table.commit_in_memory();
+        }
     }
 
-    /// Takes back what was changed since the last [`MvccTables::commit_in_memory`].
+    /// Rolls back the changes since the last [`MvccTables::commit_in_memory`].
     pub fn roll_back(&mut self) {
-        self.all_tables_mut()
-            .into_iter()
-            .for_each(LayeredTable::roll_back);
+        for table in self.all_tables_mut() {
+            table.roll_back();
+        }
     }
 
-    /// Writes every change into the database, with the number of its generation.
+    /// Writes all in-memory changes to the database, together with the checkpoint's generation
+    /// number.
     pub fn write_checkpoint(&mut self, txn: &WriteTransaction, generation: u64) -> KvResult<()> {
         let row = generation.to_be_bytes().to_vec();
         self.meta.insert(GENERATION_KEY, row);
-        self.all_tables()
-            .into_iter()
-            .try_for_each(|rows| rows.write_checkpoint(txn))
+        for table in self.all_tables() {
+            table.write_checkpoint(txn)?;
+        }
+        Ok(())
     }
 
-    /// About how many bytes of memory the changes take that no checkpoint has begun to write.
+    /// Returns roughly how much memory the changes take that no checkpoint has started to write.
     pub fn unfrozen_bytes(&self) -> usize {
         self.all_tables()
             .iter()
@@ -199,14 +208,15 @@ impl MvccTables {
             .sum()
     }
 
-    /// Puts aside what changed so far, for [`ChangesToCheckpoint::write_checkpoint`] to write into the database, and
-    /// goes on with it below. [`MvccTables::rebase_on_checkpoint`] must follow before the next.
+    /// Freezes the changes so far, for [`ChangesToCheckpoint::write_checkpoint`] to write to the
+    /// database; reads still see them. [`MvccTables::rebase_on_checkpoint`] must be called before
+    /// the next freeze.
     pub fn freeze_changes(&mut self) -> ChangesToCheckpoint {
         ChangesToCheckpoint(self.all_tables_mut().map(LayeredTable::freeze_changes))
     }
 
-    /// Goes on upon the database as it is after [`ChangesToCheckpoint::write_checkpoint`]. The returned value takes a
-    /// while to drop, which can happen where nobody waits.
+    /// Switches to the database snapshot that [`ChangesToCheckpoint::write_checkpoint`] produced.
+    /// The returned value is slow to drop, so drop it off the critical path.
     pub fn rebase_on_checkpoint(
         &mut self,
         image: &Arc<ReadTransaction>,
@@ -215,11 +225,12 @@ impl MvccTables {
             .map(|rows| rows.rebase_on_checkpoint(image))
     }
 
-    /// Which generation the database is of: how often changes were checkpointed into it.
+    /// Returns the database's generation: how many checkpoints have been written to it.
     pub fn checkpoint_generation(&self) -> KvResult<u64> {
         let Some(row) = self.meta.get(GENERATION_KEY)? else {
             return Ok(0);
         };
+
         let bytes = row.value().first_chunk();
         bytes
             .map(|bytes| u64::from_be_bytes(*bytes))
@@ -233,7 +244,7 @@ impl std::fmt::Debug for MvccTables {
     }
 }
 
-/// Where the store stands.
+/// The store's current and compacted revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StoreRevisions {
     /// The revision of the last change; 1 in an empty store.
@@ -243,13 +254,13 @@ pub(super) struct StoreRevisions {
 }
 
 impl StoreRevisions {
-    /// An empty store.
+    /// The revisions of an empty store.
     pub(super) const EMPTY: Self = Self {
         revision: 1,
         compacted: 0,
     };
 
-    /// Reads the row; refuses one of a newer format.
+    /// Loads the revisions from the `meta` table. Fails if the row has a newer format.
     pub(super) fn load(table: &LayeredTable) -> KvResult<Self> {
         match table.get(REVISIONS_ROW_KEY)? {
             Some(row) => Self::decode(row.value()),
@@ -262,11 +273,13 @@ impl StoreRevisions {
         if format > FORMAT_VERSION {
             return Err(newer_format_error(format));
         }
+
         let (revision, rest) = split_leading_i64(rest)?;
         let (compacted, _) = split_leading_i64(rest)?;
         if revision < 1 || compacted > revision {
             return Err(damaged_store_error("its revisions contradict each other"));
         }
+
         Ok(Self {
             revision,
             compacted,
@@ -279,11 +292,11 @@ impl StoreRevisions {
     }
 }
 
-/// Refuses a store that a newer netpipe wrote.
-fn newer_format_error(found: i64) -> KvError {
+/// Builds the error for a store that a newer netpipe wrote.
+fn newer_format_error(format: i64) -> KvError {
     KvError::from_storage_error(
         Error::failed(format!(
-            "the key-value store has format {found}, this netpipe knows up to {FORMAT_VERSION}"
+            "the key-value store has format {format}, this netpipe knows up to {FORMAT_VERSION}"
         ))
         .with_hint("a newer netpipe wrote it: upgrade this one"),
     )
