@@ -9,35 +9,37 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::open_target::{OpenTarget, OpenVethPeerTarget};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
-use netpipe_plan::addressing::{self, IpFamilySet};
+use netpipe_plan::addressing::{self, IpFamilySet, TargetLinkPresence};
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 
-/// Opens a target for these requests, and the far target of a veth pair. Reads the veth pairs that
-/// end in it from the store.
+/// Opens a target for the given requests, and also the peer target if a request is for a veth pair.
+/// Reads from the store which veth pairs have their peer end in the target.
 pub fn open_target_for_requests<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
-    far: Option<ResolvedTarget>,
+    peer_target: Option<ResolvedTarget>,
     requests: &[&AttachRequest],
     records: &[AttachmentRecord],
 ) -> Result<OpenTarget<'a>> {
     let veths = ctx
         .registry()?
         .veth_peers_in_target(&resolved_target.target)?;
-    let mut site =
+    let mut open_target =
         open_target_with_known_peer_ends(ctx, resolved_target, requests, records, veths)?;
-    let pair = requests.iter().find(|request| request.peer.is_some());
-    if let (Some(pair), Some(far)) = (pair, far) {
-        site.far = Some(OpenVethPeerTarget::open_for_request(
-            far,
-            &pair.peer_addresses,
+
+    let veth_request = requests.iter().find(|request| request.peer.is_some());
+    if let (Some(veth_request), Some(peer_target)) = (veth_request, peer_target) {
+        open_target.far = Some(OpenVethPeerTarget::open_for_request(
+            peer_target,
+            &veth_request.peer_addresses,
         )?);
     }
-    Ok(site)
+    Ok(open_target)
 }
 
-/// Like [`open_target_for_requests`], with the veth pairs' far ends supplied by the caller.
+/// Like [`open_target_for_requests`], but the caller supplies the veth peer ends that are in the
+/// target.
 pub fn open_target_with_known_peer_ends<'a>(
     ctx: &Context,
     resolved_target: &'a ResolvedTarget,
@@ -46,18 +48,21 @@ pub fn open_target_with_known_peer_ends<'a>(
     veths: Vec<(IfName, AttachmentId)>,
 ) -> Result<OpenTarget<'a>> {
     ctx.require_supported_kernel()?;
-    let site = OpenTarget::open(ctx, resolved_target, |inside| {
+    let open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
         let keys = requests.iter().flat_map(|request| {
-            list_needed_sysctl_keys(request, resolved_target, inside, records, &veths)
+            list_needed_sysctl_keys(request, resolved_target, netns_state, records, &veths)
         });
-        // Deduplicate, since each costs a read from the kernel.
+        // Deduplicate the keys, because each key costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
-    Ok(OpenTarget { veths, ..site })
+    Ok(OpenTarget {
+        veths,
+        ..open_target
+    })
 }
 
-/// The sysctls that a request's plan needs: those of its recorded interface, or else of the new
-/// one.
+/// Returns the sysctl keys that planning a request needs: for the matching attachment's interface,
+/// or else for the new interface.
 fn list_needed_sysctl_keys(
     request: &AttachRequest,
     resolved_target: &ResolvedTarget,
@@ -65,27 +70,33 @@ fn list_needed_sysctl_keys(
     records: &[AttachmentRecord],
     veths: &[(IfName, AttachmentId)],
 ) -> Vec<String> {
-    let auto = request.wants_auto_address();
-    let given = IpFamilySet {
-        v4: auto || request.wants_lease_for_family(true),
-        v6: auto || request.wants_lease_for_family(false),
+    let wants_auto = request.wants_auto_address();
+    let dynamic_families = IpFamilySet {
+        v4: wants_auto || request.wants_ipv4_lease(),
+        v6: wants_auto || request.wants_ipv6_lease(),
     };
     let families =
-        IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip)) | given;
-    let of = |dev: &IfName, is_there| {
-        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, netns_state, is_there)
+        IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip))
+            | dynamic_families;
+    let keys_for = |dev: &IfName, presence| {
+        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, netns_state, presence)
     };
+
     let Some((record, _)) = find_matching_attachment(request, records) else {
         let dev = choose_ifname(request, resolved_target, netns_state, records, veths);
-        return of(&dev, netns_state.link(&dev).is_some());
+        return keys_for(&dev, TargetLinkPresence::in_netns(&dev, netns_state));
     };
+
     let dev = &record.owner.ifname;
-    let mut settings = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
-    settings.extend(of(dev, netns_state.link(dev).is_some()));
+    let mut keys = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
+    keys.extend(keys_for(
+        dev,
+        TargetLinkPresence::in_netns(dev, netns_state),
+    ));
     if request.replace {
         // A recreated interface starts with the defaults.
-        settings.extend(of(dev, false));
+        keys.extend(keys_for(dev, TargetLinkPresence::ToBeCreated));
     }
-    settings.extend(displaced_config::list_saved_sysctl_keys(record));
-    settings
+    keys.extend(displaced_config::list_saved_sysctl_keys(record));
+    keys
 }
