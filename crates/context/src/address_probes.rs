@@ -1,4 +1,4 @@
-//! The answers of neighbours to this command's probes, and the probes that are still to be sent.
+//! The results of this command's duplicate address probes, and the probes that have yet to be sent.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -8,7 +8,7 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::Mac;
 use netpipe_sys::link::Link;
 
-/// A link's index and an address on its segment.
+/// A link's interface index, and an IP address on that link's segment.
 type IfindexAndIp = (u32, IpAddr);
 
 /// A probe that has not been sent yet.
@@ -22,44 +22,53 @@ pub struct QueuedAddressProbe {
 /// This command's probe results and pending probes.
 #[derive(Debug, Default)]
 pub struct ProbeResultsAndQueue {
+    /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
+    /// free.
     pub answers: RefCell<HashMap<IfindexAndIp, Option<Mac>>>,
-    /// The probes that the current plans need.
+    /// The probes that the current planning pass has requested.
     pub open: RefCell<Vec<QueuedAddressProbe>>,
     /// The probes to send before planning again.
     pub due: RefCell<Vec<QueuedAddressProbe>>,
-    /// By interface index, whether a bridge leads to unrecorded machines.
+    /// For each bridge's interface index, whether the bridge leads to machines without a record.
     pub bridges: RefCell<HashMap<u32, bool>>,
-    /// The addresses of the host and of its routers.
+    /// The addresses of the host and of its gateways, once they have been read.
     pub host: OnceCell<Vec<IpAddr>>,
 }
 
 impl ProbeResultsAndQueue {
-    /// The addresses that probes found in use.
+    /// Returns the addresses that probes found to be in use.
     pub fn addresses_in_use(&self) -> Vec<IpAddr> {
-        let answers = self.answers.borrow();
-        let taken = answers.iter().filter(|(_, mac)| mac.is_some());
-        taken.map(|((_, ip), _)| *ip).collect()
+        self.answers
+            .borrow()
+            .iter()
+            .filter(|(_, mac)| mac.is_some())
+            .map(|((_, ip), _)| *ip)
+            .collect()
     }
 
-    /// The MAC that answered for an address on a link. Queues a probe if none was sent yet.
+    /// Returns the MAC that answered for an address on a link, if any. Queues a probe if none has
+    /// been sent yet.
     pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
-        let heard = self.answers.borrow().get(&(link.index, ip)).copied();
-        if heard.is_none() {
-            let by = link.clone();
-            self.open
-                .borrow_mut()
-                .push(QueuedAddressProbe { ip, by, mac });
+        let result = self.answers.borrow().get(&(link.index, ip)).copied();
+        if result.is_none() {
+            let probe_link = link.clone();
+            self.open.borrow_mut().push(QueuedAddressProbe {
+                ip,
+                by: probe_link,
+                mac,
+            });
         }
-        heard.flatten()
+        result.flatten()
     }
 
-    /// Fails if the plans since the last call depend on probes that have not been sent.
+    /// Fails if planning since the last call has requested probes, and schedules those probes for
+    /// sending.
     pub fn fail_and_schedule_if_pending(&self) -> Result<()> {
-        let open = self.open.take();
-        if open.is_empty() {
+        let requested = self.open.take();
+        if requested.is_empty() {
             return Ok(());
         }
-        self.due.replace(open);
+        self.due.replace(requested);
         Err(Error::failed("the neighbours have not been asked yet"))
     }
 }

@@ -1,4 +1,5 @@
-//! The running agent as other processes see it: its status and its events. Field names are stable.
+//! The interface through which other processes reach the running agent and DNS server: status,
+//! events and requests. The serialised field names are stable.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -21,33 +22,33 @@ use netpipe_spec::{ComposeName, OutboundList, TenantName};
 use netpipe_sys::lock::{self, PidFileLock};
 use netpipe_sys::signal::Interrupt;
 
-/// An agent of an earlier release sends fewer fields.
+/// The status that the agent reports. An agent of an earlier release sends fewer fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AgentStatus {
     pub pid: u32,
-    /// Seconds since 1970, as all times here.
+    /// When the agent started, in seconds since the Unix epoch, like all times in this module.
     pub since: u64,
     pub version: String,
-    /// As [`crate::ResolvedHostOptions::describe_store`] names it.
+    /// The agent's store, as described by [`crate::ResolvedHostOptions::describe_store`].
     pub store: String,
-    /// The sockets of the engines that it follows.
+    /// The sockets of the container engines that the agent watches.
     pub engines: Vec<PathBuf>,
     pub connected: Vec<PathBuf>,
-    /// The number of events of each name.
+    /// How many events of each kind the agent has sent.
     pub events: BTreeMap<String, u64>,
     pub dns: bool,
-    /// The process of the DNS server, while that runs.
+    /// The PID of the DNS server. `None` if it is not running.
     pub dns_pid: Option<u32>,
-    /// Whether it answers Docker's calls to the drivers `netpipe`.
+    /// Whether the agent serves Docker's calls to the `netpipe` drivers.
     pub docker_plugin: bool,
     pub problems: Vec<UnrepairedProblemReport>,
-    /// The conditions that it or its DNS server has warned of, and that still hold.
+    /// The conditions that the agent or its DNS server has warned about, and that still hold.
     pub warnings: Vec<UnrepairedProblemReport>,
     pub paused: Vec<AgentPause>,
 }
 
-/// Something that the agent cannot repair.
+/// A problem that the agent cannot repair.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnrepairedProblemReport {
     pub kind: String,
@@ -70,40 +71,49 @@ impl UnrepairedProblemReport {
     }
 }
 
-/// The lasting warnings of this process, by the work that has found them.
+/// This process's active warnings, keyed by the task that raised them.
 static ACTIVE_WARNINGS: Mutex<BTreeMap<String, Vec<UnrepairedProblemReport>>> =
     Mutex::new(BTreeMap::new());
 
-/// Replaces the warnings that some work found at its last run. Returns the text to log, if any are new.
+/// Replaces the active warnings of `task` with those from its latest run. Returns the text to log
+/// if any are new.
 pub fn replace_active_warnings(
-    work: &str,
-    found: impl IntoIterator<Item = UnrepairedProblemReport>,
+    task: &str,
+    warnings: impl IntoIterator<Item = UnrepairedProblemReport>,
 ) -> Option<String> {
-    let mut all = lock_ignoring_poison(&ACTIVE_WARNINGS);
-    let mut new = Vec::new();
-    let before = all.remove(work).unwrap_or_default();
-    for mut one in found {
-        match before.iter().find(|it| it.name == one.name) {
-            Some(known) => one.since = known.since,
-            None => new.extend([one.detail.clone()].into_iter().chain(one.hint.clone())),
+    let mut active = lock_ignoring_poison(&ACTIVE_WARNINGS);
+    let mut new_texts = Vec::new();
+    let previous = active.remove(task).unwrap_or_default();
+
+    for mut warning in warnings {
+        match previous.iter().find(|old| old.name == warning.name) {
+            Some(old) => warning.since = old.since,
+            None => new_texts.extend(
+                [warning.detail.clone()]
+                    .into_iter()
+                    .chain(warning.hint.clone()),
+            ),
         }
-        all.entry(work.into()).or_default().push(one);
+        active.entry(task.into()).or_default().push(warning);
     }
-    (!new.is_empty()).then(|| new.join("; "))
+    (!new_texts.is_empty()).then(|| new_texts.join("; "))
 }
 
-/// The same for an operation of the agent itself, which `what` describes as failed.
+/// Raises a warning that the agent's `operation` failed, or clears it if `error` is `None`. Returns
+/// the text to log if the warning is new.
 pub fn raise_or_clear_failure_warning(
-    what: &str,
+    operation: &str,
     error: Option<impl Display>,
     hint: &str,
 ) -> Option<String> {
-    let problem =
-        |error| UnrepairedProblemReport::new("agent", "agent", format!("{what}: {error}"), hint);
-    replace_active_warnings(what, error.map(problem))
+    let problem = |error| {
+        UnrepairedProblemReport::new("agent", "agent", format!("{operation}: {error}"), hint)
+    };
+    replace_active_warnings(operation, error.map(problem))
 }
 
-/// At most 100, because one cause may affect every container.
+/// Lists this process's active warnings. Returns at most 100, because one cause may affect every
+/// container.
 pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
     Vec::from_iter(
         lock_ignoring_poison(&ACTIVE_WARNINGS)
@@ -114,7 +124,7 @@ pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
     )
 }
 
-/// The events that this release sends.
+/// The kinds of event that this release's agent sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AgentEventKind {
@@ -127,7 +137,7 @@ pub enum AgentEventKind {
     HostLeft,
     HostDrained,
     HostUndrained,
-    /// A backend of any host has a new state.
+    /// A service backend on any host has changed state.
     Backend,
     HostUnreachable,
     HostReachable,
@@ -139,9 +149,9 @@ pub enum AgentEventKind {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AgentEvent {
     pub time: u64,
-    /// A [`AgentEventKind`], or the event of a later release.
+    /// The name of an [`AgentEventKind`], or of an event kind from a later release.
     pub event: String,
-    /// Another host of the shared store.
+    /// The other host of the shared store that the event is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,7 +164,7 @@ pub struct AgentEvent {
     pub tenant: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// That of a backend, or `drained` for an unreachable host.
+    /// A backend's new state, or `drained` for an unreachable host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -162,9 +172,9 @@ pub struct AgentEvent {
 }
 
 impl AgentEvent {
-    /// An empty `detail` is left out.
-    pub fn new(what: AgentEventKind, detail: &str) -> Self {
-        let name = serde_json::to_value(what).unwrap_or_default();
+    /// Creates an event with the current time. An empty `detail` is left out.
+    pub fn new(kind: AgentEventKind, detail: &str) -> Self {
+        let name = serde_json::to_value(kind).unwrap_or_default();
         Self {
             time: unix_now_secs(),
             event: name.as_str().unwrap_or_default().to_owned(),
@@ -173,55 +183,57 @@ impl AgentEvent {
         }
     }
 
-    pub fn for_attachment(what: AgentEventKind, owner: &AttachmentId, detail: &str) -> Self {
+    pub fn for_attachment(kind: AgentEventKind, owner: &AttachmentId, detail: &str) -> Self {
         Self {
             target: Some(owner.target.to_string()),
             ifname: Some(owner.ifname.to_string()),
-            ..Self::new(what, detail)
+            ..Self::new(kind, detail)
         }
     }
 }
 
-/// The class and the name of the agent's lock.
+/// The lock class of the agent's locks, and also the name of its main lock.
 const AGENT_LOCK: &str = "agent";
 
-/// The name of a second lock, which an agent of version 0.2.0 or earlier does not take.
+/// The name of the agent's second lock. Agents of version 0.2.0 or earlier do not take it.
 const NEWER_THAN_0_2_LOCK: &str = "recent";
 
-/// The name of a third lock, which an agent of version 0.4.0 or earlier does not take.
+/// The name of the agent's third lock. Agents of version 0.4.0 or earlier do not take it.
 const NO_BUILTIN_DNS_LOCK: &str = "without-dns";
 
-/// Takes the locks that the agent has while it runs; none if another one has them.
+/// Takes the locks that the agent holds while it runs. Returns `None` if another agent holds them.
 pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 3]>> {
-    let mut all = Vec::new();
+    let mut locks = Vec::new();
     for name in [NO_BUILTIN_DNS_LOCK, AGENT_LOCK, NEWER_THAN_0_2_LOCK] {
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
-        // They are released in the reverse order, so that this agent never seems to be an older one.
-        all.insert(0, lock);
+        // Release the locks in reverse order, so that this agent never looks like an older version.
+        locks.insert(0, lock);
     }
-    Ok(all.try_into().ok())
+    Ok(locks.try_into().ok())
 }
 
-/// Whether an agent of version 0.4.0 or earlier runs, which is its own DNS server.
+/// Returns whether an agent of version 0.4.0 or earlier is running. Such an agent is its own DNS
+/// server.
 pub fn is_old_agent_serving_dns(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
     let is_older = || is_held(AGENT_LOCK) && !is_held(NO_BUILTIN_DNS_LOCK);
-    // The locks of a killed agent go one by one.
+    // Check twice, because the locks of a killed agent are released one by one.
     is_older() && {
         std::thread::sleep(Duration::from_millis(5));
         is_older()
     }
 }
 
-/// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
+/// Returns whether an agent of version 0.2.0 or earlier is running, as happens during an upgrade.
 pub fn is_agent_0_2_or_older_running(state_dir: &Path) -> bool {
     let is_held = |name| lock::read_pid_lock_holder(state_dir, AGENT_LOCK, name).is_some();
     !is_held(NEWER_THAN_0_2_LOCK) && is_held(AGENT_LOCK)
 }
 
-/// The process id of the running agent. The agent is not asked, so this never waits.
+/// Returns the PID of the running agent. Reads the lock file instead of querying the agent, so it
+/// never waits.
 pub fn running_pid(state_dir: &Path) -> Option<u32> {
     lock::read_pid_lock_holder(state_dir, AGENT_LOCK, AGENT_LOCK)?
         .trim()
@@ -233,40 +245,44 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
 }
 
-/// A request to the DNS server, which first reads the records that have just been written.
+/// A request to the DNS server. The server reloads recently written records before it handles the
+/// request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DnsControlRequest {
-    /// For the names that containers have looked up.
+    /// Requests the names that containers have looked up.
     Lookups,
-    /// The last records of this host's addresses that are free now.
+    /// Requests the last records of this host's addresses that are now free.
     Ended,
-    /// To learn the earlier answers of these clients for a list that they are about to get.
+    /// Makes the server allow its earlier answers to these clients, for an outbound list that they
+    /// are about to get.
     Prepare {
         tenant: TenantName,
         clients: Vec<IpNetwork>,
         list: OutboundList,
     },
-    /// To follow a change of the container with this cookie. The answer says whether the server listens there.
+    /// Makes the server reload the container with this namespace cookie. The reply says whether the
+    /// server listens there.
     Follow(u64),
-    /// The same for the container of one of Docker's endpoints, whose note has changed.
+    /// Makes the server reload the container of a Docker endpoint whose state file has changed.
     Endpoint(String),
-    /// To note that this Compose project has this service, whose container may not have started yet.
+    /// Tells the server that a Compose project has a service, whose container may not have started
+    /// yet.
     Claim(ComposeName, ComposeName),
-    /// To look at all containers, whose engine has restarted.
+    /// Makes the server reload all containers, after their engine has restarted.
     FollowAll,
-    /// For what the server was started with.
+    /// Requests the program and settings that the server was started with.
     Identity,
     Warnings,
-    /// To start again, with the current program and settings.
+    /// Makes the server restart with the current program and settings.
     Restart,
-    /// To end, and leave the containers to another server of netpipe's.
+    /// Makes the server exit, leaving the containers to another netpipe DNS server.
     Stop,
-    /// To end, and give the containers back to their engines' servers.
+    /// Makes the server exit, and return the containers to their engines' DNS servers.
     Retire,
 }
 
-/// The class of the DNS server's lock.
+/// The lock class of the DNS server's lock.
 pub const DNS_LOCK: &str = "dns";
 
 pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
@@ -276,7 +292,8 @@ pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
         .ok()
 }
 
-/// A directory for notes that last until a reboot, and need no room on the disk.
+/// Returns the path of a directory in /run for state that lasts until a reboot and needs no disk
+/// space.
 pub fn per_boot_state_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
     let journal = journal::committed_writes_file_path(
         state_dir,
@@ -291,10 +308,11 @@ pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("dns.sock")
 }
 
-/// How long a suspended DNS server is waited for.
+/// How long to wait for a reply from the DNS server, which may be suspended.
 const DNS_CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Sends a request to the DNS server, and returns the connection; none if no server runs.
+/// Sends a request to the DNS server, and returns the connection. Returns `None` if no server is
+/// running.
 pub fn connect_and_write_dns_request(
     state_dir: &Path,
     request: &DnsControlRequest,
@@ -305,52 +323,57 @@ pub fn connect_and_write_dns_request(
     stream.shutdown(Shutdown::Write).ok().map(|()| stream)
 }
 
-/// The DNS server's answer; none if no server runs.
+/// Sends a request to the DNS server, and returns its reply. Returns `None` if no server is
+/// running.
 pub fn call_dns_server(state_dir: &Path, request: &DnsControlRequest) -> Option<Vec<u8>> {
     let mut stream = connect_and_write_dns_request(state_dir, request)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok().map(|_| answer)
 }
 
-/// The same for a server that may be restarting, and is asked until it answers.
+/// Sends a request to a DNS server that may be restarting, and retries until it replies or time
+/// runs out.
 pub fn call_dns_server_with_retries<T: DeserializeOwned>(
     state_dir: &Path,
     request: &DnsControlRequest,
 ) -> Option<T> {
-    let deadline =
+    let timer =
         Interrupt::default().retry_timer(2 * DNS_CONTROL_TIMEOUT, Duration::from_millis(10));
     loop {
-        let answer =
-            call_dns_server(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());
-        if answer.is_some() || !deadline.sleep_before_retry().ok()? {
+        let answer = call_dns_server(state_dir, request)
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        if answer.is_some() || !timer.sleep_before_retry().ok()? {
             return answer;
         }
     }
 }
 
-/// Waits until a running DNS server answers a container's queries by its current lists.
+/// Makes a running DNS server reload a container's access lists, and waits until it has.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
 }
 
-/// The time in which an agent that is not stopped tells its status.
+/// How long to wait for the agent's status. An agent that is not suspended answers within this
+/// time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect_and_read_lines(
     state_dir: &Path,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<impl Iterator<Item = std::io::Result<String>>> {
     let stream = UnixStream::connect(socket_path(state_dir)).map_err(|error| {
         if error.kind() == std::io::ErrorKind::PermissionDenied {
-            let refused = Error::unreachable("cannot ask the agent").with_cause(error);
-            return refused.with_hint("run it as root");
+            let denied = Error::unreachable("cannot ask the agent").with_cause(error);
+            return denied.with_hint("run it as root");
         }
         Error::unreachable("no agent runs on this host")
             .with_cause(error)
             .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
     })?;
-    let limited = stream.set_read_timeout(patience);
-    limited.or_fail_with(|| "cannot ask the agent".into())?;
+
+    stream
+        .set_read_timeout(timeout)
+        .or_fail_with(|| "cannot ask the agent".into())?;
     Ok(BufReader::new(stream).lines())
 }
 
@@ -359,18 +382,18 @@ pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
 }
 
 pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
-    let cannot = || "the agent did not answer".to_owned();
+    let error_message = || "the agent did not answer".to_owned();
     let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
-    let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
-    serde_json::from_str(&line.or_fail_with(cannot)?).or_fail_with(cannot)
+    let line = line.ok_or_else(|| Error::unreachable(error_message()))?;
+    serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
 }
 
-/// Passes on the events until the agent ends or `each` fails.
-pub fn follow_events(state_dir: &Path, each: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
+/// Calls `on_event` for each event of the agent, until the agent exits or the callback fails.
+pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
     for line in connect_and_read_lines(state_dir, None)?.skip(1) {
         let line = line.or_fail_with(|| "the connection to the agent broke".into())?;
         let event = serde_json::from_str(&line);
-        each(&event.or_fail_with(|| "the agent sent something unknown".into())?)?;
+        on_event(&event.or_fail_with(|| "the agent sent something unknown".into())?)?;
     }
     Err(Error::unreachable("the agent has ended"))
 }

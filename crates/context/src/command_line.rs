@@ -1,44 +1,49 @@
-//! An attach command as it was typed, for hints that show a corrected command line.
+//! The `attach` command line as the user typed it, for hints that show a corrected command.
 
 use std::borrow::Cow;
 
-/// Finds the attach command of this process, if it is one.
+/// A function that returns this process's `attach` command line, or `None` for any other command.
 pub type AttachArgvGetter = fn() -> Option<OriginalAttachArgv>;
 
-/// The words of an attach command, from `attach` on.
+/// The arguments of an `attach` command, starting at the word `attach`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OriginalAttachArgv {
     pub words: Vec<String>,
-    /// The positions of target, link and addresses in `words`.
+    /// The indices of the target, the link and the addresses in `arguments`.
     pub places: Vec<usize>,
 }
 
 impl OriginalAttachArgv {
-    /// A positional argument: 0 is the target, 1 the link, and addresses follow.
-    pub fn positional_arg(&self, place: usize) -> Option<&str> {
-        self.places.get(place).map(|at| self.words[*at].as_str())
+    /// Returns a positional argument: 0 is the target, 1 the link, and the addresses follow.
+    pub fn positional_arg(&self, position: usize) -> Option<&str> {
+        self.places
+            .get(position)
+            .map(|index| self.words[*index].as_str())
     }
 
-    /// The command with some positional arguments replaced. An empty one is left out.
-    pub fn format_with_replacements(&self, others: &[(usize, &str)]) -> String {
-        let mut words: Vec<&str> = self.words.iter().map(String::as_str).collect();
-        for (place, word) in others {
-            if let Some(at) = self.places.get(*place) {
-                words[*at] = word;
+    /// Formats the command with some positional arguments replaced. An empty replacement removes
+    /// the argument.
+    pub fn format_with_replacements(&self, replacements: &[(usize, &str)]) -> String {
+        let mut arguments: Vec<&str> = self.words.iter().map(String::as_str).collect();
+        for (position, argument) in replacements {
+            if let Some(index) = self.places.get(*position) {
+                arguments[*index] = argument;
             }
         }
-        words.retain(|word| !word.is_empty());
-        let words: Vec<Cow<'_, str>> = words.into_iter().map(shell_quote).collect();
-        format!("netpipe {}", words.join(" "))
+
+        arguments.retain(|argument| !argument.is_empty());
+        let arguments: Vec<Cow<'_, str>> = arguments.into_iter().map(shell_quote).collect();
+        format!("netpipe {}", arguments.join(" "))
     }
 }
 
-/// Quotes a word for the shell. Commas and the like stay unquoted, as users type them.
-pub fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-    if word.chars().all(is_plain) {
-        word.into()
+/// Quotes an argument for the shell. Commas and similar characters stay unquoted, as users type
+/// them.
+pub fn shell_quote(argument: &str) -> Cow<'_, str> {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
+    if argument.chars().all(is_safe) {
+        argument.into()
     } else {
-        shlex::try_quote(word).unwrap_or_else(|_| "…".into())
+        shlex::try_quote(argument).unwrap_or_else(|_| "…".into())
     }
 }

@@ -1,5 +1,7 @@
-//! The context of a request: the host's settings, its records, targets, locks, signals and warnings. It must not know
-//! any operation.
+//! The context of one request: the host's settings, records, targets, locks, signals and warnings.
+//! This crate must not know about any operation, such as attaching a container.
+//!
+//! Start reading at `Context`, which `ResolvedHostOptions::build_context` creates.
 
 pub mod address_probes;
 pub mod agent;
@@ -47,26 +49,28 @@ use netpipe_sys::signal::Interrupt;
 use records::membership::FabricMembership;
 use records::{RecordStore, STORE_RESTART_TIMEOUT};
 
-/// Shows a warning.
+/// A callback that shows a warning to the user.
 pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 
-/// The engines' last answers, for use under a lock, by the engine's address and the requested name or
-/// id; none if there is no such container.
+/// The container engines' most recent answers, for use while a lock is held. The key is the
+/// engine's address and the requested name or ID. The value is `None` if the container does not
+/// exist.
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// One request's view of this host. [`ResolvedHostOptions::build_context`] creates it, and nothing changes it later.
-/// A clone shares the open records, locks and warnings.
+/// One request's view of this host. [`ResolvedHostOptions::build_context`] creates it, and it does
+/// not change afterwards. A clone shares the open records, locks and warnings.
 #[derive(Clone)]
 pub struct Context {
     pub state_dir: PathBuf,
     pub host: String,
-    /// The cookie of netpipe's own network namespace, which counts as the host's.
+    /// The cookie of netpipe's own network namespace, which is treated as the host's namespace.
     pub host_cookie: u64,
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
-    /// The fabric that this host is in.
+    /// This host's fabric membership. `None` if the host is in no fabric.
     pub membership: Option<Arc<FabricMembership>>,
-    /// The settings that it was made from, by which another thread can make its own.
+    /// The settings from which this context was built. Another thread can build its own context
+    /// from them.
     pub settings: Arc<ResolvedHostOptions>,
     pub origin: RequestOrigin,
     pub records: Rc<RecordStore>,
@@ -102,7 +106,8 @@ impl Context {
         }
     }
 
-    /// The context for a request from `origin`. It shares this one's records, locks and warnings.
+    /// Returns a context for a request from `origin`, which shares this context's records, locks
+    /// and warnings.
     #[must_use]
     pub fn for_origin(&self, origin: RequestOrigin) -> Self {
         Self {
@@ -111,8 +116,9 @@ impl Context {
         }
     }
 
-    /// A context with the same settings that shares nothing with this one, not even its locks. It keeps
-    /// the origin, which the rollback of a driver's call needs to find its link.
+    /// Returns a context with the same settings that shares no state with this one, not even locks.
+    /// It keeps the request's origin, which the rollback of a network driver's call needs to find
+    /// its link.
     #[must_use]
     pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
         let settings = ResolvedHostOptions {
@@ -128,14 +134,15 @@ impl Context {
         }
     }
 
-    /// A context as from [`Context::with_record_store`], with a new connection to the same store.
+    /// Returns an independent context, like [`Context::with_record_store`], with a new connection
+    /// to the same store.
     #[must_use]
     pub fn with_new_store_connection(&self, interrupt: Interrupt) -> Self {
         let records = RecordStore::open(self.records.config().clone(), self.records.purpose());
         self.with_record_store(records, interrupt)
     }
 
-    /// A context for work that must finish, which no signal interrupts.
+    /// Returns an independent context that no signal interrupts, for work that must finish.
     #[must_use]
     pub fn to_uninterruptible(&self) -> Self {
         self.with_new_store_connection(Interrupt::default())
@@ -146,7 +153,8 @@ impl Context {
         self.warnings.borrow_mut().push(text);
     }
 
-    /// Adds a warning that several parts of one command may come to.
+    /// Adds a warning unless the same text has already been added, as several parts of one command
+    /// may do.
     pub fn warn_once(&self, text: String) {
         if !self.warnings.borrow().contains(&text) {
             self.warn(text);
@@ -158,8 +166,8 @@ impl Context {
         [self.records.take_warnings(), self.warnings.take()].concat()
     }
 
-    /// Does the last work of the process, and passes on the warnings. Nothing is written when the store
-    /// closes, so freeing its memory would only take time.
+    /// Runs the process's last operation, and prints the collected warnings. The context is leaked
+    /// afterwards: closing the store writes nothing, so freeing it would only take time.
     pub fn run_final_operation<T>(
         self,
         warn: WarningPrinter<'_>,
@@ -167,39 +175,43 @@ impl Context {
     ) -> Result<T> {
         let outcome = work(&self);
         self.records.refresh_local_copy(&outcome);
-        self.take_warnings()
-            .iter()
-            .for_each(|warning| warn(warning));
+
+        for warning in self.take_warnings() {
+            warn(&warning);
+        }
         std::mem::forget(self);
         outcome
     }
 
-    /// Does work that an engine would not ask for again. If it fails for want of a store that has only just gone
-    /// away, it is repeated when the store is back.
+    /// Runs work that an engine would not request again. If the work fails because the store has
+    /// only just become unreachable, repeats it when the store is back.
     pub fn retry_after_store_outage<T>(
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
     ) -> Result<T> {
         let mut outcome = work(self);
-        let mut again = self.clone();
-        let waits = self.records.purpose() == StoreAccessMode::RESTORE;
-        let is_back = || {
-            waits
+        let mut retry_ctx = self.clone();
+        let may_wait = self.records.purpose() == StoreAccessMode::RESTORE;
+        let wait_for_store = || {
+            may_wait
                 && self
                     .records
                     .wait_for_store(STORE_RESTART_TIMEOUT, &self.interrupt)
         };
+
         for _ in 0..2 {
             let kind = outcome.as_ref().err().map(Error::kind);
-            // The copy lacks a change whose answer was lost, and other hosts' latest changes.
-            let is_stale = kind == Some(ErrorKind::Conflict) && again.records.is_offline();
-            if !((is_stale || kind == Some(ErrorKind::Unreachable)) && is_back()) {
+            // A conflict while offline may be spurious: the local copy lacks any change whose reply
+            // was lost, and other hosts' latest changes.
+            let may_be_stale = kind == Some(ErrorKind::Conflict) && retry_ctx.records.is_offline();
+            if !((may_be_stale || kind == Some(ErrorKind::Unreachable)) && wait_for_store()) {
                 break;
             }
+
             let purpose = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
-            again.records = Rc::new(RecordStore::open(self.records.config().clone(), purpose));
-            outcome = work(&again);
-            again.records.refresh_local_copy(&outcome);
+            retry_ctx.records = Rc::new(RecordStore::open(self.records.config().clone(), purpose));
+            outcome = work(&retry_ctx);
+            retry_ctx.records.refresh_local_copy(&outcome);
         }
         outcome
     }
@@ -210,12 +222,13 @@ impl Context {
         work()
     }
 
-    /// A file of the network namespace with this cookie. The answer may be as old as the first call.
+    /// Finds a path to the network namespace with this cookie. The result may be as old as this
+    /// context's first such call.
     pub fn find_netns_path(&self, cookie: u64) -> Option<PathBuf> {
         other_netns::find_path_by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
     }
 
-    /// The records, which may be stale: see [`RecordStore::registry`].
+    /// Returns the registry, whose records may be stale: see [`RecordStore::registry`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         self.records.registry()
     }
@@ -224,8 +237,9 @@ impl Context {
         self.records.boot_id()
     }
 
-    /// Whether a record of this boot and host cookie was made in another host namespace of the current boot, whose
-    /// links are not visible here. A cookie of zero is unknown.
+    /// Returns whether a record with this boot ID and host cookie was written in another host
+    /// namespace of the current boot, whose links are not visible here. A cookie of zero means
+    /// unknown.
     pub fn is_other_host_netns(&self, boot_id: &str, host_cookie: u64) -> Result<bool> {
         let are_known = host_cookie != 0 && self.host_cookie != 0;
         Ok(boot_id == self.boot_id()? && are_known && host_cookie != self.host_cookie)
@@ -235,7 +249,8 @@ impl Context {
         self.records.store_id()
     }
 
-    /// Refuses a kernel that cannot tell a namespace from a later one, where every link would look lost.
+    /// Fails on a kernel without namespace cookies. There netpipe could not tell a namespace from a
+    /// later one, and every link would look lost.
     pub fn require_supported_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
             return Err(
@@ -246,7 +261,7 @@ impl Context {
         Ok(())
     }
 
-    /// This host's end of its fabric.
+    /// Returns this host's overlay settings, if it is in a fabric.
     pub fn fabric_overlay(&self) -> Option<LocalOverlayConfig> {
         self.membership
             .as_deref()
@@ -260,12 +275,12 @@ impl Context {
         }
     }
 
-    /// The address of this host's Open vSwitch database, whether it exists or not.
+    /// Returns the address of this host's Open vSwitch database, whether or not it exists.
     pub fn ovsdb_address(&self) -> OvsdbRemote {
         ovs::resolve_db_address(self.ovs_db.as_ref())
     }
 
-    /// Whether this host shows any sign of Open vSwitch.
+    /// Returns whether an Open vSwitch database is configured or present on this host.
     pub fn has_ovs(&self) -> bool {
         ovs::is_db_given_or_present(self.ovs_db.as_ref())
     }

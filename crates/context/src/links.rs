@@ -1,4 +1,4 @@
-//! The links of a namespace, looked up through its netlink socket.
+//! Looks up the links and addresses of a network namespace through its netlink socket.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, OWNER_MARK_PREFIX};
 use netpipe_sys::addr::{self, InterfaceAddress};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
@@ -19,52 +20,57 @@ pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
     link::list(netlink).or_fail_with(|| "cannot list links".into())
 }
 
-/// The addresses of all links.
+/// Lists the addresses of all links.
 pub fn list_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
     addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())
 }
 
-/// The indices of those links with one of these addresses by which the host is a member of a tenant's network.
+/// Returns the indices of the links through which the host is a member of a tenant's network, among
+/// the links that have one of `addresses`.
 pub fn find_host_ifindexes_in_tenants(
     netlink: &mut NetlinkSocket,
-    held: &[InterfaceAddress],
+    addresses: &[InterfaceAddress],
 ) -> Result<BTreeSet<u32>> {
-    // Each container's link and each uplink has one of these, and each lookup is a request.
-    let is_usual = |it: &&InterfaceAddress| {
-        let ip = it.ip.ip();
-        it.link_scope || ip.is_loopback() || names::uplink_supernet(ip.is_ipv6()).contains(ip)
+    // Skip link-scope, loopback and uplink addresses: every container's link and every uplink has
+    // one, and each link lookup costs a request.
+    let is_irrelevant = |address: &&InterfaceAddress| {
+        let ip = address.ip.ip();
+        address.link_scope
+            || ip.is_loopback()
+            || names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
     };
-    let others = held.iter().filter(|it| !is_usual(it));
-    let mut found = BTreeSet::new();
-    for index in BTreeSet::from_iter(others.map(|it| it.link)) {
+    let candidates = addresses.iter().filter(|address| !is_irrelevant(address));
+
+    let mut member_indices = BTreeSet::new();
+    for index in BTreeSet::from_iter(candidates.map(|address| address.link)) {
         let link = link::get_by_index(netlink, index)
             .or_fail_with(|| "cannot look up the host's links".into())?;
-        found.extend(
-            link.filter(|it| names::is_host_member_ifname(&it.name))
-                .map(|_| index),
-        );
+        if link.is_some_and(|link| names::is_host_member_ifname(&link.name)) {
+            member_indices.insert(index);
+        }
     }
-    Ok(found)
+    Ok(member_indices)
 }
 
-/// Removes the addresses that the host has inside tenants. They mean nothing elsewhere, and other tenants may have
-/// the same ones.
+/// Removes the addresses that the host has inside tenants' networks. They mean nothing elsewhere,
+/// and other tenants may use the same addresses.
 pub fn filter_out_host_ips_in_tenants(
     netlink: &mut NetlinkSocket,
-    held: &mut Vec<InterfaceAddress>,
+    addresses: &mut Vec<InterfaceAddress>,
 ) -> Result<()> {
-    let members = find_host_ifindexes_in_tenants(netlink, held)?;
-    held.retain(|it| !members.contains(&it.link));
+    let member_indices = find_host_ifindexes_in_tenants(netlink, addresses)?;
+    addresses.retain(|address| !member_indices.contains(&address.link));
     Ok(())
 }
 
-/// [`list_addresses`] without those [inside tenants](filter_out_host_ips_in_tenants).
+/// Lists the host's addresses like [`list_addresses`], without those [inside
+/// tenants](filter_out_host_ips_in_tenants).
 pub fn list_non_tenant_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddress>> {
-    let mut held = list_addresses(netlink)?;
-    filter_out_host_ips_in_tenants(netlink, &mut held).map(|()| held)
+    let mut addresses = list_addresses(netlink)?;
+    filter_out_host_ips_in_tenants(netlink, &mut addresses).map(|()| addresses)
 }
 
-/// The addresses and the main table's routes of one family.
+/// Lists the addresses and the main table's routes of one address family.
 pub fn list_addresses_and_routes(
     netlink: &mut NetlinkSocket,
     ipv6: bool,
@@ -77,7 +83,7 @@ pub fn list_addresses_and_routes(
     ))
 }
 
-/// Whether a link has netpipe's mark, of any store.
+/// Returns whether a link has a netpipe owner mark, of any store.
 pub fn has_owner_mark(link: &Link) -> bool {
     let alias = link.alias.as_deref();
     alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
@@ -92,9 +98,9 @@ pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> 
 }
 
 impl Context {
-    /// The name under which a host link is recorded: the kernel's, even if an alternative name is
-    /// given. An alternative name is kept if an earlier release recorded attachments under it. An
-    /// unknown name is returned unchanged.
+    /// Returns the name under which a host link is recorded: its primary name, even if `name` is an
+    /// alternative name. An alternative name is kept if an earlier release recorded attachments
+    /// under it. An unknown name is returned unchanged.
     pub fn canonical_link_name(&self, name: &IfName) -> Result<IfName> {
         if self.records.link_names.is_primary_name(name) {
             return Ok(name.clone());
@@ -102,23 +108,30 @@ impl Context {
         let Some(link) = find(&mut self.open_host_netlink()?, name)? else {
             return Ok(name.clone());
         };
+
         self.records.link_names.insert_link(&link);
         match link.name.parse() {
-            Ok(own) if own != *name && !self.registry()?.link_is_used(name)? => Ok(own),
+            Ok(primary_name)
+                if primary_name != *name && !self.registry()?.link_is_used(name)? =>
+            {
+                Ok(primary_name)
+            }
             _ => Ok(name.clone()),
         }
     }
 
-    /// Whether the host has a link of that name. A later [`Self::canonical_link_name`] reuses the answer.
+    /// Returns whether the host has a link with this name. A later [`Self::canonical_link_name`]
+    /// reuses the lookup.
     pub fn has_host_link(&self, name: &IfName) -> Result<bool> {
         self.canonical_link_name(name)?;
-        let known = &self.records.link_names;
-        let is_known = known.is_primary_name(name) || known.is_altname(name);
-        // A link is not remembered if netpipe refuses its main name.
-        Ok(is_known || find(&mut self.open_host_netlink()?, name)?.is_some())
+        let name_cache = &self.records.link_names;
+        let is_cached = name_cache.is_primary_name(name) || name_cache.is_altname(name);
+        // A link is not cached if its primary name is not a valid netpipe interface name, so also
+        // query the kernel.
+        Ok(is_cached || find(&mut self.open_host_netlink()?, name)?.is_some())
     }
 
-    /// Whether attachments use a link under any of its names.
+    /// Returns whether any attachment uses a link, under any of the link's names.
     pub fn is_link_used(&self, name: &IfName) -> Result<bool> {
         self.canonical_link_name(name)?;
         for name in self.records.link_names.name_and_altnames(name) {

@@ -1,4 +1,5 @@
-//! The locks between netpipe processes for targets, bridges and routes.
+//! The file locks with which netpipe processes serialise their work on targets, bridges, tunnels
+//! and routes.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,19 +14,21 @@ use netpipe_sys::lock::{self, FileLock};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
 
-/// The host's links by name; none if there is no link of that name.
+/// The host's links by name. The value is `None` if no link has that name.
 pub type HostLinksByName = BTreeMap<IfName, Option<Link>>;
 
 impl Context {
-    /// Locks a target; reentrant within this process. Locks are taken in the order of their files.
-    /// One that is requested out of order is only tried, so that two processes cannot deadlock.
+    /// Locks a target. The lock is reentrant within this process. Locks must be taken in the order
+    /// of their files; one requested out of order fails instead of waiting, so that two processes
+    /// cannot deadlock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
-        if let Some(held) = self.held.get(bucket) {
-            return Ok(held);
+        if let Some(existing_lock) = self.held.get(bucket) {
+            return Ok(existing_lock);
         }
-        let taken = if self.held.would_break_lock_order(bucket) {
+
+        let new_lock = if self.held.would_break_lock_order(bucket) {
             lock::try_acquire_exclusive(&self.state_dir, "target", &name)?.ok_or_else(|| {
                 Error::failed(format!("another netpipe works on `{target}`"))
                     .with_hint("repeat the command when that process has finished")
@@ -33,7 +36,7 @@ impl Context {
         } else {
             lock::acquire_exclusive(&self.state_dir, "target", &name, &self.interrupt)?
         };
-        Ok(self.held.add(bucket, taken))
+        Ok(self.held.add(bucket, new_lock))
     }
 
     /// Locks several targets in the order that prevents deadlock.
@@ -41,20 +44,23 @@ impl Context {
         &self,
         targets: impl IntoIterator<Item = &'t Target>,
     ) -> Result<Vec<TargetLock>> {
-        let mut all: Vec<&Target> = targets.into_iter().collect();
-        all.sort_by_cached_key(|target| lock::hash_name_to_lock_bucket(&target.to_string()));
-        all.into_iter()
+        let mut sorted_targets: Vec<&Target> = targets.into_iter().collect();
+        sorted_targets
+            .sort_by_cached_key(|target| lock::hash_name_to_lock_bucket(&target.to_string()));
+        sorted_targets
+            .into_iter()
             .map(|target| self.lock_target(target))
             .collect()
     }
 
-    /// Locks a record's target, and the far target of a veth pair.
+    /// Locks a record's target, and also the peer target of a veth pair.
     pub fn lock_target_and_peer(&self, record: &AttachmentRecord) -> Result<Vec<TargetLock>> {
-        let far = record.peer.iter().map(|peer| &peer.target);
-        self.lock_targets(std::iter::once(&record.owner.target).chain(far))
+        let peer_target = record.peer.iter().map(|peer| &peer.target);
+        self.lock_targets(std::iter::once(&record.owner.target).chain(peer_target))
     }
 
-    /// Whether this process holds the target's lock, which it may share with another target.
+    /// Returns whether this process holds the target's lock. Several targets may share one lock
+    /// file.
     pub fn holds_target_lock(&self, target: &Target) -> bool {
         self.held
             .get(lock::hash_name_to_lock_bucket(&target.to_string()))
@@ -65,11 +71,12 @@ impl Context {
     pub fn try_lock_target(&self, target: &Target) -> Result<Option<TargetLock>> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
-        if let Some(held) = self.held.get(bucket) {
-            return Ok(Some(held));
+        if let Some(existing_lock) = self.held.get(bucket) {
+            return Ok(Some(existing_lock));
         }
-        let taken = lock::try_acquire_exclusive(&self.state_dir, "target", &name)?;
-        Ok(taken.map(|lock| self.held.add(bucket, lock)))
+
+        let new_lock = lock::try_acquire_exclusive(&self.state_dir, "target", &name)?;
+        Ok(new_lock.map(|lock| self.held.add(bucket, lock)))
     }
 
     /// Locks a bridge, or a NIC with its VLANs.
@@ -77,8 +84,8 @@ impl Context {
         self.lock_base_link(name, &self.interrupt)
     }
 
-    /// Locks a bridge and its future port, and the host's routes, some of which may move with the
-    /// port.
+    /// Locks a bridge, the NIC that becomes its port, and the host's routes, some of which may move
+    /// with the NIC.
     pub fn lock_bridge_port_and_routes(
         &self,
         bridge: &IfName,
@@ -105,32 +112,38 @@ impl Context {
         names: &BTreeSet<&IfName>,
         interrupt: &Interrupt,
     ) -> Result<(Vec<FileLock>, HostLinksByName)> {
-        // Most names are their own root, so try that before asking the kernel.
-        let guessed = names
+        // Guess each link's base NIC from its name, which is usually right, and lock before
+        // querying the kernel.
+        let mut roots_to_lock: BTreeMap<u8, String> = names
             .iter()
-            .map(|name| strip_vlan_suffix(name.as_str()).to_owned());
-        let mut wanted: BTreeMap<u8, String> = guessed
+            .map(|name| strip_vlan_suffix(name.as_str()).to_owned())
             .map(|root| (lock::hash_name_to_lock_bucket(&root), root))
             .collect();
+
         loop {
-            let take =
+            let lock_root =
                 |root: &String| lock::acquire_exclusive(&self.state_dir, "bridge", root, interrupt);
-            let locks: Vec<FileLock> = wanted.values().map(take).collect::<Result<_>>()?;
-            // Verify the guess: a VLAN may have any name, and may have come or gone during the
-            // wait.
-            let mut now = BTreeMap::new();
+            let locks: Vec<FileLock> = roots_to_lock
+                .values()
+                .map(lock_root)
+                .collect::<Result<_>>()?;
+
+            // Verify the guess: a VLAN link may have any name, and may have been created or deleted
+            // during the wait.
+            let mut actual_roots = BTreeMap::new();
             let mut links = HostLinksByName::new();
             for &name in names {
                 let (root, link) = find_vlan_base_link(netlink, name)?;
-                now.insert(lock::hash_name_to_lock_bucket(&root), root);
+                actual_roots.insert(lock::hash_name_to_lock_bucket(&root), root);
                 links.insert(name.clone(), link);
             }
-            if now.keys().eq(wanted.keys()) {
+            if actual_roots.keys().eq(roots_to_lock.keys()) {
                 return Ok((locks, links));
             }
+
             drop(locks);
             interrupt.fail_if_interrupted()?;
-            wanted = now;
+            roots_to_lock = actual_roots;
         }
     }
 
@@ -139,14 +152,15 @@ impl Context {
         lock::acquire_exclusive(&self.state_dir, "routes", "all", &self.interrupt)
     }
 
-    /// Locks the routers' tables of services. A stopping backend must not wait for the routes, which every start and
-    /// stop with a published port holds.
+    /// Locks the routers' service tables. This is a separate lock so that a stopping backend need
+    /// not wait for the routes lock, which every start and stop with a published port holds.
     pub fn lock_services(&self) -> Result<FileLock> {
         lock::acquire_exclusive(&self.state_dir, "services", "all", &self.interrupt)
     }
 
-    /// Held for a whole change of a bridge or tunnel, which releases that object's own lock while attachments follow.
-    /// One lock serves all, because a bridge and its tunnels limit the same MTUs.
+    /// Takes the lock that is held throughout a change of a bridge or tunnel, because such a change
+    /// releases the object's own lock while it updates attachments. There is one lock for all
+    /// objects, because a bridge and its tunnels limit the same MTUs.
     pub fn lock_link_changes(&self) -> Result<FileLock> {
         lock::acquire_exclusive(
             &self.state_dir,
@@ -160,7 +174,8 @@ impl Context {
         lock::acquire_exclusive(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }
 
-    /// [`Context::lock_bridge`] for work that must finish: no signal ends the wait.
+    /// Locks a bridge like [`Context::lock_bridge`], but no signal ends the wait. For work that
+    /// must finish.
     pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<FileLock> {
         self.lock_base_link(name, &Interrupt::default())
     }
@@ -174,34 +189,37 @@ impl Context {
     }
 }
 
-/// The maximum depth of stacked links (MAX_NEST_DEV in linux/netdevice.h).
+/// The maximum depth of stacked links (`MAX_NEST_DEV` in linux/netdevice.h).
 const MAX_LINK_NESTING: usize = 8;
 
-/// The lock of a link. A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one
-/// lock, because a user of one of them may have to create or delete another. A VLAN may have any
-/// name, so the kernel is asked for its NIC; a missing VLAN counts as one of the NIC in its name.
-/// Returns the link as well.
+/// Returns the name of a link's lock, and the link if it exists. A NIC and its VLANs, such as
+/// `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because a user of one may have to create or
+/// delete another. A VLAN may have any name, so its NIC is looked up in the kernel; for a missing
+/// VLAN, the NIC is taken from the name.
 fn find_vlan_base_link(
     netlink: &mut NetlinkSocket,
     name: &IfName,
 ) -> Result<(String, Option<Link>)> {
-    let cannot = || format!("cannot look up the link `{name}`");
+    let error_message = || format!("cannot look up the link `{name}`");
     let mut root = name.to_string();
-    let own = link::find(netlink, &root).or_fail_with(cannot)?;
-    let mut found = own.clone();
+    let named_link = link::find(netlink, &root).or_fail_with(error_message)?;
+
+    let mut current = named_link.clone();
     for _ in 0..MAX_LINK_NESTING {
-        let Some(link) = found else { break };
+        let Some(link) = current else { break };
         root = link.name;
-        let below = link
+        let parent_index = link
             .peer
             .filter(|_| link.vlan.is_some() && !link.peer_elsewhere);
-        let Some(below) = below else { break };
-        found = link::get_by_index(netlink, below).or_fail_with(cannot)?;
+        let Some(parent_index) = parent_index else {
+            break;
+        };
+        current = link::get_by_index(netlink, parent_index).or_fail_with(error_message)?;
     }
-    Ok((strip_vlan_suffix(&root).to_owned(), own))
+    Ok((strip_vlan_suffix(&root).to_owned(), named_link))
 }
 
-/// The NIC's name within a VLAN's name.
+/// Returns the NIC part of a VLAN link's name, such as `eth0` for `eth0.10`.
 fn strip_vlan_suffix(name: &str) -> &str {
     match name.split_once('.') {
         Some((root, _)) if !root.is_empty() => root,
@@ -209,19 +227,19 @@ fn strip_vlan_suffix(name: &str) -> &str {
     }
 }
 
-/// The target locks that this process holds, by lock file. An operation on a veth pair holds those
-/// of both targets, taken in the global order.
+/// The target locks that this process holds, by lock file. An operation on a veth pair holds the
+/// locks of both targets, taken in the global order.
 #[derive(Debug, Default)]
 pub struct HeldTargetLocks(RefCell<BTreeMap<u8, Weak<FileLock>>>);
 
-/// A shared handle to a held lock, which is released when the last one is dropped.
+/// A shared handle to a held target lock. The lock is released when the last handle is dropped.
 #[derive(Debug, Clone)]
 pub struct TargetLock(#[allow(dead_code)] Rc<FileLock>);
 
 impl HeldTargetLocks {
     pub fn get(&self, bucket: u8) -> Option<TargetLock> {
-        let all = self.0.borrow();
-        all.get(&bucket)?.upgrade().map(TargetLock)
+        let locks = self.0.borrow();
+        locks.get(&bucket)?.upgrade().map(TargetLock)
     }
 
     pub fn add(&self, bucket: u8, lock: FileLock) -> TargetLock {
@@ -230,10 +248,12 @@ impl HeldTargetLocks {
         TargetLock(lock)
     }
 
-    /// Whether a lock that comes later in the order is already held.
+    /// Returns whether this process already holds a lock that comes later in the lock order than
+    /// `bucket`.
     pub fn would_break_lock_order(&self, bucket: u8) -> bool {
-        let all = self.0.borrow();
-        let mut behind = all.range(bucket..);
-        behind.any(|(_, lock)| lock.strong_count() > 0)
+        self.0
+            .borrow()
+            .range(bucket..)
+            .any(|(_, lock)| lock.strong_count() > 0)
     }
 }

@@ -1,14 +1,15 @@
-//! Helpers for messages: error context, and steps as commands or in words.
+//! Helpers for messages: prefixing errors, and describing steps as shell commands or in prose.
 
 use netpipe_base::Result;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, TunnelStep, VlanStep};
 
-/// Runs `work`, and prefixes its error with `what`.
-pub fn with_error_context<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    work().map_err(|error| error.with_prefix(what))
+/// Runs `work`, and prefixes any error's message with `error_prefix`.
+pub fn with_error_context<T>(error_prefix: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    work().map_err(|error| error.with_prefix(error_prefix))
 }
 
-/// The commands equivalent to the steps. `enter` is the prefix that runs one in the target.
+/// Returns the shell command for each step. `enter` is the command prefix that runs a program in
+/// the target.
 pub fn steps_to_shell_commands(steps: &[Step], enter: &str) -> Vec<String> {
     steps
         .iter()
@@ -16,15 +17,16 @@ pub fn steps_to_shell_commands(steps: &[Step], enter: &str) -> Vec<String> {
         .collect()
 }
 
-/// The commands equivalent to a plan; its error is prefixed with `what`.
+/// Calls `plan` and returns its steps as shell commands. Any error's message is prefixed with
+/// `error_prefix`.
 pub fn plan_to_shell_commands(
-    what: &str,
+    error_prefix: &str,
     plan: impl FnOnce() -> Result<Vec<Step>>,
 ) -> Result<Vec<String>> {
-    with_error_context(what, || Ok(steps_to_shell_commands(&plan()?, "")))
+    with_error_context(error_prefix, || Ok(steps_to_shell_commands(&plan()?, "")))
 }
 
-/// The difference between kernel and record that a step would repair.
+/// Describes the difference between the kernel and a record that a repair step would fix.
 pub fn describe_drift_fixed_by_step(step: &Step) -> String {
     match step {
         Step::AddBridge { name, .. } => format!("bridge `{name}` is missing"),
@@ -46,14 +48,14 @@ pub fn describe_drift_fixed_by_step(step: &Step) -> String {
         }
         Step::Vlan(VlanStep::SetPortVlans {
             port,
-            wanted,
+            wanted: desired,
             before,
             ..
-        }) => match wanted.pvid {
-            Some(id) if wanted.all_vlans() == [id].into_iter().collect() => {
+        }) => match desired.pvid {
+            Some(id) if desired.all_vlans() == [id].into_iter().collect() => {
                 format!("port `{port}` is not in VLAN {id} alone")
             }
-            _ => format!("the VLANs of port `{port}` are ({before}), not ({wanted})"),
+            _ => format!("the VLANs of port `{port}` are ({before}), not ({desired})"),
         },
         Step::SetFlag { name, flag, .. } => format!("`{name}` has lost its flag `{flag}`"),
         Step::Ovs(OvsStep::AddPort { port, .. }) => {
