@@ -1,4 +1,5 @@
-//! What the kernel makes of the addresses of the host's links: routes, and failed detections of duplicates.
+//! Detects drift in the kernel state that follows from a host link's addresses: missing subnet
+//! routes and failed duplicate address detection (DAD).
 
 use ipnetwork::IpNetwork;
 
@@ -10,7 +11,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::raw_ip_config::RawRoute;
 use netpipe_sys::route;
 
-/// The steps that restore those of a link's recorded addresses, if somebody has deleted them.
+/// Plans restoring the subnet routes of a link's recorded addresses, if the routes have been
+/// deleted.
 pub(super) fn plan_missing_subnet_routes(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
@@ -21,27 +23,31 @@ pub(super) fn plan_missing_subnet_routes(
     else {
         return Ok(Vec::new());
     };
-    let held = links::list_addresses(netlink)?.into_iter();
-    let held = held.filter(|held| held.prefix_route);
-    let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
-    let there =
+
+    let recorded_ips = links::list_addresses(netlink)?
+        .into_iter()
+        .filter(|address| address.prefix_route)
+        .filter(|address| address.link == link.index && recorded.contains(&address.ip))
+        .map(|address| address.ip);
+    let current_routes =
         route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
-    let lost = route::missing_connected_routes(own.map(|held| held.ip), &there);
-    let step = |route| {
+    let missing_routes = route::missing_connected_routes(recorded_ips, &current_routes);
+
+    let add_route_step = |route| {
         Step::Lan(HostIpConfigStep::AddRoute {
             dev: dev.clone(),
             route,
         })
     };
-    Ok(lost
+    Ok(missing_routes
         .iter()
         .map(RawRoute::from_connected_route)
-        .map(step)
+        .map(add_route_step)
         .collect())
 }
 
-/// Describes the recorded addresses that a link lists but does not use, because another machine had
-/// them first.
+/// Describes each recorded address that the link has but cannot use, because duplicate address
+/// detection found it on another machine.
 pub(super) fn describe_dad_failures(
     netlink: &mut NetlinkSocket,
     dev: &IfName,
@@ -50,14 +56,18 @@ pub(super) fn describe_dad_failures(
     if !recorded.iter().any(IpNetwork::is_ipv6) {
         return Ok(Vec::new());
     }
-    let link = links::find(netlink, dev)?.map(|link| link.index);
-    let mut held = links::list_addresses(netlink)?;
-    held.retain(|held| held.duplicate && Some(held.link) == link && recorded.contains(&held.ip));
-    let told = held.iter().map(|held| held.ip).map(|ip| {
+
+    let link_index = links::find(netlink, dev)?.map(|link_index| link_index.index);
+    let mut duplicates = links::list_addresses(netlink)?;
+    duplicates.retain(|address| {
+        address.duplicate && Some(address.link) == link_index && recorded.contains(&address.ip)
+    });
+
+    let messages = duplicates.iter().map(|address| address.ip).map(|ip| {
         format!(
             "address {ip} is unusable: duplicate address detection has failed; once it is free, \
              run `ip address del {ip} dev {dev}` and repair"
         )
     });
-    Ok(told.collect())
+    Ok(messages.collect())
 }

@@ -1,5 +1,5 @@
-//! Says what the host's firewall has to allow for bridges, tunnels, routes and NAT. netpipe opens
-//! nothing there by itself: that is the administrator's decision.
+//! Reports what the host's firewall must allow for bridges, tunnels, routes and NAT. netpipe does
+//! not open the firewall by itself: that is the administrator's decision.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -27,48 +27,67 @@ use netpipe_sys::route::route_get;
 
 const DHCP_SERVER_PORT: u16 = 67;
 
-/// The published ports of an attachment that are looked at. A range may have thousands.
+/// An IPv4 address for simulated packets, from the benchmarking range (RFC 2544).
+const SAMPLE_EXTERNAL_IPV4: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 2);
+
+/// An IPv6 address for simulated packets, from the benchmarking range (RFC 5180).
+const SAMPLE_EXTERNAL_IPV6: Ipv6Addr = Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2);
+
+/// The maximum number of an attachment's ports to check against the firewall. A port range may have
+/// thousands.
 pub const MAX_CHECKED_PORTS: usize = 16;
 
-/// Collects the obstacles to the traffic of several objects, each once.
+/// Collects the firewall rules that block the traffic of several objects, without duplicates.
 pub struct FirewallBlockerCollector<'a> {
     ctx: &'a Context,
     pub probe: FirewallSimulator,
+    /// The host links that have been looked up so far.
     links: Vec<Link>,
+    /// The addresses of all host links. Empty until first needed.
     addresses: Vec<InterfaceAddress>,
-    /// The links of the default routes of IPv4 and IPv6, once they are known.
+    /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
     pub exits: [Option<String>; 2],
-    /// In the order in which their fixes can be run.
+    /// The blocking rules found so far, in an order in which their suggested fixes can be run.
     pub found: Vec<FirewallBlockerAdvice>,
 }
 
-/// Warns of all that `look` finds. A firewall that cannot be read fails no command; `doctor` reports it.
+/// Runs `run_checks` and warns about every blocking rule that it finds. An unreadable firewall does
+/// not fail the command; `doctor` reports that problem.
 pub fn warn_of_blocking_rules(
     ctx: &Context,
-    look: impl FnOnce(&mut FirewallBlockerCollector<'_>) -> Result<()>,
+    run_checks: impl FnOnce(&mut FirewallBlockerCollector<'_>) -> Result<()>,
 ) {
-    if let Ok(mut survey) = FirewallBlockerCollector::new(ctx) {
-        let _ = look(&mut survey);
-        let found = survey.found.iter();
-        found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
+    if let Ok(mut collector) = FirewallBlockerCollector::new(ctx) {
+        let _ = run_checks(&mut collector);
+        for blocker in &collector.found {
+            ctx.warn_once(blocker.to_string());
+        }
     }
 }
 
-/// Warns about each bridge with NAT if the host has a route to another host's containers. Such a bridge takes
-/// connections only at published ports, and opening it for a route would expose it unasked.
+/// Warns about each network with NAT if the host has a route to another host's containers. Such a
+/// network accepts connections only at published ports, and opening it for a route would expose it
+/// without the user's request.
 pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
-    let look = || -> Result<()> {
+    let check_and_warn = || -> Result<()> {
         let registry = ctx.registry()?;
-        let direct =
+        let direct_routes =
             registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
-        let direct = direct.into_iter().flatten().map(|route| route.subnet);
+        let direct_subnets = direct_routes
+            .into_iter()
+            .flatten()
+            .map(|route| route.subnet);
         let tunnels = registry.tunnels()?.into_iter();
-        let Some(route) = direct.chain(tunnels.flat_map(|it| it.routes)).next() else {
+        let Some(route) = direct_subnets
+            .chain(tunnels.flat_map(|tunnel| tunnel.routes))
+            .next()
+        else {
             return Ok(());
         };
+
         let records = registry.network_record_results()?.into_iter();
         for (name, record) in records {
-            if record.is_ok_and(|it| it.spec.nat && !it.is_for_cni()) {
+            if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
                 ctx.warn_once(format!(
                     "network `{name}` has NAT, so other hosts, such as that of {route}, reach only its published \
                      ports; to route to its containers, use a bridge without --nat, or a fabric"
@@ -77,11 +96,13 @@ pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
         }
         Ok(())
     };
-    // A warning fails no command.
-    let _ = look();
+
+    // This is only a warning, so a failure must not fail the command.
+    let _ = check_and_warn();
 }
 
-/// An address of the subnet for a sample packet; the subnet's own, unless that names no host.
+/// Returns an address in the subnet for a simulated packet: the address as written, unless that is
+/// an IPv4 network address.
 pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
     match subnet.ip() {
         IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
@@ -91,12 +112,13 @@ pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
     }
 }
 
-/// An address that no rule names, from the ranges for benchmarks (RFC 2544, RFC 5180).
+/// Returns an address that no firewall rule is likely to name, from the benchmarking ranges (RFC
+/// 2544, RFC 5180).
 pub fn sample_external_address(ipv6: bool) -> IpAddr {
     if ipv6 {
-        Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into()
+        SAMPLE_EXTERNAL_IPV6.into()
     } else {
-        Ipv4Addr::new(198, 18, 0, 2).into()
+        SAMPLE_EXTERNAL_IPV4.into()
     }
 }
 
@@ -113,34 +135,41 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 
     fn find_link(&mut self, name: &str) -> Result<Option<Link>> {
-        if let Some(known) = self.links.iter().find(|link| link.name == name) {
-            return Ok(Some(known.clone()));
+        if let Some(cached_link) = self.links.iter().find(|link| link.name == name) {
+            return Ok(Some(cached_link.clone()));
         }
+
         let mut netlink = self.ctx.open_host_netlink()?;
-        let found = match name.parse() {
+        let link = match name.parse() {
             Ok(name) => links::find(&mut netlink, &name)?,
             // Other programs' links may have any bytes in their names.
             Err(_) => links::list(&mut netlink)?
                 .into_iter()
                 .find(|link| link.name == name),
         };
-        self.links.extend(found.clone());
-        Ok(found)
+
+        self.links.extend(link.clone());
+        Ok(link)
     }
 
     fn link_addresses(&mut self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
         let Some(link) = link else {
             return Ok(Vec::new());
         };
+
         if self.addresses.is_empty() {
             self.addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
         }
-        let own = self.addresses.iter();
-        let own = own.filter(|held| held.link == link.index && !held.link_scope);
-        Ok(own.map(|held| held.ip).collect())
+
+        Ok(self
+            .addresses
+            .iter()
+            .filter(|address| address.link == link.index && !address.link_scope)
+            .map(|address| address.ip)
+            .collect())
     }
 
-    /// What stops a flow.
+    /// Returns the firewall rules that would block a flow.
     pub fn find_blocking_rules(
         &mut self,
         flow: &SimulatedFlow,
@@ -150,124 +179,154 @@ impl<'a> FirewallBlockerCollector<'a> {
         } else {
             None
         };
-        let own = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
-        self.probe.find_blockers(flow, own)
+        let bridge_nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
+        self.probe.find_blockers(flow, bridge_nf_call)
     }
 
-    pub fn add_findings(&mut self, obstacles: Vec<FirewallBlockerAdvice>) {
-        for obstacle in obstacles {
-            if !self.found.iter().any(|known| known.fix == obstacle.fix) {
-                let earlier = self.found.iter();
-                let earlier = earlier.take_while(|it| !it.would_shift_rule_index_of(&obstacle));
-                self.found.insert(earlier.count(), obstacle);
+    pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
+        for blocker in blockers {
+            if !self.found.iter().any(|known| known.fix == blocker.fix) {
+                let position = self
+                    .found
+                    .iter()
+                    .take_while(|earlier| !earlier.would_shift_rule_index_of(&blocker))
+                    .count();
+                self.found.insert(position, blocker);
             }
         }
     }
 
     pub fn check_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
         self.find_blocking_rules(flow)
-            .map(|found| self.add_findings(found))
+            .map(|blockers| self.add_findings(blockers))
     }
 
-    /// A bridge, which need not exist yet, with containers in these subnets.
+    /// Checks the traffic of a bridge whose containers are in `subnets`. The bridge need not exist
+    /// yet.
     pub fn check_bridge(&mut self, name: &str, subnets: &[IpNetwork]) -> Result<()> {
         let link = self.find_link(name)?;
-        let own = self.link_addresses(link.as_ref())?;
+        let bridge_addresses = self.link_addresses(link.as_ref())?;
+
         let mut samples: Vec<_> = subnets
             .iter()
-            .chain(&own)
+            .chain(&bridge_addresses)
             .copied()
             .map(sample_address_in_subnet)
             .collect();
         samples.sort_by_key(IpAddr::is_ipv6);
         samples.dedup_by_key(|ip| ip.is_ipv6());
         if samples.is_empty() {
-            samples.push(sample_external_address(false));
+            samples.push(SAMPLE_EXTERNAL_IPV4.into());
         }
-        // Open vSwitch shows netfilter nothing that stays in a bridge.
-        for sample in samples
-            .into_iter()
-            .filter(|_| link.as_ref().is_none_or(Link::is_bridge))
-        {
-            self.check_flow(&SimulatedFlow::new_bridged(name, sample, sample))?;
+
+        // Check bridged traffic only for a Linux bridge: on Open vSwitch, netfilter does not see
+        // it.
+        if link.as_ref().is_none_or(Link::is_bridge) {
+            for sample in samples {
+                self.check_flow(&SimulatedFlow::new_bridged(name, sample, sample))?;
+            }
         }
-        for server in own.iter().map(IpNetwork::ip) {
-            let found = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
-            if !found.is_empty() && agent_serves_dns(self.ctx) {
-                self.add_findings(found);
+
+        for server in bridge_addresses.iter().map(IpNetwork::ip) {
+            let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
+            if !blockers.is_empty() && agent_serves_dns(self.ctx) {
+                self.add_findings(blockers);
             }
         }
         Ok(())
     }
 
-    /// netpipe's DNS server on a bridge.
+    /// Checks queries from a container on a bridge to netpipe's DNS server.
     pub fn check_dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
         self.check_flow(&build_dns_flow(bridge, client, server))
     }
 
-    /// The ports that the host's list `in` opens, if the record is that of the host as a member.
+    /// Checks the ports that the host's inbound list (`in`) allows, if `record` attaches the host
+    /// itself to a network.
     pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
-        let Some(list) = record.inbound.as_ref().filter(|_| record.is_host_target()) else {
+        let Some(inbound_list) = record.inbound.as_ref().filter(|_| record.is_host_target()) else {
             return Ok(());
         };
+
         let mut services = Vec::new();
-        for entry in &list.entries {
-            services.extend(entry.ports.is_empty().then_some(FlowProtocol::Any));
+        for entry in &inbound_list.entries {
+            if entry.ports.is_empty() {
+                services.push(FlowProtocol::Any);
+            }
             services.extend(entry.ports.iter().map(|ports| match ports.protocol {
                 PortProtocol::Tcp => FlowProtocol::Tcp(ports.first),
                 PortProtocol::Udp => FlowProtocol::Udp(ports.first),
             }));
         }
+
         let link = record.owner.ifname.as_str();
         let network = record.link_label();
-        for own in &record.addresses {
-            let subnet = names::build_ip_network(own.network(), own.prefix());
+        for address in &record.addresses {
+            let subnet = names::build_ip_network(address.network(), address.prefix());
             for service in services.iter().take(MAX_CHECKED_PORTS) {
-                let what = format!("connections from `{network}` that the host's list `in` allows");
+                let description =
+                    format!("connections from `{network}` that the host's list `in` allows");
                 let from = sample_address_in_subnet(subnet);
-                let to = own.ip();
-                self.check_flow(&SimulatedFlow::new_to_host(what, link, from, to, *service))?;
+                let to = address.ip();
+                self.check_flow(&SimulatedFlow::new_to_host(
+                    description,
+                    link,
+                    from,
+                    to,
+                    *service,
+                ))?;
             }
         }
         Ok(())
     }
 
-    /// A DHCP server on the host itself, if there is one and the bridge has an address for it.
+    /// Checks DHCP requests from a bridge to a server on this host, if one is listening and the
+    /// bridge has an IPv4 address.
     pub fn check_dhcp(&mut self, bridge: &str) -> Result<()> {
         let link = self.find_link(bridge)?;
         let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
-        let port = format!(":{DHCP_SERVER_PORT:04X}");
-        let mut locals = sockets
+        let port_suffix = format!(":{DHCP_SERVER_PORT:04X}");
+        let mut local_endpoints = sockets
             .lines()
             .filter_map(|line| line.split_whitespace().nth(1));
         let has_address = self
             .link_addresses(link.as_ref())?
             .iter()
             .any(IpNetwork::is_ipv4);
-        if !has_address || !locals.any(|local| local.ends_with(&port)) {
+        if !has_address || !local_endpoints.any(|local| local.ends_with(&port_suffix)) {
             return Ok(());
         }
-        let what = format!("DHCP from `{bridge}` to this host's server");
+
+        let description = format!("DHCP from `{bridge}` to this host's server");
         let from = Ipv4Addr::UNSPECIFIED.into();
         let to = Ipv4Addr::BROADCAST.into();
-        let mut flow =
-            SimulatedFlow::new_to_host(what, bridge, from, to, FlowProtocol::Udp(DHCP_SERVER_PORT));
+        let mut flow = SimulatedFlow::new_to_host(
+            description,
+            bridge,
+            from,
+            to,
+            FlowProtocol::Udp(DHCP_SERVER_PORT),
+        );
         flow.scope.destination = None;
         self.check_flow(&flow)
     }
 
-    /// The interface and the own address by which the host reaches another.
-    pub fn look_up_route(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
+    /// Returns the name of the outgoing interface and the source address of the host's route to
+    /// `destination`. The name is empty if there is no route.
+    pub fn look_up_route(&self, destination: IpAddr) -> Result<(String, Option<IpAddr>)> {
         let mut netlink = self.ctx.open_host_netlink()?;
-        let Ok(way) = route_get::lookup_route_to_ip(&mut netlink, to, None) else {
+        let Ok(route) = route_get::lookup_route_to_ip(&mut netlink, destination, None) else {
             return Ok((String::new(), None));
         };
-        let mut all = links::list(&mut netlink)?.into_iter();
-        let link = all.find(|link| link.index == way.link);
-        Ok((link.map(|link| link.name).unwrap_or_default(), way.source))
+
+        let link = links::list(&mut netlink)?
+            .into_iter()
+            .find(|link| link.index == route.link);
+        Ok((link.map(|link| link.name).unwrap_or_default(), route.source))
     }
 
-    /// The outer packets of a tunnel, in both directions. Without a peer there are none.
+    /// Checks a tunnel's outer packets to and from each peer. A tunnel without peers has nothing to
+    /// check.
     pub fn check_tunnel(
         &mut self,
         name: &str,
@@ -275,39 +334,48 @@ impl<'a> FirewallBlockerCollector<'a> {
         peers: &[IpAddr],
     ) -> Result<()> {
         let service = encap.port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
-        for &end in encap.remote.iter().chain(peers) {
-            let (mut link, source) = self.look_up_route(end)?;
+        for &peer in encap.remote.iter().chain(peers) {
+            let (mut link, source) = self.look_up_route(peer)?;
             let mut scope = AllowRuleLinksAndSubnets::default();
-            // The members of a group are not known, but the interface that they are behind is.
-            let (remote, whom) = if end.is_multicast() {
-                let mut all = self.ctx.registry()?.tunnels()?.into_iter();
-                let record = all.find(|record| record.name.as_str() == name);
+
+            // The members of a multicast group are unknown, so match on the tunnel's underlay
+            // interface instead.
+            let (remote, peer_description) = if peer.is_multicast() {
+                let mut tunnels = self.ctx.registry()?.tunnels()?.into_iter();
+                let record = tunnels.find(|record| record.name.as_str() == name);
                 let Some(dev) = record.and_then(|record| record.dev) else {
                     continue;
                 };
                 link = dev.to_string();
                 scope.input = Some(link.clone());
                 (
-                    sample_external_address(end.is_ipv6()),
+                    sample_external_address(peer.is_ipv6()),
                     format!("the hosts on `{link}`"),
                 )
             } else {
-                scope.source = Some(end.into());
-                (end, end.to_string())
+                scope.source = Some(peer.into());
+                (peer, peer.to_string())
             };
+
             let local = encap.local.or(source).unwrap_or(remote);
-            let what = |way: &str| format!("the traffic of tunnel `{name}` {way} {whom}");
+            let describe = |direction: &str| {
+                format!("the traffic of tunnel `{name}` {direction} {peer_description}")
+            };
             let flow = SimulatedFlow {
                 scope,
-                ..SimulatedFlow::new_to_host(what("from"), &link, remote, local, service)
+                ..SimulatedFlow::new_to_host(describe("from"), &link, remote, local, service)
             };
             self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(flow, what("to"), FilterHook::Output))?;
+            self.check_flow(&build_reverse_flow(
+                flow,
+                describe("to"),
+                FilterHook::Output,
+            ))?;
         }
         Ok(())
     }
 
-    /// The ports of a fabric, from and to each of its other hosts.
+    /// Checks the fabric's ports to and from each other host of the fabric.
     pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
         for (name, (_, vtep)) in hosts.0 {
             if name != self.ctx.host {
@@ -317,66 +385,83 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(())
     }
 
-    /// The ports of a fabric, from and to one host. Any host may become a manager, unless it is behind NAT. The rules admit
-    /// only that host's address if it `is_fixed`, because VXLAN and GRE trust their senders. Returns whether the
-    /// transport itself is blocked.
-    pub fn check_fabric_peer(&mut self, peer: IpAddr, is_fixed: bool) -> Result<bool> {
-        let Some(own) = self.ctx.membership.as_ref().filter(|own| !own.behind_nat) else {
+    /// Checks the fabric's ports to and from one peer, including the managers' port, because any
+    /// host that is not behind NAT may become a manager. If `has_fixed_address`, the suggested
+    /// rules allow only the peer's address, because VXLAN and GRE do not authenticate senders.
+    /// Returns whether the overlay transport itself is blocked.
+    pub fn check_fabric_peer(&mut self, peer: IpAddr, has_fixed_address: bool) -> Result<bool> {
+        let Some(membership) = self
+            .ctx
+            .membership
+            .as_ref()
+            .filter(|membership| !membership.behind_nat)
+        else {
             return Ok(false);
         };
-        let fabric = &own.fabric;
-        let last = own
+
+        let fabric = &membership.fabric;
+        let last_control_port = membership
             .etcd
             .as_ref()
             .map_or(fabric.peer_port(), |_| fabric.control_port);
-        let control = (fabric.control_port..=last)
+        let control_services = (fabric.control_port..=last_control_port)
             .map(|port| (FlowProtocol::Tcp(port), format!("TCP port {port}")));
-        let transport = own
+        let transport = membership
             .overlay_config()
             .port
             .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         let (link, _) = self.look_up_route(peer)?;
+
         let mut is_blocked = false;
-        for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
-            let what = |way: &str| format!("the fabric's {name} {way} {peer}");
-            let mut flow =
-                SimulatedFlow::new_to_host(what("from"), &link, peer, own.local, service);
+        for (service, name) in control_services.chain([(transport, fabric.transport.to_string())]) {
+            let describe = |direction: &str| format!("the fabric's {name} {direction} {peer}");
+            let mut flow = SimulatedFlow::new_to_host(
+                describe("from"),
+                &link,
+                peer,
+                membership.local,
+                service,
+            );
             flow.is_untracked =
                 service == transport && fabric.transport != FabricTransport::Wireguard;
-            // The host's own address may change.
+            // Do not restrict the rule's destination, because this host's address may change.
             flow.scope = AllowRuleLinksAndSubnets {
-                source: is_fixed.then(|| peer.into()),
+                source: has_fixed_address.then(|| peer.into()),
                 ..AllowRuleLinksAndSubnets::default()
             };
-            let mut found = self.find_blocking_rules(&flow)?;
-            found.extend(self.find_blocking_rules(&build_reverse_flow(
+
+            let mut blockers = self.find_blocking_rules(&flow)?;
+            blockers.extend(self.find_blocking_rules(&build_reverse_flow(
                 flow,
-                what("to"),
+                describe("to"),
                 FilterHook::Output,
             ))?);
-            is_blocked = !found.is_empty();
-            self.add_findings(found);
+            is_blocked = !blockers.is_empty();
+            self.add_findings(blockers);
         }
         Ok(is_blocked)
     }
 
-    /// Traffic between the containers of this host and a subnet behind `link`.
+    /// Checks traffic in both directions between this host's containers and a subnet behind `link`.
     pub fn check_routed_subnet(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
-        let mut near = Vec::new();
+        let mut local_endpoints = Vec::new();
         for bridge in links::list(&mut self.ctx.open_host_netlink()?)? {
             if bridge.is_bridge() && links::has_owner_mark(&bridge) {
-                let own = self.link_addresses(Some(&bridge))?;
-                let own = own.iter().find(|own| own.is_ipv6() == subnet.is_ipv6());
-                near.extend(own.map(|own| (bridge.name, own.ip())));
+                let bridge_addresses = self.link_addresses(Some(&bridge))?;
+                let address = bridge_addresses
+                    .iter()
+                    .find(|address| address.is_ipv6() == subnet.is_ipv6());
+                local_endpoints.extend(address.map(|address| (bridge.name, address.ip())));
             }
         }
-        if near.is_empty() {
-            near.push((String::new(), sample_external_address(subnet.is_ipv6())));
+        if local_endpoints.is_empty() {
+            local_endpoints.push((String::new(), sample_external_address(subnet.is_ipv6())));
         }
-        let what = |way: &str| format!("traffic that is routed {way} {subnet}");
-        for (bridge, address) in near {
+
+        let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
+        for (bridge, address) in local_endpoints {
             let flow = SimulatedFlow {
-                what: what("from"),
+                what: describe("from"),
                 scope: AllowRuleLinksAndSubnets {
                     source: Some(subnet),
                     ..AllowRuleLinksAndSubnets::default()
@@ -390,18 +475,23 @@ impl<'a> FirewallBlockerCollector<'a> {
                 )
             };
             self.check_flow(&flow)?;
-            self.check_flow(&build_reverse_flow(flow, what("to"), FilterHook::Forward))?;
+            self.check_flow(&build_reverse_flow(
+                flow,
+                describe("to"),
+                FilterHook::Forward,
+            ))?;
         }
         Ok(())
     }
 }
 
-/// An agent that systemd has yet to start, perhaps after this very command, counts as serving.
+/// Returns whether the agent serves DNS. An agent that systemd has not started yet, perhaps because
+/// it waits for this command, counts as serving.
 fn agent_serves_dns(ctx: &Context) -> bool {
     UnixStream::connect(agent::socket_path(&ctx.state_dir)).is_ok_and(|stream| {
         let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
-        let answers = serde_json::Deserializer::from_reader(BufReader::new(stream));
-        let status = answers.into_iter::<agent::AgentStatus>().next();
+        let replies = serde_json::Deserializer::from_reader(BufReader::new(stream));
+        let status = replies.into_iter::<agent::AgentStatus>().next();
         status
             .and_then(std::result::Result::ok)
             .is_none_or(|status| status.dns)
@@ -409,14 +499,18 @@ fn agent_serves_dns(ctx: &Context) -> bool {
 }
 
 fn build_dns_flow(bridge: &str, client: IpAddr, server: IpAddr) -> SimulatedFlow {
-    let what = format!("DNS from `{bridge}` to the agent at {server}");
-    SimulatedFlow::new_to_host(what, bridge, client, server, FlowProtocol::Dns)
+    let description = format!("DNS from `{bridge}` to the agent at {server}");
+    SimulatedFlow::new_to_host(description, bridge, client, server, FlowProtocol::Dns)
 }
 
-/// The same traffic in the other direction.
-pub fn build_reverse_flow(flow: SimulatedFlow, what: String, hook: FilterHook) -> SimulatedFlow {
+/// Returns the same flow in the opposite direction.
+pub fn build_reverse_flow(
+    flow: SimulatedFlow,
+    description: String,
+    hook: FilterHook,
+) -> SimulatedFlow {
     SimulatedFlow {
-        what,
+        what: description,
         hook,
         input: flow.output,
         output: flow.input,

@@ -1,5 +1,8 @@
-//! The host's own network and files: bridges, ports, VLANs, tunnels, routes, addresses and `setup`. It must not know
-//! tenants' routers, or how containers are attached.
+//! Manages the host's own network and files: bridges, ports, VLANs, tunnels, routes, addresses and
+//! `setup`. This crate must not know about tenants' routers, or how containers are attached.
+//!
+//! Start reading at `tunnel::add`. The `lifecycle` module has the crash-safe install, repair and
+//! removal that ports, routes and tunnels share.
 
 pub mod address;
 mod address_drift;

@@ -1,5 +1,5 @@
 //! The life cycle of port, direct route and tunnel records. A record is written as pending, and
-//! marked active once the object exists. For a removal it is marked as leaving, and deleted
+//! marked active once the object exists. For a removal the record is marked as leaving, and deleted
 //! afterwards. After any interruption, the record shows how to continue.
 
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
@@ -15,14 +15,16 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// A record with this life cycle. Callers hold the lock for every method except [`RecordedPortRouteOrTunnel::lock`].
+/// The record of a port, direct route or tunnel. Callers hold the object's lock for every method
+/// except [`RecordedPortRouteOrTunnel::lock`].
 pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
-    /// The message for an interrupted removal that was finished now.
+    /// The message that `gc` prints after finishing an interrupted removal.
     const REMOVED_MESSAGE: &'static str;
 
-    /// Whether a repair after a reboot recreates the object from this same record. A pending record
-    /// is then kept too, since a power failure may lose the write that activates it. Otherwise a
-    /// repair drafts a new record, and activation is synced before success is reported.
+    /// Whether a repair after a reboot recreates the object from the existing record. If true, a
+    /// pending record survives a reboot too, since a power failure may lose the write that
+    /// activates it. If false, a repair builds a new record, and activation is synced to disk
+    /// before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
     fn lifecycle(&self) -> RecordLifecycle;
@@ -32,18 +34,19 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
 
     fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>>;
 
-    /// Further locks for the removal.
+    /// Takes any additional lock that removing the object needs.
     fn lock_for_removal(&self, _ctx: &Context) -> Result<Option<FileLock>> {
         Ok(None)
     }
 
-    /// The steps that create the parts missing from the kernel.
+    /// Plans creating the parts of the object that are missing from the kernel.
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// The steps that remove the parts present in the kernel.
+    /// Plans removing the parts of the object that exist in the kernel.
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// Runs after the steps of [`install_port_route_or_tunnel`], which its failure undoes.
+    /// Runs after the steps of [`install_port_route_or_tunnel`]. If this fails, those steps are
+    /// rolled back.
     fn finish_install(
         &self,
         _ctx: &Context,
@@ -53,20 +56,21 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
         Ok(())
     }
 
-    /// Reverts the kernel's side effects of steps that were rolled back.
+    /// Reverts side effects that rolled-back steps left in the kernel.
     fn clean_up_after_rollback(&self, _ctx: &Context, _netlink: &mut NetlinkSocket) -> FailedSteps {
         FailedSteps::new()
     }
 
-    /// Creates the missing parts of a recovered record.
+    /// Creates the missing parts of the object, after crash recovery of its record.
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()>;
 
-    /// The required links that no longer exist.
+    /// Lists the links that the object needs but that no longer exist.
     fn missing_links(&self, _netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
         Ok(Vec::new())
     }
 
-    /// The reason, if any, for `gc` to remove it although it is active.
+    /// Returns the reason why `gc` should remove the object although its record is active, if there
+    /// is one.
     fn gc_reason(
         &self,
         _ctx: &Context,
@@ -80,18 +84,23 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     }
 }
 
-/// The result of recovering a record.
+/// The result of recovering a record after a crash or reboot.
 #[derive(Debug)]
 pub enum CrashRecoveryOutcome<T> {
     Unchanged(T),
     /// The kernel had the whole object, so the record is now active.
     Completed(T),
-    /// It was pending in an earlier boot, and is kept for a repair.
+    /// The record was pending in an earlier boot. It is now active, so that a repair recreates the
+    /// object.
     Kept(T),
-    /// It is from an earlier boot, and stays until a repair recreates it.
+    /// The record is from an earlier boot, and stays until a repair recreates the object.
     Outdated,
+    /// The record was pending in an earlier boot, and has been deleted or reverted to its previous
+    /// version.
     Forgotten,
+    /// The kernel had only part of the object, so the creation was rolled back.
     RolledBack,
+    /// An interrupted removal was finished. Holds the message for `gc`.
     Removed(&'static str),
 }
 
@@ -103,7 +112,7 @@ impl<T> CrashRecoveryOutcome<T> {
         }
     }
 
-    /// The message for `gc`, if anything was done.
+    /// Returns the message that `gc` prints for this outcome, or `None` if nothing was done.
     fn gc_message(&self) -> Option<&'static str> {
         Some(match self {
             Self::Unchanged(_) | Self::Outdated => return None,
@@ -111,12 +120,12 @@ impl<T> CrashRecoveryOutcome<T> {
             Self::Kept(_) => "kept from before the reboot; to restore it: netpipe check --repair",
             Self::Forgotten => "record removed, it is from before the reboot",
             Self::RolledBack => "rolled back",
-            Self::Removed(words) => words,
+            Self::Removed(message) => message,
         })
     }
 }
 
-/// The life cycle of a new, pending record.
+/// Returns the life cycle state of a new, pending record.
 pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
     Ok(RecordLifecycle {
         state: RecordState::Pending,
@@ -127,7 +136,7 @@ pub fn new_pending_lifecycle(ctx: &Context) -> Result<RecordLifecycle> {
     })
 }
 
-/// Whether the record is active and from this boot.
+/// Returns whether the record is active and was written in the current boot.
 pub fn is_record_active_in_this_boot(
     ctx: &Context,
     record: &impl RecordedPortRouteOrTunnel,
@@ -139,7 +148,8 @@ fn is_from_this_boot(ctx: &Context, record: &impl RecordedPortRouteOrTunnel) -> 
     Ok(record.lifecycle().boot_id == ctx.boot_id()?)
 }
 
-/// Refuses a record from another network namespace, whose links would look missing from here.
+/// Fails if the record was created in another network namespace, because its links would wrongly
+/// look missing from this one.
 pub fn reject_record_of_other_netns(
     ctx: &Context,
     record: &impl RecordedPortRouteOrTunnel,
@@ -167,72 +177,79 @@ fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -
     let active = record.with_lifecycle(record.lifecycle().to_active());
     if T::REUSES_RECORD_AFTER_REBOOT {
         ctx.registry()?
-            .update_record_without_sync(record, &active)?
+            .update_record_without_sync(record, &active)?;
     } else {
-        ctx.registry()?.update_record(record, &active)?
+        ctx.registry()?.update_record(record, &active)?;
     }
     Ok(active)
 }
 
-/// Restores the record that preceded `record`, or deletes it if there was none.
+/// Replaces `record` with `previous`, or deletes `record` if there was no previous version.
 fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     record: &T,
-    earlier: Option<&T>,
+    previous: Option<&T>,
 ) -> Result<()> {
-    match earlier {
-        Some(_) => ctx.registry()?.roll_back_record(record, earlier),
+    match previous {
+        Some(_) => ctx.registry()?.roll_back_record(record, previous),
         None => record.delete_record(ctx),
     }
 }
 
 fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T> {
-    let earlier = record.lifecycle().state_before_restore();
-    earlier.map(|lifecycle| record.with_lifecycle(lifecycle))
+    let previous = record.lifecycle().state_before_restore();
+    previous.map(|lifecycle| record.with_lifecycle(lifecycle))
 }
 
-/// Writes the record, replacing one from an earlier boot, then runs the steps and activates it.
-/// Rolls everything back on failure.
+/// Writes the record, replacing `previous` from an earlier boot, then runs the steps and marks the
+/// record active. Rolls everything back on failure.
 pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    earlier: Option<&T>,
+    previous: Option<&T>,
     record: &T,
     steps: &[Step],
 ) -> Result<T> {
-    install_with_firewall_guards(ctx, netlink, earlier, record, steps, |_| Ok(()))
+    install_with_firewall_guards(ctx, netlink, previous, record, steps, |_| Ok(()))
 }
 
-/// Writes the firewall rules that follow from the records. It runs before a new link can carry a packet, under the
-/// locks of that link.
+/// A callback that writes the firewall rules derived from the records. It is called before a new
+/// link can carry a packet, while that link's locks are held.
 pub type WriteFirewallGuardsFn = fn(&Context) -> Result<()>;
 
-/// [`install_port_route_or_tunnel`] for an object that firewall rules must guard.
+/// Works like [`install_port_route_or_tunnel`], and also calls `write_guards` to write firewall
+/// rules before the steps run.
 pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    earlier: Option<&T>,
+    previous: Option<&T>,
     record: &T,
     steps: &[Step],
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<T> {
     ctx.interrupt.fail_if_interrupted()?;
-    // What is made again after a boot has had its addresses before.
-    let new = earlier.map_or_else(|| record.host_addresses(), |_| Vec::new());
-    host_link::free_stale_claims_and_check_link_ips(ctx, &new, HostLinkIpAssignmentStage::Planned)?;
-    ctx.registry()?.upsert_record(earlier, record)?;
+
+    // An object that is recreated after a reboot already owns its addresses, so none are new.
+    let new_addresses = previous.map_or_else(|| record.host_addresses(), |_| Vec::new());
+    host_link::free_stale_claims_and_check_link_ips(
+        ctx,
+        &new_addresses,
+        HostLinkIpAssignmentStage::Planned,
+    )?;
+    ctx.registry()?.upsert_record(previous, record)?;
+
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let outcome = fault_injection::inject_if_due("the reservation")
         .and_then(|()| {
             host_link::free_stale_claims_and_check_link_ips(
                 ctx,
-                &new,
+                &new_addresses,
                 HostLinkIpAssignmentStage::Recorded,
             )
         })
         .and_then(|()| write_guards(ctx))
         .and_then(|()| executor.run_steps(steps))
-        .and_then(|()| record.finish_install(ctx, &mut executor, earlier.is_none()))
+        .and_then(|()| record.finish_install(ctx, &mut executor, previous.is_none()))
         .and_then(|()| mark_record_active(ctx, record))
         .and_then(|active| fault_injection::inject_if_due("the commit").map(|()| active));
     let error = match outcome {
@@ -242,36 +259,43 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
         }
         Err(error) => error,
     };
-    let mut leftover = executor.roll_back();
+
+    let mut failed_undo_steps = executor.roll_back();
     drop(executor);
-    leftover.extend(record.clean_up_after_rollback(ctx, netlink));
-    let forgotten = if leftover.is_empty() {
-        restore_previous_record(ctx, record, earlier)
+    failed_undo_steps.extend(record.clean_up_after_rollback(ctx, netlink));
+    let record_rollback_result = if failed_undo_steps.is_empty() {
+        restore_previous_record(ctx, record, previous)
     } else {
-        // Keep the record, by which `gc` finds the leftovers.
+        // Keep the record, so that `gc` can find what the rollback left behind.
         ctx.registry()?.roll_back_record(record, Some(record))
     };
-    Err(add_failed_undo_hints(error, leftover, forgotten))
+    Err(add_failed_undo_hints(
+        error,
+        failed_undo_steps,
+        record_rollback_result,
+    ))
 }
 
 /// Recovers a record after a crash: activates a complete object, rolls back a partial one, and
 /// finishes a removal.
 ///
 /// # Errors
-/// The store or the kernel refused. The record stays for a later attempt.
+/// The store or the kernel failed. The record is kept for a later attempt.
 pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<CrashRecoveryOutcome<T>> {
     reject_record_of_other_netns(ctx, record)?;
+
     let phase = record.lifecycle().phase();
     if phase == LifecyclePhase::Leaving {
         return remove_port_route_or_tunnel(ctx, netlink, record)
             .map(|()| CrashRecoveryOutcome::Removed(T::REMOVED_MESSAGE));
     }
+
     Ok(match (phase, is_from_this_boot(ctx, record)?) {
-        (LifecyclePhase::Active, now) if now || T::REUSES_RECORD_AFTER_REBOOT => {
+        (LifecyclePhase::Active, is_this_boot) if is_this_boot || T::REUSES_RECORD_AFTER_REBOOT => {
             CrashRecoveryOutcome::Unchanged(record.clone())
         }
         (LifecyclePhase::Active, _) => CrashRecoveryOutcome::Outdated,
@@ -286,7 +310,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
             CrashRecoveryOutcome::Completed(mark_record_active(ctx, record)?)
         }
         (_, true) => {
-            let _more = record.lock_for_removal(ctx)?;
+            let _removal_lock = record.lock_for_removal(ctx)?;
             delete_from_kernel_and_store(ctx, netlink, record)?;
             CrashRecoveryOutcome::RolledBack
         }
@@ -299,7 +323,8 @@ fn is_complete_in_kernel(
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<bool> {
     match record.plan_creation(ctx, netlink) {
-        // Something blocks it, such as another link of that name, so it cannot exist.
+        // Something blocks the creation, such as another link with the same name, so the object
+        // cannot exist.
         Err(error)
             if matches!(
                 error.kind(),
@@ -312,22 +337,25 @@ fn is_complete_in_kernel(
     }
 }
 
-/// Marks the record as leaving and removes the object. From then on signals are ignored.
+/// Marks the record as leaving and removes the object. Signals are ignored once the record is
+/// marked.
 ///
 /// # Errors
-/// A step failed. The record stays, and a repeated call continues.
+/// A step failed. The record is kept, and calling this again continues the removal.
 pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<()> {
     reject_record_of_other_netns(ctx, record)?;
-    let _more = record.lock_for_removal(ctx)?;
+    let _removal_lock = record.lock_for_removal(ctx)?;
+
     let leaving = record.with_lifecycle(record.lifecycle().to_leaving());
     if record.lifecycle().phase() != LifecyclePhase::Leaving {
         ctx.registry()?.update_record(record, &leaving)?;
     }
     fault_injection::inject_if_due("the mark of the removal")?;
+
     delete_from_kernel_and_store(ctx, netlink, &leaving)
 }
 
@@ -336,50 +364,60 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<()> {
-    // The reboot removed the object, so whatever exists now belongs to someone else.
+    // If a reboot removed the object, whatever now has its name belongs to someone else and must
+    // not be deleted.
     let steps = if T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)? {
         record.plan_deletion(ctx, netlink)?
     } else {
         Vec::new()
     };
-    let mut failed = Executor::new(netlink, None, &ctx.interrupt)
+
+    let mut failed_steps = Executor::new(netlink, None, &ctx.interrupt)
         .run_steps_best_effort(&steps)
         .into_iter();
-    if let Some((_, first)) = failed.next() {
-        let first = first.with_hint("repeat the command to finish, or run `netpipe gc`");
-        return Err(failed.fold(first, |error, (step, why)| {
-            error.with_hint(format!("`{}` failed too: {why}", step.to_shell_command("")))
+    if let Some((_, first_error)) = failed_steps.next() {
+        let first_error =
+            first_error.with_hint("repeat the command to finish, or run `netpipe gc`");
+        return Err(failed_steps.fold(first_error, |error, (step, step_error)| {
+            error.with_hint(format!(
+                "`{}` failed too: {step_error}",
+                step.to_shell_command("")
+            ))
         }));
     }
+
     restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
     fault_injection::inject_if_due("the commit")
 }
 
-/// Recovers or removes one record, and describes what was done.
+/// Recovers one record for `gc`, or removes its object if abandoned. Returns a description of what
+/// was done, if anything.
 pub fn recover_or_delete_abandoned_resource<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
-    seen: &T,
+    listed_record: &T,
 ) -> Result<Option<&'static str>> {
-    let _lock = seen.lock(ctx)?;
-    // Read it again: it may have changed while we waited for the lock.
-    let Some(record) = ctx.registry()?.get_record::<T>(&seen.key())? else {
+    let _lock = listed_record.lock(ctx)?;
+    // Read the record again: it may have changed while waiting for the lock.
+    let Some(record) = ctx.registry()?.get_record::<T>(&listed_record.key())? else {
         return Ok(None);
     };
+
     let mut netlink = ctx.open_host_netlink()?;
     let recovered = if record.lifecycle().is_active() {
         CrashRecoveryOutcome::Unchanged(record)
     } else {
         finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?
     };
-    let done = recovered.gc_message();
+    let recovery_message = recovered.gc_message();
     let Some(record) = recovered.into_remaining_record() else {
-        return Ok(done);
+        return Ok(recovery_message);
     };
-    let abandoned = record.gc_reason(ctx, &mut netlink)?;
-    if abandoned.is_some() {
+
+    let removal_reason = record.gc_reason(ctx, &mut netlink)?;
+    if removal_reason.is_some() {
         remove_port_route_or_tunnel(ctx, &mut netlink, &record)?;
     }
-    Ok(abandoned.or(done))
+    Ok(removal_reason.or(recovery_message))
 }
 
 /// Describes how the kernel differs from the record.
@@ -388,7 +426,7 @@ pub fn describe_kernel_drift_from_record(
     record: &impl RecordedPortRouteOrTunnel,
 ) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
-    let known = match lifecycle.phase() {
+    let record_problem = match lifecycle.phase() {
         _ if ctx.is_other_host_netns(&lifecycle.boot_id, lifecycle.host_cookie)? => {
             Some("it was created in another network namespace")
         }
@@ -396,15 +434,19 @@ pub fn describe_kernel_drift_from_record(
         LifecyclePhase::Active => None,
         _ => Some("a command that worked on it did not finish"),
     };
-    if let Some(known) = known {
-        return Ok(vec![known.into()]);
+    if let Some(record_problem) = record_problem {
+        return Ok(vec![record_problem.into()]);
     }
+
     let mut netlink = ctx.open_host_netlink()?;
-    let gone = record.missing_links(&mut netlink)?;
-    if !gone.is_empty() {
-        let gone = gone.iter().map(|name| format!("`{name}` no longer exists"));
-        return Ok(gone.collect());
+    let missing_links = record.missing_links(&mut netlink)?;
+    if !missing_links.is_empty() {
+        return Ok(missing_links
+            .iter()
+            .map(|name| format!("`{name}` no longer exists"))
+            .collect());
     }
+
     match record.plan_creation(ctx, &mut netlink) {
         Err(error)
             if matches!(
@@ -415,35 +457,35 @@ pub fn describe_kernel_drift_from_record(
             Err(error)
         }
         Err(error) => Ok(vec![error.to_string()]),
-        Ok(steps) => {
-            let not_so = steps_to_shell_commands(&steps, "").into_iter();
-            Ok(not_so
-                .map(|command| format!("not applied: {command}"))
-                .collect())
-        }
+        Ok(steps) => Ok(steps_to_shell_commands(&steps, "")
+            .into_iter()
+            .map(|command| format!("not applied: {command}"))
+            .collect()),
     }
 }
 
-/// Recovers a record and creates its missing parts.
+/// Recovers a record after a crash, and creates the missing parts of its object.
 pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
-    seen: &T,
+    listed_record: &T,
 ) -> Result<()> {
-    let _lock = seen.lock(ctx)?;
+    let _lock = listed_record.lock(ctx)?;
     let mut netlink = ctx.open_host_netlink()?;
-    let now = || ctx.registry()?.get_record::<T>(&seen.key());
-    let Some(record) = now()? else {
+    let read_record = || ctx.registry()?.get_record::<T>(&listed_record.key());
+    let Some(record) = read_record()? else {
         return Err(Error::failed("it was removed meanwhile"));
     };
+
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
-    // A record from an earlier boot is only the template for a new one.
+    // Skip recovery for a record from an earlier boot that is only the template for a new record.
     let recovered =
         if is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
             finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?
         } else {
             CrashRecoveryOutcome::Outdated
         };
-    match (now()?, recovered) {
+
+    match (read_record()?, recovered) {
         (Some(record), _) => record.repair(ctx, &mut netlink),
         (None, CrashRecoveryOutcome::RolledBack) => Err(Error::failed(
             "the command that made it did not finish, so it was rolled back",

@@ -1,10 +1,12 @@
-//! The note of what NAT has changed on links that are not its own, so that it can be put back.
+//! The state file that lists what NAT has changed on links that netpipe does not own, so that the
+//! changes can be undone.
 //!
-//! No record could say that: it depends on how the host was found, and ends with the boot. The file stays
-//! while this host has NAT, so that other commands know without reading the networks.
+//! This does not belong in a record: it depends on the host's original state, and is valid for one
+//! boot only. The file exists as long as this host has NAT, so that other commands can check for
+//! NAT without reading the networks.
 //!
-//! A switch that direct routes need too is noted here, whoever turned it on. Removing a route leaves it alone,
-//! and it stays noted until neither needs it.
+//! A sysctl that both NAT and direct routes need is listed here, whichever of the two enabled it.
+//! Removing a route leaves the sysctl unchanged, and it stays listed until neither needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -20,13 +22,14 @@ use netpipe_spec::{IfName, Sysctl};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NatUndoState {
-    /// The boot, and the cookie of the host's network namespace.
+    /// The boot ID and the cookie of the host's network namespace for which this state is valid.
     made_in: (String, u64),
-    /// The gateways that bridges did not have.
+    /// The gateway addresses that NAT added to bridges, each with its bridge.
     pub addresses: BTreeSet<(IfName, IpNetwork)>,
-    /// The sysctls that were 0, each with its link.
+    /// The keys of the sysctls that were 0 before NAT enabled them, each with its link.
     pub switches: BTreeMap<String, IfName>,
-    /// The earlier values, on a kernel that forwards IPv6 on all links or on none.
+    /// The original values of the IPv6 sysctls, on a kernel that can enable IPv6 forwarding only
+    /// for all links at once.
     pub ipv6: Vec<Sysctl>,
 }
 
@@ -39,7 +42,8 @@ pub fn state_file_exists(ctx: &Context) -> bool {
 }
 
 impl NatUndoState {
-    /// A note that is of another boot, or that a power cut has torn, counts as empty.
+    /// Reads the state file, or returns `None` if it does not exist. A file from another boot, or
+    /// one truncated by a power failure, counts as empty.
     pub fn read(ctx: &Context) -> Result<Option<Self>> {
         let path = state_file_path(ctx);
         let Some(text) =
@@ -47,41 +51,43 @@ impl NatUndoState {
         else {
             return Ok(None);
         };
+
         let empty = Self::empty(ctx)?;
-        let found = serde_json::from_slice::<Self>(&text).ok();
+        let parsed = serde_json::from_slice::<Self>(&text).ok();
         Ok(Some(
-            found
-                .filter(|one| one.made_in == empty.made_in)
+            parsed
+                .filter(|state| state.made_in == empty.made_in)
                 .unwrap_or(empty),
         ))
     }
 
     pub fn empty(ctx: &Context) -> Result<Self> {
-        let made_in = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+        let boot_and_netns = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
         Ok(Self {
-            made_in,
+            made_in: boot_and_netns,
             ..Self::default()
         })
     }
 
-    /// Both notes together, for the time in which the host is between them.
+    /// Returns the union of two states, which is stored while the host changes from one to the
+    /// other.
     pub fn merged_with(&self, other: &Self) -> Self {
-        let mut both = self.clone();
-        both.addresses.extend(other.addresses.iter().cloned());
-        both.switches.extend(other.switches.clone());
-        if both.ipv6.is_empty() {
-            both.ipv6.clone_from(&other.ipv6);
+        let mut merged = self.clone();
+        merged.addresses.extend(other.addresses.iter().cloned());
+        merged.switches.extend(other.switches.clone());
+        if merged.ipv6.is_empty() {
+            merged.ipv6.clone_from(&other.ipv6);
         }
-        both
+        merged
     }
 
-    /// Replaces the note, or removes it.
-    pub fn write_or_remove(ctx: &Context, note: Option<&Self>) -> Result<()> {
+    /// Replaces the state file, or removes it if `state` is `None`.
+    pub fn write_or_remove(ctx: &Context, state: Option<&Self>) -> Result<()> {
         let path = state_file_path(ctx);
-        match note {
+        match state {
             _ if dry_run::is_enabled() => Ok(()),
-            Some(note) => {
-                let text = serde_json::to_vec(note).or_file_error("write", &path)?;
+            Some(state) => {
+                let text = serde_json::to_vec(state).or_file_error("write", &path)?;
                 file::write_atomically(&path, &text, FileMode::Public, Durability::Unsynced)
             }
             None => file::remove_if_exists(&path),

@@ -11,12 +11,13 @@ use netpipe_spec::{NETNS_DIR, Target, join_with_commas};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 
-/// A name in /run/netns.
+/// A named network namespace: an entry in /run/netns.
 #[derive(Debug)]
 pub struct NamedNetns {
     pub name: String,
     /// Whether the name refers to a namespace that can be opened.
     pub namespace: bool,
+    /// The attachments whose target is this namespace.
     pub attachments: Vec<AttachmentRecord>,
 }
 
@@ -27,10 +28,10 @@ pub fn add(ctx: &Context, name: &str) -> Result<()> {
         .map_err(|error| error.with_prefix(&format!("cannot add network namespace `{name}`")))
 }
 
-/// Removes a name, as `ip netns del` does.
+/// Removes a named network namespace, as `ip netns del` does.
 pub fn delete(ctx: &Context, name: &str) -> Result<()> {
-    let doing = format!("cannot remove network namespace `{name}`");
-    lock_and_delete(ctx, name).map_err(|error| error.with_prefix(&doing))
+    let error_prefix = format!("cannot remove network namespace `{name}`");
+    lock_and_delete(ctx, name).map_err(|error| error.with_prefix(&error_prefix))
 }
 
 fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
@@ -42,32 +43,34 @@ fn lock_and_delete(ctx: &Context, name: &str) -> Result<()> {
                 .with_hint("`netpipe netns list` shows the existing ones"),
         );
     }
-    let attached = ctx.registry()?.attachments_of_target(&target)?;
-    if !attached.is_empty() {
-        let names = join_with_commas(attached.iter().map(|record| &record.owner.ifname));
+
+    let attachments = ctx.registry()?.attachments_of_target(&target)?;
+    if !attachments.is_empty() {
+        let names = join_with_commas(attachments.iter().map(|record| &record.owner.ifname));
         return Err(
             Error::conflict(format!("netpipe has attached {names} to it"))
                 .with_hint(format!("detach first: netpipe detach {target} --all")),
         );
     }
+
     let step = Step::DelNetns { name: name.into() };
     run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step])
 }
 
-/// All names, whichever program created them.
+/// Lists all named network namespaces, whichever program created them.
 pub fn list(ctx: &Context) -> Result<Vec<NamedNetns>> {
     let mut records = ctx.registry()?.attachments()?.records;
-    let named = named_netns::list_names()?.into_iter().map(|name| {
+    let namespaces = named_netns::list_names()?.into_iter().map(|name| {
         let target = Target::Netns(name.clone());
-        let (attachments, others) = std::mem::take(&mut records)
+        let (attachments, remaining_records) = std::mem::take(&mut records)
             .into_iter()
             .partition(|record| record.owner.target == target);
-        records = others;
+        records = remaining_records;
         NamedNetns {
             namespace: Netns::open(&Path::new(NETNS_DIR).join(&name)).is_ok(),
             name,
             attachments,
         }
     });
-    Ok(named.collect())
+    Ok(namespaces.collect())
 }

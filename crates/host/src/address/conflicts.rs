@@ -1,4 +1,4 @@
-//! The recorded holders that stand in the way of a request for addresses.
+//! Finds the recorded owners that conflict with a request for IP addresses.
 
 use super::{AddressConflictQuery, AddressRequesterKind, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -10,51 +10,57 @@ use netpipe_registry::segment::Segment;
 use netpipe_registry::{AddressConflict, host_removal};
 use netpipe_spec::escape_and_truncate;
 
-/// The entries of the wanted addresses, without those that an earlier release has left over.
+/// Returns the recorded owners of the requested addresses. Skips stale host address entries left by
+/// an earlier release, and deletes them unless the command is read-only.
 pub(super) fn find_owners_and_prune_stale(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
-    let ips = query.ips.iter();
-    let places = ips.flat_map(|ip| query.spaces.iter().map(move |space| (space, *ip)));
-    let mut all = Vec::new();
-    for taken in registry.find_address_owners(places)? {
-        match taken.as_host_address() {
+    let address_keys = query
+        .ips
+        .iter()
+        .flat_map(|ip| query.spaces.iter().map(move |space| (space, *ip)));
+
+    let mut conflicts = Vec::new();
+    for conflict in registry.find_address_owners(address_keys)? {
+        match conflict.as_host_address() {
             Some(entry)
                 if registry.find_or_free_stale_address(
                     &entry,
                     !ctx.records.purpose().is_read_only(),
                 )? => {}
-            _ => all.push(taken),
+            _ => conflicts.push(conflict),
         }
     }
-    Ok(all)
+    Ok(conflicts)
 }
 
 pub(super) fn reject_or_reclaim_used_ips(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let mut all = find_owners_and_prune_stale(ctx, query)?;
+    let mut conflicts = find_owners_and_prune_stale(ctx, query)?;
     if let AddressRequesterKind::Link(link, _) = query.taker {
-        all.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
+        conflicts.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
     }
-    for taken in all {
+
+    for conflict in conflicts {
         match query.taker {
-            AddressRequesterKind::Container(note) if taken.held.note.as_deref() == Some(note) => {}
-            AddressRequesterKind::Reservation if taken.held.holder.is_some() => {}
+            AddressRequesterKind::Container(annotation)
+                if conflict.held.note.as_deref() == Some(annotation) => {}
+            AddressRequesterKind::Reservation if conflict.held.holder.is_some() => {}
             AddressRequesterKind::Attachment(_)
             | AddressRequesterKind::Container(_)
             | AddressRequesterKind::Reservation
             | AddressRequesterKind::Service => {
-                return Err(taken.into());
+                return Err(conflict.into());
             }
-            AddressRequesterKind::Gateway => reject_gateway_in_use(ctx, &taken)?,
+            AddressRequesterKind::Gateway => reject_gateway_in_use(ctx, &conflict)?,
             AddressRequesterKind::Link(link, stage)
-                if detect_conflict_or_reclaim(ctx, &taken, link, stage)? =>
+                if detect_conflict_or_reclaim(ctx, &conflict, link, stage)? =>
             {
-                return Err(host_link_ip_held_by_other_error(taken));
+                return Err(host_link_ip_held_by_other_error(conflict));
             }
             AddressRequesterKind::Link(..) => {}
         }
@@ -62,8 +68,9 @@ pub(super) fn reject_or_reclaim_used_ips(
     Ok(())
 }
 
-/// The attachments on a link whose addresses are in none of its address spaces: this host's with
-/// `--no-register`, and those of other hosts in a network that names no bridge.
+/// Finds attachments on a link that use a requested address outside the link's address spaces: this
+/// host's attachments with `--no-register`, and other hosts' attachments in a network that names no
+/// bridge.
 fn find_unregistered_ip_users_on_link(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -71,42 +78,55 @@ fn find_unregistered_ip_users_on_link(
 ) -> Result<Vec<AddressConflict>> {
     let registry = ctx.registry()?;
     let segment = registry.canonical_segment(&link.segment());
-    let is_here = |record: &AttachmentRecord| {
+    let is_on_segment = |record: &AttachmentRecord| {
         Segment::from_attachment(record)
-            .is_some_and(|own| registry.canonical_segment(&own) == segment)
+            .is_some_and(|record_segment| registry.canonical_segment(&record_segment) == segment)
     };
-    let mut all = Vec::new();
-    for record in registry
-        .find_attachments_on_link(&link.link, |one| one.network.is_none() && is_here(one))?
-    {
-        let own = record
-            .static_and_leased_addresses()
-            .into_iter()
-            .map(|own| own.ip());
-        let held = || AddressRecord::new_owned_by(&record.owner);
-        let own = own.filter(|ip| query.ips.contains(ip));
-        all.extend(own.map(|ip| {
-            registry.build_address_conflict(held(), &segment.default_address_space(), ip)
-        }));
-    }
-    let networks = query.networks.iter();
-    let apart = networks.filter(|(name, _)| !query.spaces.contains(name));
-    let places = apart.flat_map(|(name, spec)| {
-        let ips = query.ips.iter().copied();
-        let inside = ips.filter(move |ip| spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
-        inside.map(move |ip| (name, ip))
-    });
-    for taken in registry.find_address_owners(places)? {
-        if let Some(owner) = &taken.held.owner
-            && registry.attachment(owner)?.as_ref().is_some_and(is_here)
-        {
-            all.push(taken);
+
+    let mut conflicts = Vec::new();
+    for record in registry.find_attachments_on_link(&link.link, |record| {
+        record.network.is_none() && is_on_segment(record)
+    })? {
+        for address in record.static_and_leased_addresses() {
+            let ip = address.ip();
+            if query.ips.contains(&ip) {
+                let address_record = AddressRecord::new_owned_by(&record.owner);
+                conflicts.push(registry.build_address_conflict(
+                    address_record,
+                    &segment.default_address_space(),
+                    ip,
+                ));
+            }
         }
     }
-    Ok(all)
+
+    let address_keys = query
+        .networks
+        .iter()
+        .filter(|(name, _)| !query.spaces.contains(name))
+        .flat_map(|(name, spec)| {
+            query
+                .ips
+                .iter()
+                .copied()
+                .filter(move |ip| spec.subnets.iter().any(|subnet| subnet.contains(*ip)))
+                .map(move |ip| (name, ip))
+        });
+    for conflict in registry.find_address_owners(address_keys)? {
+        if let Some(owner) = &conflict.held.owner
+            && registry
+                .attachment(owner)?
+                .as_ref()
+                .is_some_and(is_on_segment)
+        {
+            conflicts.push(conflict);
+        }
+    }
+    Ok(conflicts)
 }
 
-/// The state of an attachment of this host; none if that cannot be found out.
+/// Returns the state of a local attachment's target, or `None` if the query fails. Only an
+/// interruption is an error.
 fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Option<TargetState>> {
     match target_state::query_for_record(ctx, record) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
@@ -114,11 +134,13 @@ fn try_read_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<Opt
     }
 }
 
-/// Whether an owner is known to be gone for good. Only its own host can tell.
+/// Returns whether the attachment that owns an address is known to no longer exist, so that the
+/// address can be reclaimed. Always false for another host's attachment.
 pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     if owner.host != ctx.host {
         return Ok(false);
     }
+
     Ok(match ctx.registry()?.attachment(owner)? {
         Some(record) => match try_read_target_state(ctx, &record)? {
             Some(state) => target_state::may_reclaim_addresses_and_ports(ctx, &record, &state)?,
@@ -128,7 +150,7 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     })
 }
 
-/// Whether an attachment of this host uses its addresses at this moment.
+/// Returns whether `owner` is an attachment of this host that is using its addresses right now.
 fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     match ctx.registry()?.attachment(owner)? {
         Some(record) if owner.host == ctx.host && record.boot_id == ctx.boot_id()? => Ok(matches!(
@@ -145,21 +167,24 @@ fn detect_conflict_or_reclaim(
     link: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
 ) -> Result<bool> {
-    let held = &conflict.held;
-    match (&held.holder, &held.owner) {
-        // A link keeps what it has on record, unless that would disturb a running container.
+    let address_record = &conflict.held;
+    match (&address_record.holder, &address_record.owner) {
+        // A link being restored keeps its recorded address, unless a running container uses that
+        // address.
         (_, Some(owner)) if stage == HostLinkIpAssignmentStage::Restoring => {
             is_owner_running(ctx, owner)
         }
-        _ if stage == HostLinkIpAssignmentStage::Restoring || held.is_manual_reservation() => {
+        _ if stage == HostLinkIpAssignmentStage::Restoring
+            || address_record.is_manual_reservation() =>
+        {
             Ok(false)
         }
-        (Some(other), _) => {
-            Ok(other.host != link.host && ctx.registry()?.are_connected_by_tunnel(link, other)?)
-        }
-        (None, Some(owner)) if !held.reserved && is_owner_gone(ctx, owner)? => {
+        (Some(other_link), _) => Ok(other_link.host != link.host
+            && ctx.registry()?.are_connected_by_tunnel(link, other_link)?),
+        (None, Some(owner)) if !address_record.reserved && is_owner_gone(ctx, owner)? => {
             if stage == HostLinkIpAssignmentStage::Recorded {
-                // A record without its address could never be repaired.
+                // Delete the attachment's record too: without its address it could never be
+                // repaired.
                 if let Some(record) = ctx.registry()?.attachment(owner)? {
                     ctx.registry()?.delete_attachment(&record)?;
                 }
@@ -180,7 +205,8 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     else {
         return conflict.into();
     };
-    let (place, gone) = if *host == conflict.host {
+
+    let (host_suffix, removal_hint) = if *host == conflict.host {
         (String::new(), None)
     } else {
         (
@@ -188,20 +214,27 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
             Some(host_removal::host_del_hint(host)),
         )
     };
+
     let error = Error::conflict(format!(
-        "`{ifname}` of `{target}` has the address {}{place}",
+        "`{ifname}` of `{target}` has the address {}{host_suffix}",
         conflict.ip
     ))
     .with_hint("specify another address; `netpipe ip list` shows the addresses in use");
-    gone.into_iter().fold(error, Error::with_hint)
+    removal_hint.into_iter().fold(error, Error::with_hint)
 }
 
-/// Refuses a container's address, unless it was attached as a router: with `--reserved`.
+/// Fails if a container has the gateway's address, unless the container was attached as the router,
+/// with `--reserved`.
 fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
-    let AddressConflict { ip, held, .. } = conflict;
-    let is_bound = held.is_engine_reservation() || held.service_name().is_some();
-    let is_used = match &held.owner {
-        _ if is_bound => true,
+    let AddressConflict {
+        ip,
+        held: address_record,
+        ..
+    } = conflict;
+    let is_engine_or_service =
+        address_record.is_engine_reservation() || address_record.service_name().is_some();
+    let is_used = match &address_record.owner {
+        _ if is_engine_or_service => true,
         Some(owner) => {
             let record = ctx.registry()?.attachment(owner)?;
             !record.is_some_and(|record| record.reserved.contains(ip))
@@ -212,14 +245,19 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
     if !is_used {
         return Ok(());
     }
-    let error = Error::conflict(format!("{ip} is in use: {} has it", held.describe_owner()))
-        .with_hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
-    let gone = held.owner_host().filter(|host| *host != ctx.host);
-    let error = gone
+
+    let error = Error::conflict(format!(
+        "{ip} is in use: {} has it",
+        address_record.describe_owner()
+    ))
+    .with_hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
+    let other_host = address_record.owner_host().filter(|host| *host != ctx.host);
+    let error = other_host
         .map(host_removal::host_del_hint)
         .into_iter()
         .fold(error, Error::with_hint);
-    if is_bound {
+
+    if is_engine_or_service {
         return Err(error);
     }
     Err(error.with_hint("if it is the router, repeat its `attach` command with --reserved --exact"))

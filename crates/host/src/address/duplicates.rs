@@ -1,5 +1,5 @@
-//! Finds the addresses that a link of a host and somebody else have on one segment. For two containers,
-//! see `registry::address_conflict`.
+//! Finds IP addresses that a host link shares with another owner on the same segment. For conflicts
+//! between two containers, see `registry::address_conflict`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_sys::link::Link;
 
-/// An address with two holders, of which the first is on this host.
+/// An IP address with two owners, the first of which is on this host.
 #[derive(Debug)]
 pub struct DuplicateAddress {
     pub segment: Segment,
@@ -20,83 +20,106 @@ pub struct DuplicateAddress {
     pub holders: [AddressRecord; 2],
 }
 
-/// The holders that this host has, by segment and address.
+/// The address owners on this host, by segment and IP address.
 type OwnersBySegment = BTreeMap<Segment, BTreeMap<IpAddr, Vec<AddressRecord>>>;
 
-/// The conflicts of these attachments, and of the host's own links.
+/// Finds the duplicate addresses of the given attachments and of the host's own links.
 pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
     let registry = ctx.registry()?;
     let segments = collect_local_ip_owners_by_segment(ctx, records)?;
     let networks = registry.readable_networks()?;
-    let mut all = Vec::new();
-    let mut seen = BTreeSet::new();
-    for (segment, here) in segments {
+
+    let mut duplicates = Vec::new();
+    let mut reported = BTreeSet::new();
+    for (segment, local_owners_by_ip) in segments {
         let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), None)?;
-        let ips = here.keys();
-        let places = ips.flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
-        let mut recorded: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
-        for taken in registry.find_address_owners(places)? {
-            recorded.entry(taken.ip).or_default().push(taken.held);
+        let address_keys = local_owners_by_ip
+            .keys()
+            .flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
+        let mut recorded_owners: BTreeMap<IpAddr, Vec<AddressRecord>> = BTreeMap::new();
+        for conflict in registry.find_address_owners(address_keys)? {
+            recorded_owners
+                .entry(conflict.ip)
+                .or_default()
+                .push(conflict.held);
         }
-        for (ip, holders) in &here {
-            let others = holders.iter().chain(recorded.get(ip).into_iter().flatten());
-            let pairs = holders
+
+        for (ip, local_owners) in &local_owners_by_ip {
+            let all_owners = local_owners
                 .iter()
-                .flat_map(|one| others.clone().map(move |it| (one, it)));
-            for (one, other) in pairs {
-                let names = || BTreeSet::from([one.describe_owner(), other.describe_owner()]);
-                if are_conflicting_owners(ctx, *ip, one, other)?
-                    && seen.insert((segment.clone(), *ip, names()))
+                .chain(recorded_owners.get(ip).into_iter().flatten());
+            let pairs = local_owners.iter().flat_map(|local_owner| {
+                all_owners
+                    .clone()
+                    .map(move |other_owner| (local_owner, other_owner))
+            });
+            for (local_owner, other_owner) in pairs {
+                let names =
+                    || BTreeSet::from([local_owner.describe_owner(), other_owner.describe_owner()]);
+                if are_conflicting_owners(ctx, *ip, local_owner, other_owner)?
+                    && reported.insert((segment.clone(), *ip, names()))
                 {
-                    all.push(DuplicateAddress {
+                    duplicates.push(DuplicateAddress {
                         segment: segment.clone(),
                         ip: *ip,
-                        holders: [one.clone(), other.clone()],
+                        holders: [local_owner.clone(), other_owner.clone()],
                     });
                 }
             }
         }
     }
-    Ok(all)
+    Ok(duplicates)
 }
 
-/// The addresses of this host by its records, and those that its links have in the kernel alone.
+/// Collects the owners of this host's recorded addresses. Also includes unrecorded addresses of
+/// host links that an attachment on the same segment has too.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
     records: &[&AttachmentRecord],
 ) -> Result<OwnersBySegment> {
     let registry = ctx.registry()?;
     let mut netlink = ctx.open_host_netlink()?;
-    let mut listed = registry.host_addresses()?;
-    let names = records.iter().map(|record| &record.link);
-    let names: BTreeSet<_> = names
-        .chain(listed.iter().map(|one| &one.holder.link))
-        .collect();
-    let mut found: Vec<Link> = Vec::new();
-    for name in names {
-        found.extend(links::find(&mut netlink, name)?);
-    }
-    found
+    let mut host_addresses = registry.host_addresses()?;
+
+    let names: BTreeSet<_> = records
         .iter()
-        .for_each(|link| ctx.records.link_names.insert_link(link));
-    let mut all = OwnersBySegment::new();
-    // `--no-probe` takes an address of the host on purpose, and `--no-register` any.
-    let mut probed = BTreeSet::new();
+        .map(|record| &record.link)
+        .chain(
+            host_addresses
+                .iter()
+                .map(|host_address| &host_address.holder.link),
+        )
+        .collect();
+    let mut host_links: Vec<Link> = Vec::new();
+    for name in names {
+        host_links.extend(links::find(&mut netlink, name)?);
+    }
+    for link in &host_links {
+        ctx.records.link_names.insert_link(link);
+    }
+
+    let mut owners_by_segment = OwnersBySegment::new();
+    // Track which addresses were probed: `--no-probe` may take one of the host's addresses on
+    // purpose, and `--no-register` may take any address.
+    let mut probed_addresses = BTreeSet::new();
     for record in records.iter().filter(|record| !record.is_unfinished()) {
         let Some(segment) = Segment::from_attachment(record).filter(|_| record.network.is_some())
         else {
             continue;
         };
         let segment = registry.canonical_segment(&segment);
-        let here = all.entry(segment.clone()).or_default();
-        for own in record.static_and_leased_addresses() {
-            let holders = here.entry(own.ip()).or_default();
-            holders.push(AddressRecord::new_owned_by(&record.owner));
-            probed.extend((!record.leasing.unprobed).then(|| (segment.clone(), own.ip())));
+        let owners_by_ip = owners_by_segment.entry(segment.clone()).or_default();
+        for address in record.static_and_leased_addresses() {
+            let owners = owners_by_ip.entry(address.ip()).or_default();
+            owners.push(AddressRecord::new_owned_by(&record.owner));
+            if !record.leasing.unprobed {
+                probed_addresses.insert((segment.clone(), address.ip()));
+            }
         }
     }
-    for held in links::list_addresses(&mut netlink)? {
-        let link = found.iter().find(|link| link.index == held.link);
+
+    for address in links::list_addresses(&mut netlink)? {
+        let link = host_links.iter().find(|link| link.index == address.link);
         let Some((link, Ok(name))) = link.map(|link| (link, link.name.parse())) else {
             continue;
         };
@@ -105,48 +128,67 @@ fn collect_local_ip_owners_by_segment(
         } else {
             HostLinkKind::Port
         };
-        let holder = HostLinkId::new(&ctx.host, kind, &name);
-        let ip = held.ip.ip();
-        let is_listed = listed
+        let link_id = HostLinkId::new(&ctx.host, kind, &name);
+
+        let ip = address.ip.ip();
+        let is_recorded = host_addresses
             .iter()
-            .any(|one| one.ip == ip && one.holder.link == name);
-        if !is_listed && probed.contains(&(holder.segment(), ip)) {
-            listed.push(HostAddress { holder, ip });
+            .any(|host_address| host_address.ip == ip && host_address.holder.link == name);
+        if !is_recorded && probed_addresses.contains(&(link_id.segment(), ip)) {
+            host_addresses.push(HostAddress {
+                holder: link_id,
+                ip,
+            });
         }
     }
-    for one in listed {
-        let here = all.entry(registry.canonical_segment(&one.holder.segment()));
-        let holders = here.or_default().entry(one.ip).or_default();
-        holders.push(one.to_address_record());
+
+    for host_address in host_addresses {
+        let owners_by_ip =
+            owners_by_segment.entry(registry.canonical_segment(&host_address.holder.segment()));
+        let owners = owners_by_ip
+            .or_default()
+            .entry(host_address.ip)
+            .or_default();
+        owners.push(host_address.to_address_record());
     }
-    Ok(all)
+    Ok(owners_by_segment)
 }
 
-/// Whether two entries stand for two users of an address. The first is this host's.
+/// Returns whether two address records belong to two different, existing users of the address.
+/// `local` must be this host's record.
 fn are_conflicting_owners(
     ctx: &Context,
     ip: IpAddr,
-    one: &AddressRecord,
+    local: &AddressRecord,
     other: &AddressRecord,
 ) -> Result<bool> {
     let registry = ctx.registry()?;
-    let are_two = match (&one.holder, &other.holder) {
-        (Some(near), Some(far)) => {
-            near.host != far.host && registry.are_connected_by_tunnel(near, far)?
+    let are_distinct = match (&local.holder, &other.holder) {
+        (Some(local_link), Some(other_link)) => {
+            local_link.host != other_link.host
+                && registry.are_connected_by_tunnel(local_link, other_link)?
         }
         (None, Some(_)) => true,
         (Some(_), None) => other.owner.is_some() || other.is_engine_reservation(),
         (None, None) => false,
     };
-    if !are_two {
+    if !are_distinct {
         return Ok(false);
     }
-    if let Some(holder) = other.holder.clone().filter(|link| link.host != ctx.host)
-        && registry.find_or_free_stale_address(&HostAddress { holder, ip }, false)?
+
+    if let Some(other_link) = other.holder.clone().filter(|link| link.host != ctx.host)
+        && registry.find_or_free_stale_address(
+            &HostAddress {
+                holder: other_link,
+                ip,
+            },
+            false,
+        )?
     {
         return Ok(false);
     }
-    for owner in one.owner.iter().chain(&other.owner) {
+
+    for owner in local.owner.iter().chain(&other.owner) {
         if conflicts::is_owner_gone(ctx, owner)? {
             return Ok(false);
         }

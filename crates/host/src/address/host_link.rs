@@ -1,4 +1,4 @@
-//! The request of a bridge, port or tunnel for addresses.
+//! Checks that the IP addresses requested for a host link (a bridge, port or tunnel) are free.
 
 use std::net::IpAddr;
 
@@ -14,8 +14,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// [`super::reclaim_check_and_queue_probes`] for a link of this host. `ports` are the interfaces that are about to join
-/// it.
+/// Runs [`super::reclaim_check_and_queue_probes`] for a link of this host, and sends the probes.
+/// `ports` are the interfaces that are about to become ports of the link.
 pub fn reclaim_and_check_addresses(
     ctx: &Context,
     link: &HostLinkId,
@@ -26,70 +26,93 @@ pub fn reclaim_and_check_addresses(
     if ips.is_empty() {
         return Ok(());
     }
-    let mut host = ctx.open_host_netlink()?;
-    let found = links::find(&mut host, &link.link)?;
-    found
-        .iter()
-        .for_each(|found| ctx.records.link_names.insert_link(found));
+
+    let mut netlink = ctx.open_host_netlink()?;
+    let existing_link = links::find(&mut netlink, &link.link)?;
+    if let Some(existing_link) = &existing_link {
+        ctx.records.link_names.insert_link(existing_link);
+    }
+
     let networks = ctx.registry()?.readable_networks()?;
     let spaces = list_segment_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
-    let wanted = AddressConflictQuery {
+    let query = AddressConflictQuery {
         networks: &networks,
         ..AddressConflictQuery::new(AddressRequesterKind::Link(link, stage), ips, &spaces)
     };
-    let asked_by = match stage {
+
+    let probe_links = match stage {
         HostLinkIpAssignmentStage::Planned => Vec::new(),
-        _ => find_links_to_probe_for_duplicates(ctx, &mut host, &wanted, found, ports)?,
+        _ => find_links_to_probe_for_duplicates(ctx, &mut netlink, &query, existing_link, ports)?,
     };
-    let asked_by = &asked_by;
-    reclaim_probe_and_check_free(ctx, &mut host, &AddressConflictQuery { asked_by, ..wanted })
+    reclaim_probe_and_check_free(
+        ctx,
+        &mut netlink,
+        &AddressConflictQuery {
+            asked_by: &probe_links,
+            ..query
+        },
+    )
 }
 
-/// The same for the addresses that one record lists.
+/// Runs `reclaim_and_check_addresses` for the host addresses of one record, which all belong to the
+/// same link.
 pub fn free_stale_claims_and_check_link_ips(
     ctx: &Context,
-    listed: &[HostAddress],
+    addresses: &[HostAddress],
     stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
-    let Some(HostAddress { holder, .. }) = listed.first() else {
+    let Some(HostAddress { holder: link, .. }) = addresses.first() else {
         return Ok(());
     };
-    let ips: Vec<_> = listed.iter().map(|one| one.ip).collect();
-    reclaim_and_check_addresses(ctx, holder, stage, &ips, &[])
+    let ips: Vec<_> = addresses.iter().map(|address| address.ip).collect();
+    reclaim_and_check_addresses(ctx, link, stage, &ips, &[])
 }
 
-/// The links behind which a machine may have one of the addresses. Another host's entry for one is
-/// a reason to ask too: only a probe shows for sure whether the two links are connected.
+/// Returns the links on which to probe for a machine that has one of the addresses. A bridge is
+/// also probed if another host has recorded such an address, because only a probe shows whether the
+/// two hosts' links are connected.
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
-    found: Option<Link>,
+    existing_link: Option<Link>,
     ports: &[IfName],
 ) -> Result<Vec<Link>> {
-    let held = links::list_addresses(host)?;
+    let host_addresses = links::list_addresses(netlink)?;
     if query
         .ips
         .iter()
-        .all(|ip| held.iter().any(|held| held.ip.ip() == *ip))
+        .all(|ip| host_addresses.iter().any(|address| address.ip.ip() == *ip))
     {
         return Ok(Vec::new());
     }
-    let mut all = Vec::new();
+
+    let mut probe_links = Vec::new();
     for port in ports {
-        all.extend(links::find(host, port)?.filter(|port| port.master.is_none()));
+        probe_links.extend(links::find(netlink, port)?.filter(|port| port.master.is_none()));
     }
-    if let Some(bridge) = found.filter(|link| link.is_bridge() && link.carrier) {
-        let is_far = |host: &String| *host != ctx.host;
-        let is_elsewhere = conflicts::find_owners_and_prune_stale(ctx, query)?
+
+    if let Some(bridge) = existing_link.filter(|link| link.is_bridge() && link.carrier) {
+        let is_other_host = |host_name: &String| *host_name != ctx.host;
+        let is_used_on_other_host = conflicts::find_owners_and_prune_stale(ctx, query)?
             .iter()
-            .any(|taken| {
-                taken.held.holder.iter().any(|link| is_far(&link.host))
-                    || taken.held.owner.iter().any(|owner| is_far(&owner.host))
+            .any(|conflict| {
+                conflict
+                    .held
+                    .holder
+                    .iter()
+                    .any(|link| is_other_host(&link.host))
+                    || conflict
+                        .held
+                        .owner
+                        .iter()
+                        .any(|owner| is_other_host(&owner.host))
             });
-        if is_elsewhere || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, host, &bridge)? {
-            all.push(bridge);
+        if is_used_on_other_host
+            || neighbour_probe::has_ports_to_unrecorded_hosts(ctx, netlink, &bridge)?
+        {
+            probe_links.push(bridge);
         }
     }
-    Ok(all)
+    Ok(probe_links)
 }

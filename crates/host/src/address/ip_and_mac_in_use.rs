@@ -1,5 +1,5 @@
-//! Addresses and MACs that are in use without a record: those of the host, its routers, and other
-//! machines on the segment.
+//! Detects IP and MAC addresses that are in use without a record: by the host, its routers, or
+//! other machines on the segment.
 
 use std::net::IpAddr;
 
@@ -18,13 +18,13 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
 use netpipe_sys::route::route_get;
 
-/// The host's link on an attachment's segment, if it has one.
+/// Returns the host's own link on an attachment's segment, if the host has one.
 pub fn find_host_link_on_segment<'l>(
     request: &AttachRequest,
     attach_point: &'l AttachPoint,
 ) -> Option<&'l Link> {
     match attach_point.kind() {
-        // A moved NIC takes its addresses along, so the host leaves the segment.
+        // The host is not on these segments. A moved NIC, for example, takes its addresses along.
         LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
         LinkKind::Bridge => attach_point
             .host_link()
@@ -33,155 +33,192 @@ pub fn find_host_link_on_segment<'l>(
     }
 }
 
-/// The addresses that `auto` skips: the host's gateways, and all its own addresses, because Linux
-/// answers for each of them on every link. They are read once per command.
+/// Lists the addresses that `auto` allocation skips: the host's gateways, and all of the host's own
+/// addresses, because Linux answers for each of them on every link. The list is read once per
+/// command.
 pub fn list_host_and_gateway_ips<'c>(
     ctx: &'c Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
 ) -> Result<&'c [IpAddr]> {
-    if let Some(known) = ctx.probes.host.get() {
-        return Ok(known);
+    if let Some(cached_ips) = ctx.probes.host.get() {
+        return Ok(cached_ips);
     }
-    let held = links::list_addresses(host)?.into_iter();
+
+    let addresses = links::list_addresses(netlink)?.into_iter();
     let routes =
-        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
+        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
     let gateways = routes.into_iter().filter_map(|route| route.gateway);
-    let all = held.map(|held| held.ip.ip()).chain(gateways).collect();
-    Ok(ctx.probes.host.get_or_init(|| all))
+    let ips = addresses
+        .map(|address| address.ip.ip())
+        .chain(gateways)
+        .collect();
+    Ok(ctx.probes.host.get_or_init(|| ips))
 }
 
-/// Refuses an address that belongs to the host, or to its router on that link.
+/// Fails if a requested address belongs to the host, or to the host's default router on the
+/// segment's link.
 pub(super) fn reject_host_or_gateway_ip(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let Some(near) = query.near else {
+    let Some(segment_link) = query.near else {
         return Ok(());
     };
-    // `auto` has read them all.
-    let may_be = |ip: &&IpAddr| ctx.probes.host.get().is_none_or(|all| all.contains(ip));
-    for ip in query.ips.iter().filter(may_be) {
+
+    // If `auto` allocation has already listed the host's addresses and gateways, look up only
+    // addresses in that list.
+    let may_be_host_ip = |ip: &&IpAddr| {
+        ctx.probes
+            .host
+            .get()
+            .is_none_or(|host_ips| host_ips.contains(ip))
+    };
+    for ip in query.ips.iter().filter(may_be_host_ip) {
         // An unroutable address is neither the host's nor its router's.
-        let Ok(way) = route_get::lookup_route_to_ip(host, *ip, None) else {
+        let Ok(route) = route_get::lookup_route_to_ip(netlink, *ip, None) else {
             continue;
         };
-        let whose = match way.is_own {
+        let owner_description = match route.is_own {
             true => "of this host itself".to_owned(),
             // Dump the routes only if the address is routed over this link.
-            false if way.link == near.index && is_default_gateway(host, near, *ip)? => {
-                format!("of this host's router on `{}`", near.name)
+            false
+                if route.link == segment_link.index
+                    && is_default_gateway(netlink, segment_link, *ip)? =>
+            {
+                format!("of this host's router on `{}`", segment_link.name)
             }
             false => continue,
         };
-        let error = Error::conflict(format!("{ip} is an address {whose}"));
+
+        let error = Error::conflict(format!("{ip} is an address {owner_description}"));
         if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
             return Err(error.with_hint("specify another address"));
         }
+
         let error = error.with_hint("specify another address, or `auto`");
-        let recorded = conflicts::find_owners_and_prune_stale(ctx, query)?.into_iter();
-        let mut holders = recorded.filter(|taken| taken.ip == *ip);
-        return Err(match holders.find_map(|taken| taken.held.holder) {
-            Some(holder) => error.with_hint(format!("it belongs to {holder}")),
-            None => error.with_hint("to use it anyway, pass --no-probe"),
-        });
+        let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?.into_iter();
+        let mut conflicts_for_ip = conflicts.filter(|conflict| conflict.ip == *ip);
+        return Err(
+            match conflicts_for_ip.find_map(|conflict| conflict.held.holder) {
+                Some(host_link) => error.with_hint(format!("it belongs to {host_link}")),
+                None => error.with_hint("to use it anyway, pass --no-probe"),
+            },
+        );
     }
     Ok(())
 }
 
-fn is_default_gateway(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> {
-    let all =
-        route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
-    let mut defaults = all.iter().filter(|route| route.is_default());
-    Ok(defaults.any(|route| route.link == near.index && route.gateway == Some(ip)))
+fn is_default_gateway(
+    netlink: &mut NetlinkSocket,
+    segment_link: &Link,
+    ip: IpAddr,
+) -> Result<bool> {
+    let routes =
+        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
+    let mut default_routes = routes.iter().filter(|route| route.is_default());
+    Ok(default_routes.any(|route| route.link == segment_link.index && route.gateway == Some(ip)))
 }
 
-/// Refuses new attachments whose explicit MAC is already on their segment. MACs that netpipe
-/// derives from the owner's name are unique.
+/// Fails if a new attachment has an explicit MAC that is already in use on its segment. MACs that
+/// netpipe derives from the owner's name are unique, and are not checked.
 pub fn reject_duplicate_macs(
     ctx: &Context,
-    host: &mut NetlinkSocket,
-    new: &[(&AttachRequest, &AttachmentRecord)],
+    netlink: &mut NetlinkSocket,
+    new_attachments: &[(&AttachRequest, &AttachmentRecord)],
 ) -> Result<()> {
-    let is_typed = |request: &AttachRequest| !request.no_probe && request.mac.is_some();
-    let typed = new.iter().filter(|(request, _)| is_typed(request));
-    let typed: Vec<_> = typed.map(|(_, record)| *record).collect();
-    if typed.is_empty() {
+    let has_explicit_mac = |request: &AttachRequest| !request.no_probe && request.mac.is_some();
+    let explicit_records: Vec<_> = new_attachments
+        .iter()
+        .filter(|(request, _)| has_explicit_mac(request))
+        .map(|(_, record)| *record)
+        .collect();
+    if explicit_records.is_empty() {
         return Ok(());
     }
-    let macs = Vec::from_iter(typed.iter().map(|record| AttachmentFilter::Mac(record.mac)));
-    let known = ctx.registry()?.find_attachments(&macs)?;
-    for record in typed {
-        let same = |other: &&AttachmentRecord| {
+
+    let mac_filters = Vec::from_iter(
+        explicit_records
+            .iter()
+            .map(|record| AttachmentFilter::Mac(record.mac)),
+    );
+    let stored_records = ctx.registry()?.find_attachments(&mac_filters)?;
+    for record in explicit_records {
+        let has_same_mac = |other: &&AttachmentRecord| {
             other.owner != record.owner && other.mac == record.mac && is_same_segment(other, record)
         };
-        // The record of a vanished target blocks nothing; it only waits for `gc`.
-        let is_there = |other: &&AttachmentRecord| {
+        // The record of a target that no longer exists is no conflict; it only waits for `gc`.
+        let target_exists = |other: &&AttachmentRecord| {
             !matches!(
                 target_state::query_for_record(ctx, other),
                 Ok(TargetState::Gone(_))
             )
         };
-        let planned = new.iter().map(|(_, other)| *other).find(same);
-        let mut recorded = known.iter().filter(same);
-        if let Some(other) = planned.or_else(|| recorded.find(is_there)) {
+
+        let planned = new_attachments
+            .iter()
+            .map(|(_, other)| *other)
+            .find(has_same_mac);
+        let mut recorded = stored_records.iter().filter(has_same_mac);
+        if let Some(other) = planned.or_else(|| recorded.find(target_exists)) {
             let AttachmentId { target, ifname, .. } = &other.owner;
             return Err(mac_in_use_error(
                 record.mac,
                 &format!("`{ifname}` of `{target}`"),
             ));
         }
-        if let Some(seen) = find_mac_conflict_on_link(ctx, host, record)? {
-            return Err(seen);
+
+        if let Some(error) = find_mac_conflict_on_link(ctx, netlink, record)? {
+            return Err(error);
         }
     }
     Ok(())
 }
 
-fn mac_in_use_error(mac: Mac, holder: &str) -> Error {
+fn mac_in_use_error(mac: Mac, owner: &str) -> Error {
     Error::conflict(format!(
-        "the MAC {mac} is on this segment already: {holder} has it"
+        "the MAC {mac} is on this segment already: {owner} has it"
     ))
     .with_hint("pass another --mac, or leave it out")
     .with_hint("to use it anyway, pass --no-probe")
 }
 
-/// Whether two attachments share a segment. A veth pair or a dummy link is a segment of its own.
-fn is_same_segment(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
-    let shares = !matches!(
-        one.kind,
-        LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed
-    );
-    shares && one.link == other.link && one.access_vlan() == other.access_vlan()
+/// Returns whether two attachments share a segment. Each veth, dummy or routed attachment is a
+/// separate segment.
+fn is_same_segment(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    let is_shared_segment = !matches!(a.kind, LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed);
+    is_shared_segment && a.link == b.link && a.access_vlan() == b.access_vlan()
 }
 
 /// The maximum age in seconds of a forwarding entry that counts as in use. A bridge remembers a MAC
 /// for minutes after it has moved away.
 const MAX_FDB_ENTRY_AGE_SECS: u32 = 5;
 
-/// The refusal of a new attachment whose MAC the host has seen: at a port of the bridge that is
-/// no attachment's, or at the link itself.
+/// Returns a conflict error if a new attachment's MAC belongs to the parent link itself, or was
+/// learned on a bridge port that is not an attachment's.
 fn find_mac_conflict_on_link(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Option<Error>> {
-    let own: &IfName = record.parent_link();
-    let found = match record.kind {
-        LinkKind::Bridge | LinkKind::Macvlan => links::find(host, own)?,
+    let parent_name: &IfName = record.parent_link();
+    let parent = match record.kind {
+        LinkKind::Bridge | LinkKind::Macvlan => links::find(netlink, parent_name)?,
         _ => None,
     };
-    let Some(found) = found else {
+    let Some(parent) = parent else {
         return Ok(None);
     };
-    if found.mac == Some(record.mac) {
+
+    if parent.mac == Some(record.mac) {
         return Ok(Some(mac_in_use_error(
             record.mac,
-            &format!("`{own}` itself"),
+            &format!("`{parent_name}` itself"),
         )));
     }
-    if found.is_bridge() && record.kind == LinkKind::Bridge {
-        find_mac_conflict_in_fdb(ctx, host, &found, record)
+
+    if parent.is_bridge() && record.kind == LinkKind::Bridge {
+        find_mac_conflict_in_fdb(ctx, netlink, &parent, record)
     } else {
         Ok(None)
     }
@@ -189,24 +226,26 @@ fn find_mac_conflict_on_link(
 
 fn find_mac_conflict_in_fdb(
     ctx: &Context,
-    host: &mut NetlinkSocket,
-    found: &Link,
+    netlink: &mut NetlinkSocket,
+    bridge: &Link,
     record: &AttachmentRecord,
 ) -> Result<Option<Error>> {
-    let cannot = || format!("cannot read the forwarding table of `{}`", found.name);
-    let vlan = record.access_vlan().or(found.default_pvid);
-    let is_there = |seen: &BridgeFdbEntry| {
-        seen.mac == record.mac
-            && (seen.vlan.is_none() || seen.vlan == vlan)
-            && seen
+    let error_message = || format!("cannot read the forwarding table of `{}`", bridge.name);
+    let vlan = record.access_vlan().or(bridge.default_pvid);
+    let is_recent_match = |entry: &BridgeFdbEntry| {
+        entry.mac == record.mac
+            && (entry.vlan.is_none() || entry.vlan == vlan)
+            && entry
                 .ago
                 .is_none_or(|seconds| seconds < MAX_FDB_ENTRY_AGE_SECS)
     };
-    for seen in fdb::list_bridge_entries(host, found.index).or_fail_with(cannot)? {
-        if !is_there(&seen) {
+
+    for entry in fdb::list_bridge_entries(netlink, bridge.index).or_fail_with(error_message)? {
+        if !is_recent_match(&entry) {
             continue;
         }
-        let Some(port) = link::get_by_index(host, seen.port).or_fail_with(cannot)? else {
+        let Some(port) = link::get_by_index(netlink, entry.port).or_fail_with(error_message)?
+        else {
             continue;
         };
         if !ctx
@@ -214,10 +253,10 @@ fn find_mac_conflict_in_fdb(
             .has_matching_attachment(AttachmentFilter::HostEnd(&port.name))?
         {
             let error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
-            let moved =
+            let retry_hint =
                 format!("if it has just moved here, try again in {MAX_FDB_ENTRY_AGE_SECS} seconds");
-            return Ok(Some(match seen.ago {
-                Some(_) => error.with_hint(moved),
+            return Ok(Some(match entry.ago {
+                Some(_) => error.with_hint(retry_hint),
                 None => error,
             }));
         }

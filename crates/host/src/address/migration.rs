@@ -1,8 +1,9 @@
-//! Earlier releases recorded the addresses of bridges, ports and tunnels without entries.
+//! Adds the address entries that are missing because earlier releases recorded the addresses of
+//! bridges, ports and tunnels without them.
 //!
-//! A host adds those of all hosts before it first gives an address out: the others may be idle, or not
-//! upgraded yet. The symbolic link `owners` in the state directory names the store for which that is
-//! done, so later commands pay one system call.
+//! Before a host first allocates an address, it adds the missing entries of all hosts, because the
+//! others may be idle or not yet upgraded. The symbolic link `owners` in the state directory names
+//! the store for which this has been done, so later commands need only one system call.
 
 use std::fs;
 use std::path::Path;
@@ -15,40 +16,44 @@ const DONE_MARKER_FILE: &str = "owners";
 
 fn format_store_identity(ctx: &Context) -> String {
     match ctx.records.shared_store_config() {
-        Some(remote) => format!(
+        Some(store_config) => format!(
             "{} {} {}",
             ctx.host,
-            remote.format_member_urls(),
-            remote.prefix
+            store_config.format_member_urls(),
+            store_config.prefix
         ),
         None => ctx.host.clone(),
     }
 }
 
-/// [`backfill_host_addresses`], unless it has been done for this store.
+/// Calls [`backfill_host_addresses`], unless that has already been done for this store.
 pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
-    let noted = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE));
-    if noted.is_ok_and(|noted| noted == Path::new(&format_store_identity(ctx))) {
+    let marked_store = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE));
+    if marked_store.is_ok_and(|marked_store| marked_store == Path::new(&format_store_identity(ctx)))
+    {
         Ok(())
     } else {
         backfill_host_addresses(ctx)
     }
 }
 
-/// Adds the entries that this host's records lack. Repairs do so each time, since an earlier release
-/// may have been at work in between.
+/// Adds the address entries that this host's records lack. Every repair calls this, since an
+/// earlier release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
-    let writes = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
-    let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| writes) else {
+    let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
+    let Some(registry) = ctx.records.up_to_date_registry()?.filter(|_| may_write) else {
         return Ok(());
     };
-    let note = ctx.state_dir.join(DONE_MARKER_FILE);
+
+    let marker_path = ctx.state_dir.join(DONE_MARKER_FILE);
     let store = format_store_identity(ctx);
-    let is_first = !fs::read_link(&note).is_ok_and(|noted| noted == Path::new(&store));
-    registry.add_missing_host_addresses(is_first)?;
-    if is_first {
-        // Without the note, the next command only looks again.
-        let _ = netpipe_base::file::replace_symlink(&note, store);
+    let is_first_run =
+        !fs::read_link(&marker_path).is_ok_and(|marked_store| marked_store == Path::new(&store));
+    registry.add_missing_host_addresses(is_first_run)?;
+
+    if is_first_run {
+        // Ignore a failure: without the marker, the next command only repeats the backfill.
+        let _ = netpipe_base::file::replace_symlink(&marker_path, store);
     }
     Ok(())
 }

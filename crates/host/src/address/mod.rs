@@ -1,9 +1,10 @@
-//! Who may have an address. Every way to one passes [`reclaim_check_and_queue_probes`], which asks the networks for
-//! their gateways, the registry, the host's kernel and the LAN.
+//! Checks whether an IP address is free. Every address assignment goes through
+//! [`reclaim_check_and_queue_probes`], which checks the networks' gateways, the registry, the
+//! host's kernel and the LAN.
 //!
-//! Admission takes nothing: the record of the new owner does. That of a container is written on the
-//! condition that the address is still free. A link of the host is recorded first and admitted once
-//! more, for no container can get the address from then on.
+//! The check reserves nothing: writing the new owner's record does. A container's record is written
+//! on the condition that the address is still free. A host link is recorded first and then checked
+//! again, because from then on no container can get the address.
 
 mod conflicts;
 pub mod duplicates;
@@ -25,55 +26,60 @@ use netpipe_spec::NetworkName;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Who asks for an address.
+/// The kind of object that requests an IP address.
 #[derive(Debug, Clone, Copy)]
 pub enum AddressRequesterKind<'a> {
-    /// An attachment, which may use these addresses although they are reserved or a gateway.
+    /// An attachment. Holds the addresses that the attachment may use even if they are reserved or
+    /// a gateway.
     Attachment(&'a [IpAddr]),
-    /// A container whose engine asks for the address alone, with the note of its reservation.
+    /// A container whose engine requests only the address. Holds the annotation of the engine's
+    /// reservation.
     Container(&'a str),
-    /// A user, who keeps containers from an address that a host or another machine has or will get.
+    /// A manual reservation, which keeps containers from using an address that a host or another
+    /// machine has or will get.
     Reservation,
-    /// A Compose service, for a container that will use it.
+    /// A Compose service, which reserves the address for one of its containers.
     Service,
-    /// A network, for its router: a link of a host, or any machine without a record.
+    /// A network's gateway, which may be a host link or any machine without a record.
     Gateway,
+    /// A bridge, port or tunnel of this host.
     Link(&'a HostLinkId, HostLinkIpAssignmentStage),
 }
 
-/// How far a link of the host has come with its addresses.
+/// The stage that a host link has reached in getting its IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostLinkIpAssignmentStage {
     /// Nothing is recorded yet, and no probe is sent.
     Planned,
-    /// The record lists the addresses, and the kernel is about to get them.
+    /// The link's record lists the addresses, and they are about to be added in the kernel.
     Recorded,
-    /// A repair gives the link the addresses that it has had.
+    /// A repair is restoring addresses that the link had before.
     Restoring,
 }
 
-/// A request for addresses.
+/// The IP addresses to check for conflicts, who requests them, and where to look.
 pub struct AddressConflictQuery<'a> {
     pub taker: AddressRequesterKind<'a>,
     pub ips: &'a [IpAddr],
-    /// The address spaces in which a holder would be recorded.
+    /// The address spaces in which an existing owner would be recorded.
     pub spaces: &'a [NetworkName],
     pub networks: &'a NamedNetworkSpecs,
-    /// The host's link on the segment, if the kernel is to be asked.
+    /// The host's link on the segment. If `None`, the host's own addresses and routers are not
+    /// checked.
     pub near: Option<&'a Link>,
-    /// The links on which to probe.
+    /// The links on which to send ARP or neighbour discovery probes.
     pub asked_by: &'a [Link],
 }
 
 impl<'a> AddressConflictQuery<'a> {
-    /// A request that only the records decide.
+    /// Creates a query that checks only the records, not the kernel or the LAN.
     pub fn new(
-        taker: AddressRequesterKind<'a>,
+        requester: AddressRequesterKind<'a>,
         ips: &'a [IpAddr],
         spaces: &'a [NetworkName],
     ) -> Self {
         Self {
-            taker,
+            taker: requester,
             ips,
             spaces,
             networks: &[],
@@ -82,15 +88,17 @@ impl<'a> AddressConflictQuery<'a> {
         }
     }
 
-    /// The gateways of the segment's networks.
+    /// Returns the gateways of the segment's networks, each with its network's name.
     pub fn segment_gateways(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> {
-        let here = self.networks.iter();
-        let here = here.filter(|(name, _)| self.spaces.contains(name));
-        here.flat_map(|(name, spec)| spec.gateways.iter().map(move |ip| (name, *ip)))
+        self.networks
+            .iter()
+            .filter(|(name, _)| self.spaces.contains(name))
+            .flat_map(|(name, spec)| spec.gateways.iter().map(move |ip| (name, *ip)))
     }
 }
 
-/// The address spaces of a segment, and that of a network which is used on it.
+/// Lists the address spaces of `segment`, plus the address space of `network`, which is used on
+/// that segment.
 pub fn list_segment_address_spaces(
     ctx: &Context,
     networks: &NamedNetworkSpecs,
@@ -98,43 +106,45 @@ pub fn list_segment_address_spaces(
     network: Option<&NetworkName>,
 ) -> Result<Vec<NetworkName>> {
     let registry = ctx.registry()?;
-    let all = segment.map(|segment| registry.segment_address_spaces(segment, networks));
-    let mut all = all.unwrap_or_default();
-    all.extend(network.filter(|name| !all.contains(name)).cloned());
-    Ok(all)
+    let mut spaces = segment
+        .map(|segment| registry.segment_address_spaces(segment, networks))
+        .unwrap_or_default();
+    spaces.extend(network.filter(|name| !spaces.contains(name)).cloned());
+    Ok(spaces)
 }
 
-/// Refuses addresses that somebody else has. Probes are slow, so they are only queued: the caller
-/// has them sent while it holds no lock, and asks again.
+/// Fails if one of the addresses is in use. Probes are slow, so they are only queued: the caller
+/// sends them while it holds no lock, and then calls this again.
 ///
 /// # Errors
-/// A conflict that names the holder.
+/// Returns a conflict that names the address's owner.
 pub fn reclaim_check_and_queue_probes(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     if query.ips.is_empty() {
         return Ok(());
     }
+
     migration::backfill_host_addresses_once(ctx)?;
-    // The transaction of an attachment asks the registry, which saves a read.
+    // An attachment skips this read, because its store transaction checks the registry anyway.
     if !matches!(query.taker, AddressRequesterKind::Attachment(_)) {
         conflicts::reject_or_reclaim_used_ips(ctx, query)?;
     }
-    ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, host, query)?;
+    ip_and_mac_in_use::reject_host_or_gateway_ip(ctx, netlink, query)?;
     reject_gateway_addresses(query)?;
     neighbour_probe::reject_used_or_queue_probes(ctx, query)
 }
 
-/// The same with the probes sent at once.
+/// Works like `reclaim_check_and_queue_probes`, but sends the probes immediately.
 pub fn reclaim_probe_and_check_free(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
     loop {
-        reclaim_check_and_queue_probes(ctx, host, query)?;
+        reclaim_check_and_queue_probes(ctx, netlink, query)?;
         if ctx.probes.fail_and_schedule_if_pending().is_ok() {
             return Ok(());
         }
@@ -142,17 +152,19 @@ pub fn reclaim_probe_and_check_free(
     }
 }
 
-/// For a preview: refuses what the transaction of a drafted attachment would. `may_leave` tells the
-/// holders that earlier changes of the same run may take away.
+/// Fails, in a dry run, where the store transaction of a planned attachment would fail because an
+/// address is in use. `may_be_removed` returns true for owners that earlier changes of the same run
+/// may remove.
 pub fn check_attachment_ips_for_dry_run(
     ctx: &Context,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
-    may_leave: impl Fn(&AddressRecord) -> bool,
+    may_be_removed: impl Fn(&AddressRecord) -> bool,
 ) -> Result<()> {
     let Some(network) = &record.network else {
         return Ok(());
     };
+
     let spaces = list_segment_address_spaces(
         ctx,
         networks,
@@ -162,33 +174,34 @@ pub fn check_attachment_ips_for_dry_run(
     let ips: Vec<_> = record
         .static_and_leased_addresses()
         .iter()
-        .map(|own| own.ip())
+        .map(|address| address.ip())
         .collect();
-    let wanted = AddressConflictQuery::new(
+    let query = AddressConflictQuery::new(
         AddressRequesterKind::Attachment(&record.reserved),
         &ips,
         &spaces,
     );
-    for taken in conflicts::find_owners_and_prune_stale(ctx, &wanted)? {
-        let held = &taken.held;
-        let is_free = match &held.owner {
+
+    for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
+        let address_record = &conflict.held;
+        let is_free = match &address_record.owner {
             Some(owner) => *owner == record.owner || conflicts::is_owner_gone(ctx, owner)?,
             None => {
-                held.holder.is_none()
-                    && !held.is_engine_reservation()
-                    && held.service_name().is_none()
-                    && record.reserved.contains(&taken.ip)
+                address_record.holder.is_none()
+                    && !address_record.is_engine_reservation()
+                    && address_record.service_name().is_none()
+                    && record.reserved.contains(&conflict.ip)
             }
         };
-        if !is_free && !may_leave(held) {
-            return Err(taken.into());
+        if !is_free && !may_be_removed(address_record) {
+            return Err(conflict.into());
         }
     }
     Ok(())
 }
 
 fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
-    let meant: &[IpAddr] = match query.taker {
+    let allowed_ips: &[IpAddr] = match query.taker {
         AddressRequesterKind::Attachment(reserved) => reserved,
         AddressRequesterKind::Container(_) => &[],
         AddressRequesterKind::Reservation
@@ -196,11 +209,14 @@ fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
         | AddressRequesterKind::Gateway
         | AddressRequesterKind::Link(..) => return Ok(()),
     };
+
     let mut gateways = query.segment_gateways();
-    let found = gateways.find(|(_, ip)| query.ips.contains(ip) && !meant.contains(ip));
-    let Some((network, ip)) = found else {
+    let requested_gateway =
+        gateways.find(|(_, ip)| query.ips.contains(ip) && !allowed_ips.contains(ip));
+    let Some((network, ip)) = requested_gateway else {
         return Ok(());
     };
+
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
         .with_hint("specify another address");
     Err(match query.taker {

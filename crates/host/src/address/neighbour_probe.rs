@@ -1,8 +1,8 @@
 //! Duplicate address detection: probes a segment before an address is used there.
 //!
-//! Unrecorded machines can be behind a NIC, or behind a bridge port that is not netpipe's. A probe
-//! for a free address must wait for a timeout. So a plan only lists the probes that it needs and
-//! fails; netpipe then sends them without holding locks, and plans again.
+//! Machines without a record can be behind a NIC, or behind a bridge port that is not netpipe's. A
+//! probe for a free address must wait for a timeout, so planning only queues the probes that it
+//! needs and then fails. netpipe sends the probes without holding locks, and plans again.
 
 use std::net::IpAddr;
 
@@ -28,146 +28,168 @@ const MAX_PROBE_ROUNDS: u32 = 4;
 /// The number of addresses found in use after which automatic allocation gives up.
 const MAX_IN_USE_ADDRESSES: usize = 512;
 
-/// Sends the due probes, in one batch per link. Returns whether there were any.
+/// Sends the queued probes, in one batch per link. Returns whether any were queued.
 pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
     ctx.probes.open.take();
-    let mut open = ctx.probes.due.take();
-    let any = !open.is_empty();
-    while let Some(first) = open.first() {
-        let link = first.by.index;
+    let mut pending = ctx.probes.due.take();
+    let had_probes = !pending.is_empty();
+
+    while let Some(first) = pending.first() {
+        let link_index = first.by.index;
         let mac = first.mac;
         let name = first.by.name.parse()?;
-        let (here, others): (Vec<_>, _) = open.into_iter().partition(|one| one.by.index == link);
-        open = others;
-        let ips: Vec<IpAddr> = here.iter().map(|one| one.ip).collect();
-        let mut host = ctx.open_host_netlink()?;
-        // Frames are lost until the link is running.
-        Executor::new(&mut host, None, &ctx.interrupt)
+        let (batch, remaining): (Vec<_>, _) = pending
+            .into_iter()
+            .partition(|probe| probe.by.index == link_index);
+        pending = remaining;
+        let ips: Vec<IpAddr> = batch.iter().map(|probe| probe.ip).collect();
+
+        let mut netlink = ctx.open_host_netlink()?;
+        // Wait for the link first: frames are lost until it is running.
+        Executor::new(&mut netlink, None, &ctx.interrupt)
             .wait_for_link_running(NetnsSide::Host, &name)?;
-        let router = find_default_gateway(&mut host, link);
-        let heard =
-            match probe_with_retries(ctx, ProbeSourceInterface::new(link, mac), &ips, router) {
-                Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
-                    // For example without CAP_NET_RAW.
-                    ctx.warn(format!(
-                        "cannot check whether the addresses are in use: {error}"
-                    ));
-                    arp_probe::NeighbourReplies::default()
-                }
-                heard => heard?,
-            };
+        let router = find_default_gateway(&mut netlink, link_index);
+        let replies = match probe_with_retries(
+            ctx,
+            ProbeSourceInterface::new(link_index, mac),
+            &ips,
+            router,
+        ) {
+            Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
+                // For example without CAP_NET_RAW.
+                ctx.warn(format!(
+                    "cannot check whether the addresses are in use: {error}"
+                ));
+                arp_probe::NeighbourReplies::default()
+            }
+            replies => replies?,
+        };
+
         let mut answers = ctx.probes.answers.borrow_mut();
-        answers.extend(ips.iter().map(|ip| ((link, *ip), None)));
-        let found = heard.from.iter().zip(&heard.macs);
-        answers.extend(found.map(|(ip, mac)| ((link, *ip), Some(*mac))));
-        let taken = answers.values().flatten().count();
-        if taken > MAX_IN_USE_ADDRESSES {
+        answers.extend(ips.iter().map(|ip| ((link_index, *ip), None)));
+        let responders = replies.from.iter().zip(&replies.macs);
+        answers.extend(responders.map(|(ip, mac)| ((link_index, *ip), Some(*mac))));
+
+        let used_count = answers.values().flatten().count();
+        if used_count > MAX_IN_USE_ADDRESSES {
             return Err(Error::conflict(format!(
-                "neighbours on `{name}` answer for each of {taken} unregistered addresses"
+                "neighbours on `{name}` answer for each of {used_count} unregistered addresses"
             ))
             .with_hint(
                 "a router may answer for others (proxy ARP): specify an address, or --no-probe",
             ));
         }
     }
-    Ok(any)
+    Ok(had_probes)
 }
 
-/// Probes the addresses and the router. If not even the router answers, the probe is repeated,
-/// since a switch takes a while to enable a port.
+/// Probes the addresses together with the router. If not even the router answers, repeats the
+/// probe, since a switch takes a while to enable a port.
 fn probe_with_retries(
     ctx: &Context,
-    by: ProbeSourceInterface,
+    source: ProbeSourceInterface,
     ips: &[IpAddr],
     router: Option<IpAddr>,
 ) -> Result<arp_probe::NeighbourReplies> {
-    let asked: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
-    let mut heard = arp_probe::NeighbourReplies::default();
+    let probed_ips: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
+    let mut replies = arp_probe::NeighbourReplies::default();
     for _ in 0..MAX_PROBE_ROUNDS {
-        heard = arp_probe::probe_addresses_in_use(by, &asked, &ctx.interrupt)?;
-        process::close_sockets_in_background(std::mem::take(&mut heard.spent));
-        if router.is_none() || !heard.from.is_empty() {
+        replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
+        process::close_sockets_in_background(std::mem::take(&mut replies.spent));
+        if router.is_none() || !replies.from.is_empty() {
             break;
         }
     }
-    Ok(heard)
+    Ok(replies)
 }
 
-/// Whether a machine without a record answers for an address on a link.
+/// Probes a link, and returns whether a machine without a record answers for the address.
 pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
-    let mut host = ctx.open_host_netlink()?;
-    let found = links::find(&mut host, link)?.filter(|link| link.up && link.carrier);
-    let Some((mac, by)) = found.and_then(|link| Some((link.mac?, link))) else {
+    let mut netlink = ctx.open_host_netlink()?;
+    let running_link = links::find(&mut netlink, link)?.filter(|link| link.up && link.carrier);
+    let Some((mac, probe_link)) = running_link.and_then(|link| Some((link.mac?, link))) else {
         return Ok(false);
     };
-    if !may_reach_unrecorded_hosts(ctx, &mut host, &by)? {
+    if !may_reach_unrecorded_hosts(ctx, &mut netlink, &probe_link)? {
         return Ok(false);
     }
-    // Frames are lost until the link is running.
-    Executor::new(&mut host, None, &ctx.interrupt).wait_for_link_running(NetnsSide::Host, link)?;
-    let by = ProbeSourceInterface::new(by.index, mac);
-    Ok(!probe_with_retries(ctx, by, &[ip], None)?.from.is_empty())
+
+    // Wait for the link first: frames are lost until it is running.
+    Executor::new(&mut netlink, None, &ctx.interrupt)
+        .wait_for_link_running(NetnsSide::Host, link)?;
+    let source = ProbeSourceInterface::new(probe_link.index, mac);
+    Ok(!probe_with_retries(ctx, source, &[ip], None)?
+        .from
+        .is_empty())
 }
 
-/// Whether machines without a record may be on a link's segment.
+/// Returns whether machines without a record may be on a link's segment.
 pub fn may_reach_unrecorded_hosts(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     link: &Link,
 ) -> Result<bool> {
-    Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, host, link)?)
+    Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, netlink, link)?)
 }
 
-/// The host's link in one of these subnets.
+/// Finds a host link that has an address overlapping one of the subnets.
 pub fn find_link_in_subnets(
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     subnets: &[IpNetwork],
 ) -> Result<Option<Link>> {
-    let held = links::list_addresses(host)?;
-    let mut held = held.iter();
-    let overlaps = |own: IpNetwork| {
-        let mut subnets = subnets.iter();
-        subnets.any(|subnet| subnet.contains(own.ip()) || own.contains(subnet.network()))
+    let addresses = links::list_addresses(netlink)?;
+    let overlaps = |network: IpNetwork| {
+        subnets
+            .iter()
+            .any(|subnet| subnet.contains(network.ip()) || network.contains(subnet.network()))
     };
-    let near = held.find(|held| overlaps(held.ip) && !held.link_scope);
-    let found = near.map(|near| link::get_by_index(host, near.link));
-    let found = found
-        .transpose()
-        .or_fail_with(|| "cannot look up the host's links".into())?;
-    Ok(found.flatten())
+    let Some(address) = addresses
+        .iter()
+        .find(|address| overlaps(address.ip) && !address.link_scope)
+    else {
+        return Ok(None);
+    };
+
+    link::get_by_index(netlink, address.link)
+        .or_fail_with(|| "cannot look up the host's links".into())
 }
 
-/// The gateway of the host's default route over a link.
-fn find_default_gateway(host: &mut NetlinkSocket, link: u32) -> Option<IpAddr> {
-    let mut all = route::list_main_table(host).ok()?.into_iter();
-    let route = all.find(|route| route.link == link && route.is_default())?;
+/// Returns the gateway of the host's default route over a link.
+fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<IpAddr> {
+    let mut routes = route::list_main_table(netlink).ok()?.into_iter();
+    let route = routes.find(|route| route.link == link_index && route.is_default())?;
     route.gateway
 }
 
-/// Refuses addresses that a neighbour uses, and queues probes for those not yet probed.
+/// Fails if a neighbour has answered for one of the addresses, and queues probes for the addresses
+/// not yet probed.
 pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
 ) -> Result<()> {
-    let running = query.asked_by.iter().filter(|link| link.up && link.carrier);
-    for (link, mac) in running.filter_map(|link| Some((link, link.mac?))) {
+    let running_links = query.asked_by.iter().filter(|link| link.up && link.carrier);
+    for (link, mac) in running_links.filter_map(|link| Some((link, link.mac?))) {
         for ip in query.ips {
-            let Some(holder) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
+            let Some(owner_mac) = ctx.probes.owner_mac_or_queue_probe(*ip, link, mac) else {
                 continue;
             };
-            let error = address_in_use_error(*ip, holder, link);
+            let error = address_in_use_error(*ip, owner_mac, link);
             let AddressRequesterKind::Attachment(reserved) = query.taker else {
                 return Err(error.with_hint("specify another address"));
             };
-            // For a recorded holder, the reservation fails later with a better message than a MAC.
-            let bars = |conflict: &AddressConflict| {
-                let held = &conflict.held;
+
+            // If the address has a recorded owner, do not fail here: the reservation fails later,
+            // with a message that names the owner instead of a MAC.
+            let blocks_reservation = |conflict: &AddressConflict| {
+                let address_record = &conflict.held;
                 conflict.ip == *ip
-                    && (held.owner.is_some() || held.holder.is_some() || !reserved.contains(ip))
+                    && (address_record.owner.is_some()
+                        || address_record.holder.is_some()
+                        || !reserved.contains(ip))
             };
             if !conflicts::find_owners_and_prune_stale(ctx, query)?
                 .iter()
-                .any(bars)
+                .any(blocks_reservation)
             {
                 return Err(error
                     .with_hint("specify another address, or `auto`")
@@ -178,11 +200,11 @@ pub(super) fn reject_used_or_queue_probes(
     Ok(())
 }
 
-/// Refuses to restore addresses that a neighbour has taken meanwhile. Also fails if a probe is
-/// still due.
+/// Fails if a neighbour has taken one of an attachment's addresses since the attachment was last
+/// up. Also fails if a probe has yet to be sent.
 pub fn reject_ips_taken_before_restore(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
     ips: impl Iterator<Item = IpAddr>,
@@ -191,9 +213,10 @@ pub fn reject_ips_taken_before_restore(
     if record.leasing.unprobed || ips.peek().is_none() {
         return Ok(());
     }
+
     let Some((link, mac)) = find_probe_link(
         ctx,
-        host,
+        netlink,
         record.nic_mode(),
         record.vlan.as_ref(),
         attach_point,
@@ -201,12 +224,13 @@ pub fn reject_ips_taken_before_restore(
     else {
         return Ok(());
     };
+
     for ip in ips {
-        // The attachment's old link may still answer from a dying namespace.
-        let other = ctx.probes.owner_mac_or_queue_probe(ip, link, mac);
-        if let Some(holder) = other.filter(|holder| *holder != record.mac) {
+        // Ignore the attachment's own MAC: its old link may still answer from a dying namespace.
+        let responder = ctx.probes.owner_mac_or_queue_probe(ip, link, mac);
+        if let Some(owner_mac) = responder.filter(|owner_mac| *owner_mac != record.mac) {
             let AttachmentId { target, ifname, .. } = &record.owner;
-            return Err(address_in_use_error(ip, holder, link)
+            return Err(address_in_use_error(ip, owner_mac, link)
                 .with_hint("take it from that machine, and repair again")
                 .with_hint(format!(
                     "or free it, and attach with another: netpipe detach {target} {ifname}"
@@ -216,17 +240,18 @@ pub fn reject_ips_taken_before_restore(
     ctx.probes.fail_and_schedule_if_pending()
 }
 
-fn address_in_use_error(ip: IpAddr, holder: Mac, link: &Link) -> Error {
+fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
     let name = &link.name;
     Error::conflict(format!(
-        "{ip} is in use: {holder} answers for it on `{name}`"
+        "{ip} is in use: {owner_mac} answers for it on `{name}`"
     ))
 }
 
-/// The host link on which to probe; none if there are no unrecorded machines or no way to ask them.
+/// Returns the host link to probe on, with its MAC. Returns `None` if no unrecorded machine can be
+/// on the segment, or if the segment cannot be probed.
 pub fn find_probe_link<'l>(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     mode: Option<NicSubinterfaceMode>,
     vlan: Option<&PortVlanMode>,
     attach_point: &'l AttachPoint,
@@ -243,17 +268,19 @@ pub fn find_probe_link<'l>(
         AttachPoint::OnNic(nic) => nic.parent_link(),
         AttachPoint::Nic(LinkKind::Phys, link) => Some(link),
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link))
-            if is_host_in_vlan(vlan, link) && has_ports_to_unrecorded_hosts(ctx, host, link)? =>
+            if is_host_in_vlan(vlan, link)
+                && has_ports_to_unrecorded_hosts(ctx, netlink, link)? =>
         {
             Some(link)
         }
         _ => None,
     };
+
     let link = link.filter(|link| link.up && link.carrier);
     Ok(link.and_then(|link| Some((link, link.mac?))))
 }
 
-/// Whether the host's own frames reach a port's VLAN.
+/// Returns whether frames that the host sends on the bridge reach a port in `vlan`.
 pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
     match vlan {
         None => true,
@@ -262,19 +289,21 @@ pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
     }
 }
 
-/// Whether a bridge has ports that lead to machines of which this store has no record.
+/// Returns whether a bridge has ports that lead to machines of which this store has no record. The
+/// result is cached per command.
 pub fn has_ports_to_unrecorded_hosts(
     ctx: &Context,
-    host: &mut NetlinkSocket,
+    netlink: &mut NetlinkSocket,
     bridge: &Link,
 ) -> Result<bool> {
-    if let Some(known) = ctx.probes.bridges.borrow().get(&bridge.index) {
-        return Ok(*known);
+    if let Some(cached) = ctx.probes.bridges.borrow().get(&bridge.index) {
+        return Ok(*cached);
     }
-    let cannot = || format!("cannot look up the ports of `{}`", bridge.name);
-    let ports = link::list_bridge_ports(host, bridge.index).or_fail_with(cannot)?;
-    let own = ctx.store_id()?;
-    let is_known = |port: &Link| {
+
+    let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
+    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
+    let own_store_id = ctx.store_id()?;
+    let leads_to_recorded_hosts = |port: &Link| {
         let Some(alias) = port
             .alias
             .as_deref()
@@ -282,12 +311,14 @@ pub fn has_ports_to_unrecorded_hosts(
         else {
             return false;
         };
-        // Marks of older releases have no store id.
-        let ours = StoreId::from_owner_mark(alias).is_none_or(|store| store == own);
-        ours && (!tunnel::is_tunnel_mark(alias) || ctx.records.has_other_hosts_records())
+        // Owner marks of older releases have no store ID, and count as this store's.
+        let is_own_store =
+            StoreId::from_owner_mark(alias).is_none_or(|store| store == own_store_id);
+        is_own_store && (!tunnel::is_tunnel_mark(alias) || ctx.records.has_other_hosts_records())
     };
-    let leads_out = !ports.iter().all(is_known);
-    let mut bridges = ctx.probes.bridges.borrow_mut();
-    bridges.insert(bridge.index, leads_out);
-    Ok(leads_out)
+
+    let has_unrecorded_hosts = !ports.iter().all(leads_to_recorded_hosts);
+    let mut cache = ctx.probes.bridges.borrow_mut();
+    cache.insert(bridge.index, has_unrecorded_hosts);
+    Ok(has_unrecorded_hosts)
 }

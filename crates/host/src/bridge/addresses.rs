@@ -1,4 +1,5 @@
-//! Admits the addresses of a bridge, and takes them from it and from its record.
+//! Checks that a bridge's new IP addresses are free, and removes or replaces addresses on the
+//! bridge and in its record.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,7 @@ use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::sysctl;
 
-/// The address that a step gives a link.
+/// Returns the IP address that a step adds to a link, if it adds one.
 pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
     match step {
         Step::AddAddress { ip, .. } => Some(ip.ip()),
@@ -24,7 +25,7 @@ pub(super) fn ip_added_by_step(step: &Step) -> Option<IpAddr> {
     }
 }
 
-/// The wanted addresses that the bridge lacks in its record, or gets by these steps.
+/// Returns the desired addresses that are missing from the bridge's record, or that `steps` add.
 pub(super) fn find_new_addresses(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -33,14 +34,16 @@ pub(super) fn find_new_addresses(
     if desired.addresses.is_empty() {
         return Ok(Vec::new());
     }
-    let made = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made);
-    let recorded = made.map(|made| made.addresses).unwrap_or_default();
+
+    let config = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made);
+    let recorded = config.map(|config| config.addresses).unwrap_or_default();
     let is_new = |ip: &&IpNetwork| {
         !recorded.contains(ip)
             || steps
                 .iter()
                 .any(|step| ip_added_by_step(step) == Some(ip.ip()))
     };
+
     Ok(desired
         .addresses
         .iter()
@@ -59,57 +62,67 @@ pub(super) fn reclaim_and_check_addresses(
     host_link::reclaim_and_check_addresses(ctx, &link, stage, ips, &bridge.ports)
 }
 
-/// A bridge's addresses, except those of link scope; none if it is missing.
+/// Lists a bridge's addresses, except link-scope ones. Empty if the bridge does not exist.
 pub fn list_current(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
     Ok(read_non_link_local_addresses(ctx, name)?
         .iter()
-        .map(|held| held.ip)
+        .map(|address| address.ip)
         .collect())
 }
 
-/// The same without those that the host has from DHCP or a router, which no option can name.
+/// Lists a bridge's static addresses, leaving out link-scope ones and those from DHCP or a router
+/// advertisement, which no option can name.
 pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
-    let all = read_non_link_local_addresses(ctx, name)?.into_iter();
-    Ok(all
-        .filter(|held| !held.temporary)
-        .map(|held| held.ip)
+    let addresses = read_non_link_local_addresses(ctx, name)?.into_iter();
+    Ok(addresses
+        .filter(|address| !address.temporary)
+        .map(|address| address.ip)
         .collect())
 }
 
 fn read_non_link_local_addresses(ctx: &Context, name: &IfName) -> Result<Vec<InterfaceAddress>> {
     let mut netlink = ctx.open_host_netlink()?;
     let index = links::find(&mut netlink, name)?.map(|link| link.index);
-    let mut all = links::list_addresses(&mut netlink)?;
-    all.retain(|held| Some(held.link) == index && !held.link_scope);
-    Ok(all)
+    let mut addresses = links::list_addresses(&mut netlink)?;
+    addresses.retain(|address| Some(address.link) == index && !address.link_scope);
+    Ok(addresses)
 }
 
-/// The steps that remove addresses from a bridge that has `held`.
+/// Plans removing the addresses `to_remove` from a bridge that has the addresses `current`.
 ///
-/// With the first IPv4 address of a subnet the kernel deletes the others, unless it is told to
-/// promote one (`__inet_del_ifa` in net/ipv4/devinet.c).
-pub fn plan_removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
-    let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
-    let mut steps: Vec<Step> = leaving.iter().map(delete).collect();
-    let is_beside = |ip: &IpNetwork| leaving.iter().any(|gone| gone.contains(ip.ip()));
-    let is_at_risk = |ip: &IpNetwork| ip.is_ipv4() && !leaving.contains(ip) && is_beside(ip);
+/// Deleting the primary IPv4 address of a subnet also deletes its secondary addresses, unless
+/// `promote_secondaries` is set (`__inet_del_ifa` in net/ipv4/devinet.c). So the steps set that
+/// sysctl temporarily where needed.
+pub fn plan_removal(name: &IfName, current: &[IpNetwork], to_remove: &[IpNetwork]) -> Vec<Step> {
+    let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
+    let mut steps: Vec<Step> = to_remove.iter().map(delete_step).collect();
+
+    let is_in_removed_subnet =
+        |ip: &IpNetwork| to_remove.iter().any(|removed| removed.contains(ip.ip()));
+    let is_at_risk =
+        |ip: &IpNetwork| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip);
     let key = format!("net/ipv4/conf/{name}/promote_secondaries");
-    if held.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|now| now.trim() == "0") {
-        let set = |to: &str, from| {
+    if current.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|value| value.trim() == "0")
+    {
+        let set_sysctl_step = |to: &str, from| {
             Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key.clone(), to), from)
         };
-        steps.insert(0, set("1", "0"));
-        steps.push(set("0", "1"));
+        steps.insert(0, set_sysctl_step("1", "0"));
+        steps.push(set_sysctl_step("0", "1"));
     }
     steps
 }
 
-/// The step that resets the setting which a killed [`plan_removal`] of these addresses may have left on.
-pub(crate) fn plan_promote_secondaries_reset(name: &IfName, leaving: &[IpNetwork]) -> Option<Step> {
+/// Plans turning `promote_secondaries` off, in case a command was killed while removing
+/// `removed_ips` with [`plan_removal`] and left it on.
+pub(crate) fn plan_promote_secondaries_reset(
+    name: &IfName,
+    removed_ips: &[IpNetwork],
+) -> Option<Step> {
     let key = |link: &str| format!("net/ipv4/conf/{link}/promote_secondaries");
-    let is_on = |link: &str| sysctl::get(&key(link)).is_some_and(|now| now.trim() == "1");
+    let is_on = |link: &str| sysctl::get(&key(link)).is_some_and(|value| value.trim() == "1");
     let is_left_on =
-        leaving.iter().any(IpNetwork::is_ipv4) && is_on(name.as_str()) && !is_on("default");
+        removed_ips.iter().any(IpNetwork::is_ipv4) && is_on(name.as_str()) && !is_on("default");
     is_left_on
         .then(|| Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key(name.as_str()), "0"), "1"))
 }
@@ -118,42 +131,45 @@ pub(crate) fn plan_promote_secondaries_reset(name: &IfName, leaving: &[IpNetwork
 pub fn remove_from_record_and_bridge(
     ctx: &Context,
     name: &IfName,
-    leaving: &[IpNetwork],
+    to_remove: &[IpNetwork],
 ) -> Result<()> {
-    if leaving.is_empty() {
+    if to_remove.is_empty() {
         return Ok(());
     }
-    let doing = format!("cannot remove addresses from bridge `{name}`");
-    with_error_context(&doing, || {
+
+    let error_prefix = format!("cannot remove addresses from bridge `{name}`");
+    with_error_context(&error_prefix, || {
         let _lock = ctx.lock_bridge(name)?;
-        let steps = plan_removal(name, &list_current(ctx, name)?, leaving);
-        bridge_record::unrecord_then_remove_addresses(ctx, name, leaving, || {
+        let steps = plan_removal(name, &list_current(ctx, name)?, to_remove);
+        bridge_record::unrecord_then_remove_addresses(ctx, name, to_remove, || {
             run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
         })
     })
 }
 
-/// Surrounds the steps that give a link the `wanted` addresses with those that remove the `leaving` ones.
+/// Plans replacing a link's addresses: combines `additions`, which add the `desired` addresses,
+/// with steps that remove the addresses `to_remove`.
 ///
-/// New addresses come first, because a link loses its routes with its last IPv4 address. Only an IPv6 address cannot
-/// exist with two prefixes.
+/// New addresses are added first, because a link loses its routes together with its last IPv4
+/// address. An IPv6 address cannot exist with two prefix lengths, so its prefix is changed in one
+/// step.
 pub(crate) fn plan_replacement(
     name: &IfName,
-    held: &[IpNetwork],
-    leaving: &[IpNetwork],
-    wanted: &[IpNetwork],
+    current: &[IpNetwork],
+    to_remove: &[IpNetwork],
+    desired: &[IpNetwork],
     mut additions: Vec<Step>,
 ) -> Vec<Step> {
-    let leaving = leaving
+    let to_remove = to_remove
         .iter()
-        .filter(|ip| held.contains(ip) && !wanted.contains(ip));
+        .filter(|ip| current.contains(ip) && !desired.contains(ip));
 
     let mut steps = Vec::new();
-    let mut last = Vec::new();
-    for &before in leaving {
-        match wanted
+    let mut removed_last = Vec::new();
+    for &before in to_remove {
+        match desired
             .iter()
-            .find(|new| new.is_ipv6() && new.ip() == before.ip())
+            .find(|desired_ip| desired_ip.is_ipv6() && desired_ip.ip() == before.ip())
         {
             Some(&ip) => {
                 additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
@@ -163,20 +179,22 @@ pub(crate) fn plan_replacement(
                     before,
                 }));
             }
-            None => last.push(before),
+            None => removed_last.push(before),
         }
     }
 
-    let mut removals = plan_removal(name, &[held, wanted].concat(), &last);
-    // The undo of an addition needs the promotion too, because the new address is the first of its subnet by then.
+    let mut removals = plan_removal(name, &[current, desired].concat(), &removed_last);
+    // Enable `promote_secondaries` before the additions too: undoing an addition needs it, because
+    // by then the new address is the primary one of its subnet.
     if matches!(removals.first(), Some(Step::SetSysctl { .. })) {
         steps.push(removals.remove(0));
     }
     [steps, additions, removals].concat()
 }
 
-/// Splits off the last steps of [`plan_replacement`]. They should run after all that may fail, because no undo
-/// restores the routes that went with an address.
+/// Splits off the address removals at the end of [`plan_replacement`]'s steps. They should run
+/// after everything that may fail, because no undo restores the routes that the kernel deletes with
+/// an address.
 pub(super) fn partition_trailing_removal_steps(steps: &[Step]) -> (&[Step], &[Step]) {
     let is_removal = |step: &&Step| match step {
         Step::SetSysctl { setting, .. } => setting.key.ends_with("/promote_secondaries"),

@@ -1,5 +1,5 @@
-//! The records of permanent bridges: each one's topology, and the options from which a repair
-//! recreates it.
+//! Reads and writes the records of permanent bridges. A record names the topology that owns the
+//! bridge, and has the options from which a repair recreates it.
 
 use ipnetwork::IpNetwork;
 
@@ -11,35 +11,36 @@ use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
 use netpipe_spec::IfName;
 
-/// Records a bridge's options, then creates it. For an existing bridge they are merged with the
-/// recorded ones.
+/// Records a bridge's options, then calls `create`. Unless `is_new`, the options are merged with
+/// the recorded ones.
 pub fn record_then_create<T>(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
     is_new: bool,
-    make: impl FnOnce() -> Result<T>,
+    create: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let before = find(ctx, &desired.name)?;
     let mut record = clone_or_build_bridge_record(ctx, &desired.name, is_new, before.as_ref());
-    let asked = desired_to_recorded_config(ctx, desired)?;
+    let requested = desired_to_recorded_config(ctx, desired)?;
     record.made = Some(match record.made.filter(|_| !is_new) {
-        Some(earlier) => earlier.merged_with(asked),
-        None => asked,
+        Some(recorded) => recorded.merged_with(requested),
+        None => requested,
     });
-    write_record_then_apply(ctx, before.as_ref(), &record, make)
+    write_record_then_apply(ctx, before.as_ref(), &record, create)
 }
 
-/// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
+/// Deletes addresses from a bridge's record, then calls `remove`. Restores the record if `remove`
+/// fails.
 pub fn unrecord_then_remove_addresses(
     ctx: &Context,
     name: &IfName,
-    leaving: &[IpNetwork],
+    to_remove: &[IpNetwork],
     remove: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let before = find(ctx, name)?;
     let mut record = clone_or_build_bridge_record(ctx, name, false, before.as_ref());
-    if let Some(made) = &mut record.made {
-        made.addresses.retain(|ip| !leaving.contains(ip));
+    if let Some(config) = &mut record.made {
+        config.addresses.retain(|ip| !to_remove.contains(ip));
     }
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
@@ -50,9 +51,9 @@ pub(super) fn clone_or_build_bridge_record(
     is_new: bool,
     before: Option<&BridgeRecord>,
 ) -> BridgeRecord {
-    let new = || BridgeRecord::new(&ctx.host, name);
-    let mut record = before.cloned().unwrap_or_else(new);
-    if let Some(topology) = ctx.origin.topology_name().filter(|_| is_new) {
+    let new_record = || BridgeRecord::new(&ctx.host, name);
+    let mut record = before.cloned().unwrap_or_else(new_record);
+    if is_new && let Some(topology) = ctx.origin.topology_name() {
         record.topology = Some(topology.clone());
     }
     record
@@ -78,28 +79,31 @@ pub(super) fn desired_to_recorded_config(
     })
 }
 
-/// Writes the record and runs `make`; restores the previous record if that fails.
+/// Writes the record, or deletes it if it is empty, and then calls `apply`. Restores the previous
+/// record if `apply` fails.
 pub(crate) fn write_record_then_apply<T>(
     ctx: &Context,
     before: Option<&BridgeRecord>,
     record: &BridgeRecord,
-    make: impl FnOnce() -> Result<T>,
+    apply: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let is_empty = !record.records_bridge_itself() && record.port_vlans.is_empty();
     if before.map_or(is_empty, |before| before == record) {
-        return make();
+        return apply();
     }
+
     let registry = ctx.registry()?;
     if is_empty {
-        registry.delete_record(record)?
+        registry.delete_record(record)?;
     } else {
-        registry.upsert_record(before, record)?
+        registry.upsert_record(before, record)?;
     }
-    let made = fault_injection::inject_if_due("the record").and_then(|()| make());
-    if made.is_err() {
+
+    let result = fault_injection::inject_if_due("the record").and_then(|()| apply());
+    if result.is_err() {
         registry.roll_back_record(record, before)?;
     }
-    made
+    result
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
@@ -107,7 +111,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
         .get_record(&keys::bridge_key(&ctx.host, name))
 }
 
-/// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
+/// Changes a bridge's recorded options, if the bridge has any. The caller holds the bridge's lock.
 pub fn update_recorded_options(
     ctx: &Context,
     name: &IfName,
@@ -116,10 +120,12 @@ pub fn update_recorded_options(
     let Some(before) = find(ctx, name)? else {
         return Ok(());
     };
+
     let mut after = before.clone();
-    if let Some(made) = &mut after.made {
-        change(made);
+    if let Some(config) = &mut after.made {
+        change(config);
     }
+
     if after == before {
         Ok(())
     } else {
@@ -127,8 +133,9 @@ pub fn update_recorded_options(
     }
 }
 
-/// Deletes a bridge's record and then the bridge, so that no repair recreates it if this process is
-/// killed. Restores the record on failure. Returns whether it had options, not just a topology.
+/// Deletes a bridge's record and then the bridge, so that no repair recreates the bridge if this
+/// process is killed. Restores the record on failure. Returns whether the record had options, not
+/// just a topology.
 pub fn delete_record_then_bridge(
     ctx: &Context,
     name: &IfName,
@@ -137,6 +144,7 @@ pub fn delete_record_then_bridge(
     let Some(record) = find(ctx, name)? else {
         return remove().map(|()| false);
     };
+
     let registry = ctx.registry()?;
     registry.delete_record(&record)?;
     if let Err(error) = remove() {
@@ -146,24 +154,25 @@ pub fn delete_record_then_bridge(
     Ok(record.made.is_some())
 }
 
-/// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
-/// topology.
+/// Deletes the record of a bridge that no longer exists. Returns whether the record had options,
+/// not just a topology.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_record_then_bridge(ctx, name, || Ok(()))
 }
 
-/// Drops the recorded VLANs of an automatic bridge that went with its last user, so that no later one inherits them.
+/// Deletes the record with the port VLANs of an automatic bridge that was removed with its last
+/// user, so that a later bridge of that name does not inherit them.
 pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
-    let record = find(ctx, name)?.filter(|it| !it.records_bridge_itself());
+    let record = find(ctx, name)?.filter(|record| !record.records_bridge_itself());
     if record.is_some() && links::find(&mut ctx.open_host_netlink()?, name)?.is_none() {
         delete(ctx, name)?;
     }
     Ok(())
 }
 
-/// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
-/// of Compose's, which would come before all others: any process that changes such a record
-/// meanwhile has looked at the bridge.
+/// Updates the claims of the Compose services that created a bridge, so that they refer to the
+/// recreated link. Takes no Compose lock, because that would have to precede all other locks. This
+/// is safe: any process that changes such a record meanwhile has looked at the bridge itself.
 pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
     for record in ctx
         .registry()?
@@ -179,13 +188,15 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
         if ctx.is_other_host_netns(&record.boot_id, record.host_cookie)? {
             continue;
         }
-        // The claim of an Open vSwitch bridge has no index.
+
+        // A claim on an Open vSwitch bridge has no interface index.
         if !claim.ovs
             && let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)?
         {
             claim.index = link.index;
         }
         (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+
         if let Err(error) = ctx.registry()?.update_record(&record, &after) {
             tracing::info!(%error, service = record.qualified_name(), "its record was changed meanwhile");
         }

@@ -2,6 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
+use super::loop_detection::LoopCheck;
 use super::mtu::{self, BridgeAndPortMtus};
 use super::{
     BridgeAddOutcome, DesiredBridgeConfig, addresses, bridge_record, change_steps, loop_detection,
@@ -18,19 +19,21 @@ use netpipe_plan::Step;
 use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::IfName;
 
-/// A checked change of a bridge.
+/// A validated change that gives an existing bridge exactly the requested options.
 #[derive(Debug)]
 pub struct PlannedBridgeChange {
     before: Option<BridgeRecord>,
     after: RecordedBridgeConfig,
     steps: Vec<Step>,
-    /// How the bridge differs from the request.
+    /// One sentence for each difference between the bridge and the request.
     pub reasons: Vec<String>,
+    /// The change as shell commands.
     pub commands: Vec<String>,
 }
 
-/// Creates a bridge, or changes it so that it has only these options. It keeps its owner, the gateways of networks,
-/// and the NICs of `bridge port add`. The caller holds no lock.
+/// Creates a bridge, or changes it to have exactly the requested options. The bridge keeps its
+/// owner, the gateway addresses of networks, and the NICs added with `bridge port add`. The caller
+/// must hold no lock.
 pub fn create_or_reconfigure_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -38,7 +41,8 @@ pub fn create_or_reconfigure_bridge(
     create_or_reconfigure_bridge_then(ctx, desired, || Ok(()))
 }
 
-/// The same with further work, whose failure undoes the change of an existing bridge.
+/// Works like `create_or_reconfigure_bridge`, and then runs `further_work`. If that fails, the
+/// change to an existing bridge is undone.
 pub fn create_or_reconfigure_bridge_then(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -49,8 +53,8 @@ pub fn create_or_reconfigure_bridge_then(
     let lock = ctx.lock_bridge(name)?;
     let Some(change) = reclaim_ips_and_plan_change(ctx, desired)? else {
         drop((lock, change_lock));
-        let added = create_or_complete_bridge(ctx, desired)?;
-        return further_work().map(|()| added);
+        let add_outcome = create_or_complete_bridge(ctx, desired)?;
+        return further_work().map(|()| add_outcome);
     };
 
     let mut netlink = ctx.open_host_netlink()?;
@@ -78,10 +82,16 @@ pub fn create_or_reconfigure_bridge_then(
         })
         .and_then(|()| executor.run_steps(first_steps))
         .and_then(|()| {
-            recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, name, false)
+            recorded_vlans::apply_port_vlans_and_probe_for_loop(
+                ctx,
+                &mut executor,
+                name,
+                LoopCheck::Skip,
+            )
         })
         .and_then(|()| change.check_no_bridge_loop(ctx, name));
-    // After a failure the lock stays, so that nothing builds on what is about to be undone.
+    // After a failure keep the bridge's lock, so that no other command builds on changes that are
+    // about to be undone.
     let lock = outcome.is_err().then_some(lock);
     let outcome = outcome
         .and_then(|()| change_steps::update_attachment_mtus(ctx, name, &change.after))
@@ -94,19 +104,21 @@ pub fn create_or_reconfigure_bridge_then(
         ctx.interrupt.clear_received_signal();
         let lock = lock.map_or_else(|| ctx.lock_bridge_uninterruptibly(name), Ok)?;
         let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
-        let leftover = executor.roll_back();
-        let restored = ctx
+        let failed_undo_steps = executor.roll_back();
+        let record_rollback_result = ctx
             .registry()?
             .roll_back_record(&record, change.before.as_ref());
         drop(lock);
 
-        let error = add_failed_undo_hints(error, leftover, Ok(()))
+        let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
             .with_prefix(&format!("cannot change bridge `{name}`"));
         return Err(
-            match restored.and_then(|()| change.roll_back_ports(ctx, name, failed_mtu)) {
+            match record_rollback_result
+                .and_then(|()| change.roll_back_ports(ctx, name, failed_mtu))
+            {
                 Ok(()) => error,
-                Err(why) => error.with_hint(format!(
-                    "the bridge is not fully restored ({why}); run `netpipe check --repair`"
+                Err(undo_error) => error.with_hint(format!(
+                    "the bridge is not fully restored ({undo_error}); run `netpipe check --repair`"
                 )),
             },
         );
@@ -115,8 +127,8 @@ pub fn create_or_reconfigure_bridge_then(
     executor.commit();
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
     super::warn_of_network_managers(ctx, desired, false);
-    crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-        survey.check_bridge(name.as_str(), &[])
+    crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+        collector.check_bridge(name.as_str(), &[])
     });
     Ok(BridgeAddOutcome {
         made: false,
@@ -128,19 +140,21 @@ fn create_or_complete_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
 ) -> Result<BridgeAddOutcome> {
-    // A tunnel or a NIC may have given a permanent bridge another MTU or MAC than its record has.
-    let rest = DesiredBridgeConfig {
+    // Leave out the MTU and MAC for an existing permanent bridge: a tunnel or a NIC may have
+    // changed them from the recorded values.
+    let without_mtu_and_mac = DesiredBridgeConfig {
         mtu: None,
         mac: None,
         ..desired.clone()
     };
-    if super::is_existing_permanent_bridge(ctx, &rest).unwrap_or(false) {
-        return super::add(ctx, &rest);
+    if super::is_existing_permanent_bridge(ctx, &without_mtu_and_mac).unwrap_or(false) {
+        return super::add(ctx, &without_mtu_and_mac);
     }
     super::add(ctx, desired)
 }
 
-/// Plans [`create_or_reconfigure_bridge`]; none if the bridge is missing, or has only these options.
+/// Plans [`create_or_reconfigure_bridge`]. Returns `None` if the bridge is missing, or already has
+/// exactly the requested options.
 pub fn reclaim_ips_and_plan_change(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -148,26 +162,27 @@ pub fn reclaim_ips_and_plan_change(
     let name = &desired.name;
     with_error_context(&format!("cannot change bridge `{name}`"), || {
         let before = bridge_record::find(ctx, name)?;
-        let Some(present) = read_recorded_settings_and_stp(ctx, desired, before.as_ref())? else {
+        let Some(current) = read_recorded_settings_and_stp(ctx, desired, before.as_ref())? else {
             return Ok(None);
         };
-        require_same_host_netns(ctx, &present.boot_id, present.host_cookie)?;
+        require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
 
-        let asked = bridge_record::desired_to_recorded_config(ctx, desired)?;
-        let replaced = find_settings_lost_by_change(ctx, name, &present, &asked)?;
-        let reasons = describe_differences_from_request(&present, &asked, &replaced);
+        let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
+        let replaced = find_settings_lost_by_change(ctx, name, &current, &requested)?;
+        let reasons = describe_differences_from_request(&current, &requested, &replaced);
         if reasons.is_empty() {
             return Ok(None);
         }
-        let earlier_mtu = replaced.mtu;
+
+        let old_mtu = replaced.mtu;
         let after = RecordedBridgeConfig {
-            compose: present.compose,
+            compose: current.compose,
             replaces: Some(replaced),
-            ..asked
+            ..requested
         };
 
         let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
-        validate_new_settings(ctx, name, &present, &after)?;
+        validate_new_settings(ctx, name, &current, &after)?;
         addresses::reclaim_and_check_addresses(
             ctx,
             desired,
@@ -176,11 +191,12 @@ pub fn reclaim_ips_and_plan_change(
         )?;
 
         let mut commands = steps_to_shell_commands(&steps, "");
-        if let Some(earlier) = earlier_mtu {
-            let mut more = dry_run_attachment_mtu_changes(ctx, name, &after, earlier)?;
-            more.retain(|command| !commands.contains(command));
-            commands.extend(more);
+        if let Some(old_mtu) = old_mtu {
+            let mut mtu_commands = dry_run_attachment_mtu_changes(ctx, name, &after, old_mtu)?;
+            mtu_commands.retain(|command| !commands.contains(command));
+            commands.extend(mtu_commands);
         }
+
         Ok(Some(PlannedBridgeChange {
             before,
             after,
@@ -191,51 +207,56 @@ pub fn reclaim_ips_and_plan_change(
     })
 }
 
-/// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
+/// Warns about options that the bridge kept because `bridge add` without `--exact` omitted them.
 pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
-    let Some(made) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made) else {
+    let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.made)
+    else {
         return Ok(());
     };
     super::warn_that_omitted_settings_stay(
         ctx,
         &format!("bridge `{}`", desired.name),
-        &describe_options_not_in_request(&made, desired),
+        &describe_options_not_in_request(&recorded, desired),
     );
     Ok(())
 }
 
-/// The recorded options that a request does not name.
+/// Describes each recorded option that the request omits.
 pub fn describe_options_not_in_request(
-    made: &RecordedBridgeConfig,
+    recorded: &RecordedBridgeConfig,
     desired: &DesiredBridgeConfig,
 ) -> Vec<String> {
-    let addresses = made
+    let addresses = recorded
         .addresses
         .iter()
         .filter(|ip| !desired.addresses.contains(ip));
     let mut kept = Vec::from_iter(addresses.map(|ip| format!("the address {ip}")));
-    let ports = made.ports.iter().filter(|nic| !desired.ports.contains(nic));
+    let ports = recorded
+        .ports
+        .iter()
+        .filter(|nic| !desired.ports.contains(nic));
     kept.extend(ports.map(|nic| format!("the port `{nic}`")));
-    kept.extend(
-        made.mtu
-            .filter(|_| desired.mtu.is_none())
-            .map(|mtu| format!("the MTU {mtu}")),
-    );
-    kept.extend(
-        made.mac
-            .filter(|_| desired.mac.is_none())
-            .map(|mac| format!("the MAC {mac}")),
-    );
-    kept.extend((made.stp && !desired.stp).then(|| "STP".into()));
-    kept.extend(
-        made.vlans
-            .filter(|_| desired.vlans.is_none())
-            .map(|_| "VLAN filtering".into()),
-    );
+    if let Some(mtu) = recorded.mtu
+        && desired.mtu.is_none()
+    {
+        kept.push(format!("the MTU {mtu}"));
+    }
+    if let Some(mac) = recorded.mac
+        && desired.mac.is_none()
+    {
+        kept.push(format!("the MAC {mac}"));
+    }
+    if recorded.stp && !desired.stp {
+        kept.push("STP".into());
+    }
+    if recorded.vlans.is_some() && desired.vlans.is_none() {
+        kept.push("VLAN filtering".into());
+    }
     kept
 }
 
-/// The recorded settings of an existing bridge, with STP as it runs.
+/// Returns the recorded settings of an existing bridge, with STP marked as on if it runs although
+/// the request omits it. Returns `None` if the bridge is missing or lacks netpipe's owner mark.
 fn read_recorded_settings_and_stp(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -245,10 +266,12 @@ fn read_recorded_settings_and_stp(
     let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)? else {
         return Ok(None);
     };
-    // `bridge::add` refuses a foreign bridge, and finishes one whose creation was killed.
+
+    // Leave a bridge without netpipe's owner mark to `bridge::add`, which rejects a foreign bridge
+    // and finishes a half-created one.
     let runs_stp = if desired.ovs {
-        let found = ovs_bridge::find(ctx, name)?.map(|found| found.bridge);
-        found
+        let bridge_row = ovs_bridge::find(ctx, name)?.map(|bridge_row| bridge_row.bridge);
+        bridge_row
             .filter(super::ovs_port_owner::is_netpipe_bridge)
             .map(|bridge| bridge.stp)
     } else {
@@ -258,8 +281,8 @@ fn read_recorded_settings_and_stp(
         return Ok(None);
     };
 
-    let mut present = match record.and_then(|record| record.made.clone()) {
-        Some(made) => made,
+    let mut current = match record.and_then(|record| record.made.clone()) {
+        Some(recorded) => recorded,
         None => RecordedBridgeConfig {
             compose: desired.compose,
             ..bridge_record::desired_to_recorded_config(
@@ -268,46 +291,50 @@ fn read_recorded_settings_and_stp(
             )?
         },
     };
-    present.stp |= runs_stp && !desired.stp;
-    Ok(Some(present))
+    current.stp |= runs_stp && !desired.stp;
+    Ok(Some(current))
 }
 
-/// What the bridge loses, including what a killed change has left.
+/// Returns the settings that the change removes from the bridge, including any that a killed change
+/// had yet to remove.
 fn find_settings_lost_by_change(
     ctx: &Context,
     name: &IfName,
-    present: &RecordedBridgeConfig,
-    asked: &RecordedBridgeConfig,
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
 ) -> Result<BridgeSettingsPendingRemoval> {
-    let mut replaced = present.replaces.clone().unwrap_or_default();
-    replaced.mac = asked.mac.is_none() && (replaced.mac || present.mac.is_some());
+    let mut replaced = current.replaces.clone().unwrap_or_default();
+    replaced.mac = requested.mac.is_none() && (replaced.mac || current.mac.is_some());
     replaced.vlan_filtering =
-        asked.vlans.is_none() && (replaced.vlan_filtering || present.vlans.is_some());
+        requested.vlans.is_none() && (replaced.vlan_filtering || current.vlans.is_some());
 
-    let nics = port::list_nic_port_records_of_bridge(ctx, name)?;
-    replaced.ports.extend_from_slice(&present.ports);
+    let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
+    replaced.ports.extend_from_slice(&current.ports);
     replaced.ports.retain(|port| {
-        !asked.ports.contains(port) && nics.iter().all(|record| record.nic != *port)
+        !requested.ports.contains(port) && nic_records.iter().all(|record| record.nic != *port)
     });
 
-    replaced.addresses.extend(&present.addresses);
-    // Addresses that a bridge took over from its ports are removed with those ports. Compose takes only its own.
-    if !asked.compose && nics.iter().all(|record| record.moved.is_none()) {
+    replaced.addresses.extend(&current.addresses);
+    // Remove unrecorded static addresses too, except in two cases: addresses that the bridge took
+    // over from a NIC are removed with that port, and Compose removes only its own.
+    if !requested.compose && nic_records.iter().all(|record| record.moved.is_none()) {
         replaced
             .addresses
             .extend(addresses::list_static(ctx, name)?);
     }
     replaced
         .addresses
-        .retain(|ip| !asked.addresses.contains(ip));
+        .retain(|ip| !requested.addresses.contains(ip));
     replaced.addresses.sort();
     replaced.addresses.dedup();
+
     if !replaced.addresses.is_empty() {
         for (_, network) in ctx.registry()?.readable_networks()? {
-            // Without NAT, an address that `bridge add` gave the bridge is that command's to take.
+            // Keep a network's gateway address, unless the network has no NAT and `bridge add`
+            // recorded the address.
             let is_gateway = |ip: &IpNetwork| {
                 network.gateways.contains(&ip.ip())
-                    && (network.nat || !present.addresses.contains(ip))
+                    && (network.nat || !current.addresses.contains(ip))
             };
             if network.bridge.as_ref() == Some(name) {
                 replaced.addresses.retain(|ip| !is_gateway(ip));
@@ -315,10 +342,13 @@ fn find_settings_lost_by_change(
         }
     }
 
-    let has_other_ports =
-        !replaced.ports.is_empty() || asked.ports.iter().any(|port| !present.ports.contains(port));
+    let has_other_ports = !replaced.ports.is_empty()
+        || requested
+            .ports
+            .iter()
+            .any(|port| !current.ports.contains(port));
     if replaced.mtu.is_none()
-        && (present.mtu != asked.mtu || asked.mtu.is_none() && has_other_ports)
+        && (current.mtu != requested.mtu || requested.mtu.is_none() && has_other_ports)
     {
         replaced.mtu = mtu::find_default_attachment_mtu(ctx, name)?;
     }
@@ -326,21 +356,23 @@ fn find_settings_lost_by_change(
 }
 
 fn describe_differences_from_request(
-    present: &RecordedBridgeConfig,
-    asked: &RecordedBridgeConfig,
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
     replaced: &BridgeSettingsPendingRemoval,
 ) -> Vec<String> {
     fn describe_option<T: PartialEq + std::fmt::Display>(
-        what: &str,
-        present: Option<T>,
-        asked: Option<T>,
+        setting: &str,
+        current: Option<T>,
+        requested: Option<T>,
     ) -> Option<String> {
-        match (present, asked) {
-            (Some(present), Some(asked)) if present != asked => {
-                Some(format!("its {what} is {present}, not {asked}"))
+        match (current, requested) {
+            (Some(current), Some(requested)) if current != requested => {
+                Some(format!("its {setting} is {current}, not {requested}"))
             }
-            (Some(present), None) => Some(format!("it has the {what} {present}")),
-            (None, Some(asked)) => Some(format!("its {what} is the default, not {asked}")),
+            (Some(current), None) => Some(format!("it has the {setting} {current}")),
+            (None, Some(requested)) => {
+                Some(format!("its {setting} is the default, not {requested}"))
+            }
             _ => None,
         }
     }
@@ -351,17 +383,17 @@ fn describe_differences_from_request(
             .iter()
             .map(|ip| format!("it has the address {ip}")),
     );
-    let gateways = present
+    let gateways = current
         .addresses
         .iter()
-        .filter(|ip| !asked.addresses.contains(ip) && !replaced.addresses.contains(ip));
+        .filter(|ip| !requested.addresses.contains(ip) && !replaced.addresses.contains(ip));
     reasons.extend(
         gateways.map(|ip| format!("it keeps the address {ip} only as a network's gateway")),
     );
-    let addresses = asked
+    let addresses = requested
         .addresses
         .iter()
-        .filter(|ip| !present.addresses.contains(ip));
+        .filter(|ip| !current.addresses.contains(ip));
     reasons.extend(addresses.map(|ip| format!("it lacks the address {ip}")));
     reasons.extend(
         replaced
@@ -369,29 +401,29 @@ fn describe_differences_from_request(
             .iter()
             .map(|nic| format!("it has the port `{nic}`")),
     );
-    let ports = asked
+    let ports = requested
         .ports
         .iter()
-        .filter(|nic| !present.ports.contains(nic));
+        .filter(|nic| !current.ports.contains(nic));
     reasons.extend(ports.map(|nic| format!("it lacks the port `{nic}`")));
 
-    reasons.extend(describe_option("MTU", present.mtu, asked.mtu));
-    reasons.extend(describe_option("MAC", present.mac, asked.mac));
+    reasons.extend(describe_option("MTU", current.mtu, requested.mtu));
+    reasons.extend(describe_option("MAC", current.mac, requested.mac));
     reasons.extend(describe_option(
         "VLAN filtering",
-        present.vlans,
-        asked.vlans,
+        current.vlans,
+        requested.vlans,
     ));
-    if present.stp != asked.stp {
+    if current.stp != requested.stp {
         reasons.push(format!(
             "its STP is {}",
-            if present.stp { "on" } else { "off" }
+            if current.stp { "on" } else { "off" }
         ));
     }
-    if present.datapath.is_some() && asked.datapath.is_none() {
+    if current.datapath.is_some() && requested.datapath.is_none() {
         reasons.push("its datapath is recorded".into());
     }
-    if present.replaces.is_some() {
+    if current.replaces.is_some() {
         reasons.push("a command that changed it did not finish".into());
     }
     reasons
@@ -400,20 +432,21 @@ fn describe_differences_from_request(
 fn validate_new_settings(
     ctx: &Context,
     name: &IfName,
-    present: &RecordedBridgeConfig,
+    current: &RecordedBridgeConfig,
     after: &RecordedBridgeConfig,
 ) -> Result<()> {
     for nic in after
         .ports
         .iter()
-        .filter(|nic| !present.ports.contains(nic))
+        .filter(|nic| !current.ports.contains(nic))
     {
         links::require_link(&mut ctx.open_host_netlink()?, nic)?;
     }
 
-    if present.stp && !after.stp {
+    if current.stp && !after.stp {
         loop_detection::check_can_disable_stp(ctx, name)?;
     }
+
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
         && let Some(mesh) =
@@ -427,77 +460,87 @@ fn validate_new_settings(
     }
 
     if let Some(mtu) = after.mtu {
-        let mut kept = addresses::list_current(ctx, name)?;
-        kept.retain(|ip| {
+        let mut final_addresses = addresses::list_current(ctx, name)?;
+        final_addresses.retain(|ip| {
             after
                 .replaces
                 .iter()
                 .all(|replaced| !replaced.addresses.contains(ip))
         });
-        kept.extend(&after.addresses);
-        mtu::check_mtu_allows_ipv6(name, &kept, mtu)?;
+        final_addresses.extend(&after.addresses);
+        mtu::check_mtu_allows_ipv6(name, &final_addresses, mtu)?;
     }
     Ok(())
 }
 
-/// The commands by which the attachments follow. It refuses an MTU that one of them cannot have.
+/// Returns the shell commands that adjust the attachments to the bridge's new MTU. Fails if an
+/// attachment cannot have that MTU.
 fn dry_run_attachment_mtu_changes(
     ctx: &Context,
     name: &IfName,
     after: &RecordedBridgeConfig,
-    earlier: u32,
+    old_mtu: u32,
 ) -> Result<Vec<String>> {
-    let Some(mut limits) = BridgeAndPortMtus::read(ctx, name)? else {
+    let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)? else {
         return Ok(Vec::new());
     };
+
     if port::bridge_has_nic_addresses(ctx, name)? {
         ctx.warn_once(format!(
             "`{name}` has the MTU of the NIC whose addresses it has taken"
         ));
     } else {
-        limits.chosen = after.mtu;
+        bridge_mtus.chosen = after.mtu;
     }
     for nic in after.replaces.iter().flat_map(|replaced| &replaced.ports) {
-        limits.ports.retain(|port| port.name != nic.as_str());
+        bridge_mtus.ports.retain(|port| port.name != nic.as_str());
     }
     for nic in &after.ports {
-        limits
+        bridge_mtus
             .ports
             .extend(links::find(&mut ctx.open_host_netlink()?, nic)?);
     }
 
-    for (record, mtu) in limits.list_attachments_to_resize(ctx, earlier)? {
-        let doing = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
-        mtu::check_attachment_accepts_mtu(&record, mtu)
-            .map_err(|error| error.with_prefix(&doing).with_hint("pass a larger --mtu"))?;
+    for (record, mtu) in bridge_mtus.list_attachments_to_resize(ctx, old_mtu)? {
+        let error_prefix = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
+        mtu::check_attachment_accepts_mtu(&record, mtu).map_err(|error| {
+            error
+                .with_prefix(&error_prefix)
+                .with_hint("pass a larger --mtu")
+        })?;
     }
-    limits.dry_run_commands(ctx, earlier)
+    bridge_mtus.dry_run_commands(ctx, old_mtu)
 }
 
 impl PlannedBridgeChange {
-    /// A new port may close a loop, and so may a port that STP has blocked.
+    /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
     fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
         let before = self.before.as_ref().and_then(|record| record.made.as_ref());
-        let is_new = |nic| before.is_none_or(|made| !made.ports.contains(nic));
+        let is_new = |nic| before.is_none_or(|recorded| !recorded.ports.contains(nic));
         if self.after.ports.iter().any(is_new)
-            || before.is_some_and(|made| made.stp && !self.after.stp)
+            || before.is_some_and(|recorded| recorded.stp && !self.after.stp)
         {
             loop_detection::send_probe_and_reject_loop(ctx, name)?;
         }
         Ok(())
     }
 
-    /// Undoes what the steps' inverses do not: the ports of Open vSwitch, the VLANs of ports, and the attachments' MTU.
+    /// Restores what rolling back the steps does not: Open vSwitch ports, the VLANs of ports, and
+    /// the attachments' MTU.
     fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
         let Some(replaced) = &self.after.replaces else {
             return Ok(());
         };
+
         if !replaced.ports.is_empty() {
             repair::restore_bridge_from_record(ctx, name)?;
         }
-        replaced.mtu.and(failed_mtu).map_or(Ok(()), |failed| {
-            mtu::update_bridge_and_port_mtus(ctx, name, failed)
-        })
+        match failed_mtu {
+            Some(failed_mtu) if replaced.mtu.is_some() => {
+                mtu::update_bridge_and_port_mtus(ctx, name, failed_mtu)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -514,24 +557,24 @@ mod tests {
 
     #[test]
     fn a_repeat_keeps_only_what_it_omits() {
-        let made = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
-        let wanted = DesiredBridgeConfig {
+        let recorded = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
+        let desired = DesiredBridgeConfig {
             stp: true,
             ..DesiredBridgeConfig::with_defaults(&"br0".parse().unwrap())
         };
         assert_eq!(
-            describe_options_not_in_request(&made, &wanted),
+            describe_options_not_in_request(&recorded, &desired),
             ["the port `eth0`", "the MTU 1400"]
         );
     }
 
     #[test]
     fn only_a_difference_or_a_killed_command_needs_a_change() {
-        let asked = parse_settings(r#""mtu":1400"#);
+        let requested = parse_settings(r#""mtu":1400"#);
         let describe = |fields| {
             describe_differences_from_request(
                 &parse_settings(fields),
-                &asked,
+                &requested,
                 &BridgeSettingsPendingRemoval::default(),
             )
         };

@@ -1,8 +1,10 @@
-//! Takes an existing bridge to its changed record. Each part compares with the kernel, so a repair can run it again.
+//! Plans and finishes the steps that make an existing bridge match its changed record. Each step is
+//! planned by comparing with the kernel, so a repair can plan the change again.
 
 use ipnetwork::IpNetwork;
 
 use super::linux_bridge::{self, default_mac};
+use super::loop_detection::LoopCheck;
 use super::mtu::{self, BridgeAndPortMtus};
 use super::ovs_port_owner::PORT_OWNER_MARK;
 use super::{
@@ -19,37 +21,38 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::ovsdb::OvsBridgeSetting;
 
 pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
-    record.made.iter().any(|made| made.replaces.is_some())
+    record.made.iter().any(|config| config.replaces.is_some())
 }
 
-/// The steps for the bridge itself and its NICs; none if it is missing.
+/// Plans the changes to the bridge itself and its NICs. Returns no steps if the bridge is missing.
 ///
 /// # Errors
-/// A conflict if the bridge is not netpipe's.
+/// Returns a conflict if the bridge is not netpipe's.
 pub(super) fn plan_bridge_reconfiguration(
     ctx: &Context,
     name: &IfName,
-    made: &RecordedBridgeConfig,
+    config: &RecordedBridgeConfig,
 ) -> Result<Vec<Step>> {
     let netlink = &mut ctx.open_host_netlink()?;
     let Some(link) = links::find(netlink, name)? else {
         return Ok(Vec::new());
     };
-    let replaced = made.replaces.clone().unwrap_or_default();
+    let replaced = config.replaces.clone().unwrap_or_default();
 
-    let mut parts = DesiredBridgeConfig {
-        addresses: made.addresses.clone(),
-        vlans: made.vlans,
-        datapath: made.datapath,
+    let mut add_options = DesiredBridgeConfig {
+        addresses: config.addresses.clone(),
+        vlans: config.vlans,
+        datapath: config.datapath,
         ..DesiredBridgeConfig::with_defaults(name)
     };
-    // A NIC that has been unplugged does not block a change; `check` reports it.
-    for nic in &made.ports {
-        parts
-            .ports
-            .extend(links::find(netlink, nic)?.map(|_| nic.clone()));
+    // Skip a NIC that has been unplugged, so that it does not block the change. `check` reports it.
+    for nic in &config.ports {
+        if links::find(netlink, nic)?.is_some() {
+            add_options.ports.push(nic.clone());
+        }
     }
-    let mut mac = made
+
+    let mut mac = config
         .mac
         .or_else(|| replaced.mac.then(|| default_mac(ctx, name)));
     if mac == link.mac || port::bridge_has_nic_addresses(ctx, name)? {
@@ -57,25 +60,31 @@ pub(super) fn plan_bridge_reconfiguration(
     }
 
     let target = DesiredBridge {
-        parts: &parts,
-        made,
+        parts: &add_options,
+        made: config,
         replaced: &replaced,
         macs: mac.zip(link.mac),
     };
-    let mut steps = if made.ovs {
+    let mut steps = if config.ovs {
         plan_ovs_bridge_change(ctx, &target)?
     } else {
         plan_linux_bridge_change(ctx, &target)?
     };
 
-    // Neighbours would go on sending to the old MAC, or to an address's earlier owner.
-    let held = addresses::list_current(ctx, name)?;
-    let moved = held
+    // Announce the addresses, or neighbours would keep sending to the old MAC, or to an address's
+    // previous owner.
+    let current_addresses = addresses::list_current(ctx, name)?;
+    let ips_with_new_mac = current_addresses
         .iter()
         .filter(|ip| mac.is_some() && !replaced.addresses.contains(ip));
-    let new = made.addresses.iter().filter(|ip| !held.contains(ip));
-    let announced = Vec::from_iter(moved.chain(new).map(IpNetwork::ip));
-    if let Some(mac) = mac.or(link.mac).filter(|_| !announced.is_empty()) {
+    let new_ips = config
+        .addresses
+        .iter()
+        .filter(|ip| !current_addresses.contains(ip));
+    let announced = Vec::from_iter(ips_with_new_mac.chain(new_ips).map(IpNetwork::ip));
+    if let Some(mac) = mac.or(link.mac)
+        && !announced.is_empty()
+    {
         steps.push(Step::Lan(HostIpConfigStep::Announce {
             dev: name.clone(),
             mac,
@@ -83,7 +92,13 @@ pub(super) fn plan_bridge_reconfiguration(
         }));
     }
 
-    steps = addresses::plan_replacement(name, &held, &replaced.addresses, &made.addresses, steps);
+    steps = addresses::plan_replacement(
+        name,
+        &current_addresses,
+        &replaced.addresses,
+        &config.addresses,
+        steps,
+    );
     if bridge_record::find(ctx, name)?
         .as_ref()
         .is_some_and(is_change_in_progress)
@@ -96,38 +111,43 @@ pub(super) fn plan_bridge_reconfiguration(
     Ok(steps)
 }
 
-/// What a bridge of either kind is to become.
+/// The target state of a Linux or Open vSwitch bridge that is being changed.
 struct DesiredBridge<'a> {
-    /// The options that a plain `bridge add` can give it.
+    /// The options that `bridge add` without `--exact` can apply.
     parts: &'a DesiredBridgeConfig,
     made: &'a RecordedBridgeConfig,
     replaced: &'a BridgeSettingsPendingRemoval,
-    /// The new MAC and the present one, if they differ.
+    /// The new MAC and the current MAC. `None` if the MAC does not change.
     macs: Option<(Mac, Mac)>,
 }
 
 fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     let name = &target.parts.name;
-    let DesiredBridge { made, replaced, .. } = target;
-    let mut found = linux_bridge::require_bridge(ctx, name)?;
+    let DesiredBridge {
+        made: config,
+        replaced,
+        ..
+    } = target;
+    let mut bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut steps = Vec::new();
 
-    // Old ports leave before new ones join, which may lead into the same LAN.
+    // Remove old ports before adding new ones, because both may lead into the same LAN and form a
+    // loop.
     for nic in &replaced.ports {
-        if let Some(at) = found
+        if let Some(position) = bridge
             .ports
             .iter()
             .position(|port| port.name == nic.as_str())
         {
-            found.ports.remove(at);
+            bridge.ports.remove(position);
             steps.push(Step::new_set_master(nic, None, Some(name)));
         }
     }
 
-    if made.stp != found.link.stp {
+    if config.stp != bridge.link.stp {
         steps.push(Step::SetStp {
             name: name.clone(),
-            on: made.stp,
+            on: config.stp,
         });
     }
     if let Some((mac, before)) = target.macs {
@@ -137,22 +157,25 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
             before,
         }));
     }
-    // Before the attachments follow: the kernel does not fix an MTU that the bridge already has from its ports.
-    if made.mtu.is_some()
+
+    // Set the bridge's MTU before the attachments' MTU: the kernel does not pin an MTU that the
+    // bridge already has from its ports.
+    if config.mtu.is_some()
         && !port::bridge_has_nic_addresses(ctx, name)?
-        && let Some(mut limits) = BridgeAndPortMtus::read(ctx, name)?
+        && let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)?
     {
-        limits.chosen = made.mtu;
+        bridge_mtus.chosen = config.mtu;
         steps.extend(mtu::plan_bridge_mtu(
             name,
-            limits.default_attachment_mtu(),
-            found.link.mtu,
+            bridge_mtus.default_attachment_mtu(),
+            bridge.link.mtu,
         ));
     }
 
-    let protocol = made.vlans.unwrap_or_default();
-    if (made.vlans.is_some() || replaced.vlan_filtering) && protocol != found.link.vlan_protocol {
-        let before = std::mem::replace(&mut found.link.vlan_protocol, protocol);
+    let protocol = config.vlans.unwrap_or_default();
+    if (config.vlans.is_some() || replaced.vlan_filtering) && protocol != bridge.link.vlan_protocol
+    {
+        let before = std::mem::replace(&mut bridge.link.vlan_protocol, protocol);
         steps.push(Step::Vlan(VlanStep::SetProtocol {
             bridge: name.clone(),
             protocol,
@@ -163,21 +186,25 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
 
-    steps.extend(plan_linux_bridge_add(ctx, Some(&found), target.parts)?);
+    steps.extend(plan_linux_bridge_add(ctx, Some(&bridge), target.parts)?);
     Ok(steps)
 }
 
 fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
     use OvsBridgeSetting::{Mac, Mtu, Stp};
     let name = &target.parts.name;
-    let DesiredBridge { made, replaced, .. } = target;
-    let Some(found) = ovs_bridge::find(ctx, name)? else {
+    let DesiredBridge {
+        made: config,
+        replaced,
+        ..
+    } = target;
+    let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
     };
 
     let mut steps = Vec::new();
     for nic in &replaced.ports {
-        if found
+        if ovs_state
             .bridge
             .ports_except_local()
             .any(|port| port.name == nic.as_str())
@@ -190,7 +217,7 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         }
     }
 
-    let mut set = |setting, before| {
+    let mut push_setting = |setting, before| {
         steps.push(Step::Ovs(OvsStep::SetBridge {
             db: ctx.ovsdb_address(),
             name: name.clone(),
@@ -198,74 +225,77 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
             before,
         }));
     };
-    if made.stp != found.bridge.stp {
-        set(Stp(made.stp), Stp(found.bridge.stp));
+    if config.stp != ovs_state.bridge.stp {
+        push_setting(Stp(config.stp), Stp(ovs_state.bridge.stp));
     }
     if let Some((mac, before)) = target.macs {
-        set(Mac(mac), Mac(before));
+        push_setting(Mac(mac), Mac(before));
     }
+
     if replaced.mtu.is_some() {
-        let recorded = bridge_record::find(ctx, name)?.and_then(|record| record.made?.mtu);
-        // Without a request, the switch keeps the last MTU until a port changes. So the change, and its undo, pass
-        // through the MTU of the ports.
-        let mut before = recorded;
-        if made.mtu.is_none() || recorded.is_none() {
+        let recorded_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.made?.mtu);
+        // Without `mtu_request`, Open vSwitch keeps the last MTU until a port changes. So both the
+        // change and its undo first set the smallest MTU of the ports.
+        let mut before = recorded_mtu;
+        if config.mtu.is_none() || recorded_mtu.is_none() {
             let ports = BridgeAndPortMtus::read(ctx, name)?
                 .into_iter()
-                .flat_map(|limits| limits.ports);
+                .flat_map(|bridge_mtus| bridge_mtus.ports);
             let ports =
                 ports.filter(|port| replaced.ports.iter().all(|nic| nic.as_str() != port.name));
             before = Some(ports.map(|port| port.mtu).min().unwrap_or(DEFAULT_MTU));
-            set(Mtu(before), Mtu(recorded));
+            push_setting(Mtu(before), Mtu(recorded_mtu));
         }
-        set(Mtu(made.mtu), Mtu(before));
+        push_setting(Mtu(config.mtu), Mtu(before));
     }
 
-    steps.extend(ovs_bridge::plan_add(ctx, Some(&found), target.parts)?);
+    steps.extend(ovs_bridge::plan_add(ctx, Some(&ovs_state), target.parts)?);
     Ok(steps)
 }
 
-/// Runs the steps that a killed change has left, and returns its settings.
+/// Runs the remaining steps of a killed bridge change, and returns the bridge's new settings.
+/// Returns `None` if no change was in progress.
 pub(super) fn resume_interrupted_change(
     ctx: &Context,
     name: &IfName,
 ) -> Result<Option<RecordedBridgeConfig>> {
     let _lock = ctx.lock_bridge(name)?;
-    let Some(made) = bridge_record::find(ctx, name)?
+    let Some(config) = bridge_record::find(ctx, name)?
         .filter(is_change_in_progress)
         .and_then(|record| record.made)
     else {
         return Ok(None);
     };
-    require_same_host_netns(ctx, &made.boot_id, made.host_cookie)?;
+    require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
     super::run_steps_and_restore_port_vlans(
         ctx,
         name,
-        &plan_bridge_reconfiguration(ctx, name, &made)?,
-        !made.ports.is_empty(),
+        &plan_bridge_reconfiguration(ctx, name, &config)?,
+        LoopCheck::probe_if(!config.ports.is_empty()),
     )?;
-    Ok(Some(made))
+    Ok(Some(config))
 }
 
 pub(super) fn update_attachment_mtus(
     ctx: &Context,
     name: &IfName,
-    made: &RecordedBridgeConfig,
+    config: &RecordedBridgeConfig,
 ) -> Result<()> {
-    let earlier = made.replaces.as_ref().and_then(|replaced| replaced.mtu);
-    earlier.map_or(Ok(()), |earlier| {
-        mtu::update_bridge_and_port_mtus(ctx, name, earlier)
-    })
+    match config.replaces.as_ref().and_then(|replaced| replaced.mtu) {
+        Some(old_mtu) => mtu::update_bridge_and_port_mtus(ctx, name, old_mtu),
+        None => Ok(()),
+    }
 }
 
-/// Records that the change is complete.
+/// Records that the bridge change is complete, and deletes recorded data about the replaced
+/// settings.
 pub(super) fn record_change_as_complete(
     ctx: &Context,
     name: &IfName,
-    made: &RecordedBridgeConfig,
+    config: &RecordedBridgeConfig,
 ) -> Result<()> {
-    let Some(replaced) = &made.replaces else {
+    let Some(replaced) = &config.replaces else {
         return Ok(());
     };
     let _lock = ctx.lock_bridge(name)?;
@@ -276,5 +306,5 @@ pub(super) fn record_change_as_complete(
     if replaced.mtu.is_some() {
         mtu::clear_bridge_mtu_in_tunnel_records(ctx, name)?;
     }
-    bridge_record::update_recorded_options(ctx, name, |now| now.replaces = None)
+    bridge_record::update_recorded_options(ctx, name, |recorded| recorded.replaces = None)
 }

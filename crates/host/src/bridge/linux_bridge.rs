@@ -23,29 +23,31 @@ impl LinuxBridge {
     }
 }
 
-/// A bridge's default MAC.
+/// Returns the MAC that a bridge gets unless one is requested, derived from the host's and the
+/// bridge's names.
 pub fn default_mac(ctx: &Context, name: &IfName) -> Mac {
     netpipe_plan::link_kind::bridge::derive_bridge_mac(&ctx.host, name)
 }
 
-/// Whether a crash of `bridge::add` left this bridge unfinished. Repeating the command finishes it.
+/// Returns whether a crash of `bridge::add` left this bridge unfinished. Repeating the command
+/// finishes the bridge.
 pub fn is_half_created(ctx: &Context, bridge: &Link, name: &IfName) -> bool {
     bridge.alias.is_none() && bridge.mac == Some(default_mac(ctx, name))
 }
 
-/// The `accept_ra` value that a new link gets; none without IPv6.
+/// Returns the `accept_ra` sysctl value that a new link gets, or `None` if the host has no IPv6.
 pub fn read_default_accept_ra() -> Option<String> {
     sysctl::get("net/ipv6/conf/default/accept_ra")
 }
 
-/// Whether a bridge has attachments of any store, which need its firewall rules: ports with
-/// netpipe's mark that are not tunnels.
+/// Returns whether a bridge has attachments of any store, and so still needs its firewall rules. An
+/// attachment is a port with netpipe's owner mark that is not a tunnel.
 pub fn has_attachment_ports(netlink: &mut NetlinkSocket, name: &str) -> Result<bool> {
-    let cannot = || format!("cannot look up the ports of `{name}`");
-    let Some(bridge) = link::find(netlink, name).or_fail_with(cannot)? else {
+    let error_message = || format!("cannot look up the ports of `{name}`");
+    let Some(bridge) = link::find(netlink, name).or_fail_with(error_message)? else {
         return Ok(false);
     };
-    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(cannot)?;
+    let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
     let mut marks = ports.iter().filter_map(|port| port.alias.as_deref());
     Ok(marks.any(is_attachment_mark))
 }
@@ -54,23 +56,29 @@ pub fn is_attachment_mark(alias: &str) -> bool {
     alias.starts_with(OWNER_MARK_PREFIX) && !tunnel::is_tunnel_mark(alias)
 }
 
-/// A link's addresses without the link-scope ones.
-pub fn global_addresses_of_link(all: &[InterfaceAddress], link: u32) -> Vec<InterfaceAddress> {
-    let own = all.iter().filter(|one| one.link == link && !one.link_scope);
-    own.copied().collect()
+/// Returns the addresses of the link with index `link_index`, except link-scope ones.
+pub fn global_addresses_of_link(
+    addresses: &[InterfaceAddress],
+    link_index: u32,
+) -> Vec<InterfaceAddress> {
+    addresses
+        .iter()
+        .filter(|address| address.link == link_index && !address.link_scope)
+        .copied()
+        .collect()
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
-    let Some(found) = find_without_ports(ctx, name)? else {
+    let Some(bridge) = find_without_ports(ctx, name)? else {
         return Ok(None);
     };
-    let cannot = || format!("cannot look up the ports of `{name}`");
-    let ports = link::list_bridge_ports(&mut ctx.open_host_netlink()?, found.link.index)
-        .or_fail_with(cannot)?;
-    Ok(Some(LinuxBridge { ports, ..found }))
+    let error_message = || format!("cannot look up the ports of `{name}`");
+    let ports = link::list_bridge_ports(&mut ctx.open_host_netlink()?, bridge.link.index)
+        .or_fail_with(error_message)?;
+    Ok(Some(LinuxBridge { ports, ..bridge }))
 }
 
-/// Like [`find`], for a bridge that must exist.
+/// Looks up a bridge like [`find`], but fails if the bridge does not exist.
 pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
     find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no bridge `{name}`"))
@@ -78,11 +86,11 @@ pub(crate) fn require_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge
     })
 }
 
-/// Looks up a bridge without its ports, for which the kernel would scan all links.
+/// Looks up a bridge without its ports, because listing the ports makes the kernel scan all links.
 pub(crate) fn find_without_ports(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let cannot = || format!("cannot look up bridge `{name}`");
-    let Some(link) = link::find(&mut netlink, name.as_str()).or_fail_with(cannot)? else {
+    let error_message = || format!("cannot look up bridge `{name}`");
+    let Some(link) = link::find(&mut netlink, name.as_str()).or_fail_with(error_message)? else {
         return Ok(None);
     };
     if !link.is_bridge() {
@@ -90,7 +98,8 @@ pub(crate) fn find_without_ports(ctx: &Context, name: &IfName) -> Result<Option<
             wrong_link_kind_error(name, &link, "a bridge").with_hint("see `netpipe bridge list`")
         );
     }
-    let addresses = addr::list_on_link(&mut netlink, link.index).or_fail_with(cannot)?;
+
+    let addresses = addr::list_on_link(&mut netlink, link.index).or_fail_with(error_message)?;
     Ok(Some(LinuxBridge {
         addresses: global_addresses_of_link(&addresses, link.index),
         link,
@@ -100,11 +109,12 @@ pub(crate) fn find_without_ports(ctx: &Context, name: &IfName) -> Result<Option<
 
 pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let cannot = || "cannot list bridges".to_owned();
-    let links = link::list(&mut netlink).or_fail_with(cannot)?;
-    let addresses = addr::list(&mut netlink).or_fail_with(cannot)?;
-    let bridges = links.iter().filter(|link| link.is_bridge());
-    let found = bridges.map(|bridge| {
+    let error_message = || "cannot list bridges".to_owned();
+    let links = link::list(&mut netlink).or_fail_with(error_message)?;
+    let addresses = addr::list(&mut netlink).or_fail_with(error_message)?;
+
+    let bridge_links = links.iter().filter(|link| link.is_bridge());
+    let bridges = bridge_links.map(|bridge| {
         let ports = links
             .iter()
             .filter(|link| link.master == Some(bridge.index));
@@ -114,10 +124,10 @@ pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
             addresses: global_addresses_of_link(&addresses, bridge.index),
         }
     });
-    Ok(found.collect())
+    Ok(bridges.collect())
 }
 
-/// The error for a link of another kind than `expected`.
+/// Builds the error for a link whose kind is not `expected`.
 pub(crate) fn wrong_link_kind_error(name: &IfName, link: &Link, expected: &str) -> Error {
     let kind = link.kind.as_deref().unwrap_or("network interface");
     Error::conflict(format!("`{name}` is a {kind}, not {expected}"))

@@ -1,4 +1,5 @@
-//! Finds a running loop through a bridge, of Linux or Open vSwitch, with broadcasts that come back.
+//! Detects an active forwarding loop through a Linux or Open vSwitch bridge, by sending broadcasts
+//! and checking whether they come back.
 
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
@@ -13,16 +14,43 @@ use netpipe_sys::{bridge_vlan, ovsdb};
 pub const LOOP_FIX_HINT: &str = "join three or more hosts with one tunnel that has several --remote, on every host; \
     or give the bridges --stp";
 
-/// The most VLANs that are probed on one port.
+/// The maximum number of VLANs to probe on one port.
 const MAX_PROBED_VLANS: usize = 32;
 
 /// The state of a port that STP blocks (`BR_STATE_BLOCKING` in linux/if_bridge.h).
 const BR_STATE_BLOCKING: u8 = 4;
 
-/// A bridge as it forwards now.
+/// Whether to probe a bridge for a forwarding loop after changing it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoopCheck {
+    Probe,
+    Skip,
+}
+
+impl LoopCheck {
+    pub(crate) fn probe_if(may_close_loop: bool) -> Self {
+        if may_close_loop {
+            Self::Probe
+        } else {
+            Self::Skip
+        }
+    }
+}
+
+/// How long a loop probe may wait on a busy segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LoopProbeWait {
+    /// Keep the wait short, for the routine check after a change.
+    Short,
+    /// Wait longer, because a broadcast storm is suspected.
+    Long,
+}
+
+/// A snapshot of a bridge's current forwarding state.
 #[derive(Default)]
 pub struct LiveBridge {
-    /// Of Open vSwitch, the bridge's own interface, with the switch's `stp`.
+    /// The bridge's link. For Open vSwitch this is the bridge's internal interface, with `stp`
+    /// taken from the database.
     pub link: Link,
     pub ports: Vec<PortWithVlansAndIsolation>,
 }
@@ -30,46 +58,56 @@ pub struct LiveBridge {
 #[derive(Default)]
 pub struct PortWithVlansAndIsolation {
     pub name: String,
-    /// None in Open vSwitch.
+    /// The port's kernel link. `None` for an Open vSwitch port.
     pub link: Option<Link>,
-    /// None if it passes all frames as they are.
+    /// The port's VLANs. `None` if the port passes all frames unchanged.
     pub vlans: Option<PortVlans>,
     pub is_isolated: bool,
     pub is_container: bool,
 }
 
 impl PortWithVlansAndIsolation {
-    /// Whether it is in a VLAN. None stands for the frames that are in no VLAN.
+    /// Returns whether the port carries `vlan`. `None` means frames that are in no VLAN.
     pub fn carries_vlan(&self, vlan: Option<VlanId>) -> bool {
-        let has = |own: &PortVlans| vlan.is_some_and(|id| own.contains(id));
-        self.vlans.as_ref().is_none_or(has)
+        let contains_vlan = |port_vlans: &PortVlans| vlan.is_some_and(|id| port_vlans.contains(id));
+        self.vlans.as_ref().is_none_or(contains_vlan)
     }
 
-    /// A port that has just come up is disabled until the kernel has noticed its carrier.
+    /// Returns whether the port forwards frames or is about to. A port that has just come up is in
+    /// the disabled state until the kernel notices its carrier.
     fn may_forward(&self) -> bool {
-        let may = |it: &Link| {
-            it.up && matches!(it.port_state, Some(BR_STATE_FORWARDING | BR_STATE_DISABLED))
+        let is_forwarding = |link: &Link| {
+            link.up
+                && matches!(
+                    link.port_state,
+                    Some(BR_STATE_FORWARDING | BR_STATE_DISABLED)
+                )
         };
-        self.link.as_ref().is_none_or(may)
+        self.link.as_ref().is_none_or(is_forwarding)
     }
 }
 
-/// Fails with a conflict if broadcasts circle through the bridge. A bridge that cannot be probed passes.
+/// Fails with a conflict if broadcasts loop through the bridge. Succeeds if the bridge runs STP or
+/// cannot be probed.
 pub fn send_probe_and_reject_loop(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let live = LiveBridge::read(ctx, bridge.as_str()).filter(|it| !it.link.stp);
-    match live.and_then(|it| it.probe_for_loop(false, &ctx.interrupt)) {
-        Some(proof) => {
-            Err(Error::conflict(format!("it would close a loop: {proof}")).with_hint(LOOP_FIX_HINT))
-        }
+    let live_bridge =
+        LiveBridge::read(ctx, bridge.as_str()).filter(|live_bridge| !live_bridge.link.stp);
+    match live_bridge
+        .and_then(|live_bridge| live_bridge.probe_for_loop(LoopProbeWait::Short, &ctx.interrupt))
+    {
+        Some(evidence) => Err(
+            Error::conflict(format!("it would close a loop: {evidence}")).with_hint(LOOP_FIX_HINT),
+        ),
         None => ctx.interrupt.fail_if_interrupted(),
     }
 }
 
-/// Refuses to turn STP off while it blocks a port of a Linux bridge. No probe would find that loop, because the port
-/// forwards only when its timers have run out.
+/// Fails if STP currently blocks a port of a Linux bridge, because turning STP off would then close
+/// a loop. No probe would find that loop, because the port starts forwarding only after its timers
+/// expire.
 pub(super) fn check_can_disable_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let live = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
-    let mut ports = live.ports.into_iter().filter_map(|port| port.link);
+    let live_bridge = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
+    let mut ports = live_bridge.ports.into_iter().filter_map(|port| port.link);
     match ports.find(|port| port.port_state == Some(BR_STATE_BLOCKING)) {
         Some(port) => Err(Error::conflict(format!(
             "without STP, its blocked port `{}` would close a loop",
@@ -84,9 +122,10 @@ impl LiveBridge {
     pub fn read(ctx: &Context, name: &str) -> Option<Self> {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let mut link = link::find(&mut netlink, name).ok()??;
+
         if may_be_internal_port(&link) {
-            let all = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
-            let bridge = all.iter().find(|it| it.name == name)?;
+            let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb().ok()?).ok()?;
+            let bridge = ovs_bridges.iter().find(|row| row.name == name)?;
             link.stp = bridge.stp;
             let ports =
                 Vec::from_iter(
@@ -105,18 +144,23 @@ impl LiveBridge {
                 );
             return Some(Self { link, ports });
         }
-        let vlans = link.vlan_filtering.then(|| bridge_vlan::list(&mut netlink));
-        let vlans = vlans.transpose().ok()?.unwrap_or_default();
+
+        let vlans = if link.vlan_filtering {
+            bridge_vlan::list(&mut netlink).ok()?
+        } else {
+            Default::default()
+        };
         let ports = link::list_bridge_ports(&mut netlink, link.index)
             .ok()?
             .into_iter();
         let ports = Vec::from_iter(ports.map(|port| {
-            let own = vlans.iter().find(|it| it.index == port.index);
+            let port_entry = vlans.iter().find(|entry| entry.index == port.index);
             PortWithVlansAndIsolation {
                 name: port.name.clone(),
-                vlans: own.map(|it| it.vlans.clone()),
+                vlans: port_entry.map(|entry| entry.vlans.clone()),
                 is_isolated: port.flags.contains(&BridgeOrPortFlag::Isolated),
-                // The NIC of a host that is a container itself is a veth too.
+                // A peer in another namespace is not enough: if the host is itself a container, its
+                // NIC is a veth too.
                 is_container: port.peer_elsewhere
                     && (links::has_owner_mark(&port) || port.name.starts_with("veth")),
                 link: Some(port),
@@ -125,12 +169,12 @@ impl LiveBridge {
         Some(Self { link, ports })
     }
 
-    /// The ports that may lead to other hosts.
+    /// Returns the ports that may lead to other hosts.
     pub fn uplinks(&self) -> impl Iterator<Item = &PortWithVlansAndIsolation> + Clone {
         self.ports.iter().filter(|port| !port.is_container)
     }
 
-    /// The uplinks that pass a VLAN's frames now.
+    /// Returns the uplinks that currently forward the frames of `vlan`.
     pub fn uplinks_forwarding_vlan(
         &self,
         vlan: Option<VlanId>,
@@ -139,60 +183,79 @@ impl LiveBridge {
             .filter(move |port| port.may_forward() && port.carries_vlan(vlan))
     }
 
-    /// How a broadcast of a VLAN gets out by a port. Open vSwitch floods it from its own interface.
+    /// Returns the link and VLAN tag with which to send a probe in `vlan` out of `port`. On Open
+    /// vSwitch the probe is sent on the bridge's internal interface, and flooded from there.
     pub fn probe_egress<'a>(
         &'a self,
         port: &'a PortWithVlansAndIsolation,
         vlan: Option<VlanId>,
     ) -> ProbeLinkAndVlanTag<'a> {
-        let own = port.link.as_ref().and(port.vlans.as_ref());
+        let linux_port_vlans = port.link.as_ref().and(port.vlans.as_ref());
         ProbeLinkAndVlanTag {
             link: port.link.as_ref().unwrap_or(&self.link),
-            tag: vlan.filter(|id| own.is_none_or(|it| it.tagged.contains(*id))),
+            tag: vlan.filter(|id| linux_port_vlans.is_none_or(|vlans| vlans.tagged.contains(*id))),
             protocol: self.link.vlan_protocol,
         }
     }
 
-    /// Each uplink with the VLANs in which another one forwards to it.
+    /// Lists the pairs of uplink and VLAN to probe: those for which another uplink forwards frames
+    /// to that uplink.
     fn ports_and_vlans_to_probe(&self) -> Vec<(&PortWithVlansAndIsolation, Option<VlanId>)> {
-        let sets = self.ports.iter().flat_map(|port| &port.vlans);
-        let sets = sets.flat_map(|it| [&it.untagged, &it.tagged]);
-        // Of a wide trunk, the VLANs that some port names come first.
-        let named = VlanSet::from_iter(sets.clone().flat_map(VlanSet::ranges).map(|it| it.0));
-        let rest = VlanSet::from_iter(sets.flat_map(VlanSet::ids)).without(&named);
-        let mut all = Vec::new();
+        let vlan_sets = self.ports.iter().flat_map(|port| &port.vlans);
+        let vlan_sets = vlan_sets.flat_map(|vlans| [&vlans.untagged, &vlans.tagged]);
+
+        // Only some VLANs of a wide trunk are probed, so put first the VLANs that start a range on
+        // any port.
+        let range_starts = VlanSet::from_iter(
+            vlan_sets
+                .clone()
+                .flat_map(VlanSet::ranges)
+                .map(|range| range.0),
+        );
+        let other_vlans =
+            VlanSet::from_iter(vlan_sets.flat_map(VlanSet::ids)).without(&range_starts);
+
+        let mut probes = Vec::new();
         for port in self.uplinks().filter(|port| port.may_forward()) {
-            let feeds = |it: &PortWithVlansAndIsolation| {
-                it.name != port.name && !(it.is_isolated && port.is_isolated)
+            let forwards_to_port = |other: &PortWithVlansAndIsolation| {
+                other.name != port.name && !(other.is_isolated && port.is_isolated)
             };
             let vlans = [None]
                 .into_iter()
-                .chain(named.ids().chain(rest.ids()).map(Some));
+                .chain(range_starts.ids().chain(other_vlans.ids()).map(Some));
             let vlans = vlans.filter(|vlan| {
-                port.carries_vlan(*vlan) && self.uplinks_forwarding_vlan(*vlan).any(feeds)
+                port.carries_vlan(*vlan)
+                    && self.uplinks_forwarding_vlan(*vlan).any(forwards_to_port)
             });
-            all.extend(vlans.take(MAX_PROBED_VLANS).map(|vlan| (port, vlan)));
+            probes.extend(vlans.take(MAX_PROBED_VLANS).map(|vlan| (port, vlan)));
         }
-        all
+        probes
     }
 
-    /// Probes for a loop, and describes the proof.
-    pub fn probe_for_loop(&self, expects_storm: bool, interrupt: &Interrupt) -> Option<String> {
-        let mut all = self.ports_and_vlans_to_probe();
-        all.sort_by_key(|(_, vlan)| *vlan);
-        all.dedup_by_key(|(port, vlan)| (self.probe_egress(port, *vlan).link.index, *vlan));
-        let outlets = Vec::from_iter(
-            all.iter()
+    /// Probes for a loop, and returns a description of the evidence if there is one.
+    pub fn probe_for_loop(&self, wait: LoopProbeWait, interrupt: &Interrupt) -> Option<String> {
+        let expects_storm = wait == LoopProbeWait::Long;
+        let mut probes = self.ports_and_vlans_to_probe();
+        probes.sort_by_key(|(_, vlan)| *vlan);
+        probes.dedup_by_key(|(port, vlan)| (self.probe_egress(port, *vlan).link.index, *vlan));
+
+        let egresses = Vec::from_iter(
+            probes
+                .iter()
                 .map(|(port, vlan)| self.probe_egress(port, *vlan)),
         );
         let (port, vlan) =
-            all[segment_probe::probe_for_broadcast_loop(&outlets, expects_storm, interrupt)?];
-        let by = port.link.as_ref().map(|it| format!(" by `{}`", it.name));
+            probes[segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?];
+
+        let via_port = port
+            .link
+            .as_ref()
+            .map(|link| format!(" by `{}`", link.name))
+            .unwrap_or_default();
         let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
         let name = &self.link.name;
-        let by = by.unwrap_or_default();
         Some(format!(
-            "a broadcast that leaves `{name}`{by}{vlan} keeps coming back"
+            "a broadcast that leaves `{name}`{via_port}{vlan} keeps coming back"
         ))
     }
 }
@@ -201,21 +264,21 @@ impl LiveBridge {
 mod tests {
     use super::{LiveBridge, MAX_PROBED_VLANS, PortVlans, PortWithVlansAndIsolation};
 
-    /// The VLANs that are probed on ports with these trunks and isolation.
+    /// Returns the VLANs that would be probed on a bridge whose ports have these trunks and
+    /// isolation flags.
     fn list_probed_vlans(ports: &[(&str, bool)]) -> Vec<u16> {
-        let ports =
-            ports
-                .iter()
-                .enumerate()
-                .map(|(nth, (trunk, is_isolated))| PortWithVlansAndIsolation {
-                    name: nth.to_string(),
-                    vlans: Some(PortVlans {
-                        tagged: trunk.parse().unwrap(),
-                        ..PortVlans::default()
-                    }),
-                    is_isolated: *is_isolated,
-                    ..PortWithVlansAndIsolation::default()
-                });
+        let ports = ports
+            .iter()
+            .enumerate()
+            .map(|(index, (trunk, is_isolated))| PortWithVlansAndIsolation {
+                name: index.to_string(),
+                vlans: Some(PortVlans {
+                    tagged: trunk.parse().unwrap(),
+                    ..PortVlans::default()
+                }),
+                is_isolated: *is_isolated,
+                ..PortWithVlansAndIsolation::default()
+            });
         let bridge = LiveBridge {
             ports: ports.collect(),
             ..LiveBridge::default()
@@ -223,7 +286,7 @@ mod tests {
         bridge
             .ports_and_vlans_to_probe()
             .iter()
-            .map(|it| it.1.unwrap().get())
+            .map(|probe| probe.1.unwrap().get())
             .collect()
     }
 

@@ -1,4 +1,5 @@
-//! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
+//! Linux and Open vSwitch bridges, with their ports and VLANs. This file adds and removes the
+//! bridges themselves.
 
 pub mod addresses;
 pub mod bridge_record;
@@ -22,6 +23,7 @@ use ipnetwork::IpNetwork;
 use crate::address::host_link::HostLinkIpAssignmentStage;
 use crate::network_manager;
 use linux_bridge::{default_mac, read_default_accept_ra};
+use loop_detection::LoopCheck;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_context::undo::{keep_or_roll_back_steps, run_steps_or_roll_back};
@@ -38,28 +40,29 @@ use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
 
+/// The settings that a command or topology requests for a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredBridgeConfig {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,
     pub mtu: Option<u32>,
-    /// By default the MAC is derived from the name, so that it never changes.
+    /// The bridge's MAC. If `None`, a MAC is derived from the name, so that it never changes.
     pub mac: Option<Mac>,
     pub stp: bool,
-    /// The VLAN protocol, if VLAN filtering is to be on.
+    /// The VLAN protocol for VLAN filtering. `None` if filtering is not requested.
     pub vlans: Option<VlanProtocol>,
     pub ports: Vec<IfName>,
-    /// Whether it is an Open vSwitch bridge.
+    /// Whether this is an Open vSwitch bridge.
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
-    /// Whether it is created for a Compose service.
+    /// Whether the bridge is created for a Compose service.
     pub compose: bool,
 }
 
 impl From<&BridgeItem> for DesiredBridgeConfig {
-    /// Leaves out the ports that need `bridge port add`.
+    /// Converts a topology's bridge, leaving out the ports that need `bridge port add`.
     fn from(item: &BridgeItem) -> Self {
-        let plain = item.ports.iter().filter(|port| port.take.is_none());
+        let plain_ports = item.ports.iter().filter(|port| port.take.is_none());
         Self {
             name: item.name.clone(),
             addresses: item.addresses.clone(),
@@ -67,7 +70,7 @@ impl From<&BridgeItem> for DesiredBridgeConfig {
             mac: item.mac.as_ref().map(|mac| mac.0),
             stp: item.stp,
             vlans: item.vlans,
-            ports: plain.map(|port| port.name.clone()).collect(),
+            ports: plain_ports.map(|port| port.name.clone()).collect(),
             ovs: item.ovs,
             datapath: item.datapath,
             compose: false,
@@ -76,7 +79,7 @@ impl From<&BridgeItem> for DesiredBridgeConfig {
 }
 
 impl DesiredBridgeConfig {
-    /// A Linux bridge without addresses, ports or options.
+    /// Returns the configuration of a Linux bridge without addresses, ports or options.
     pub fn with_defaults(name: &IfName) -> Self {
         Self {
             name: name.clone(),
@@ -93,79 +96,102 @@ impl DesiredBridgeConfig {
     }
 }
 
-/// What [`add`] did.
+/// The result of [`add`].
 #[derive(Debug)]
 pub struct BridgeAddOutcome {
+    /// Whether the bridge was created. False if it already existed.
     pub made: bool,
-    /// What an existing bridge lacked, as commands.
+    /// The shell commands for the changes made to an existing bridge. Empty for a new bridge.
     pub changes: Vec<String>,
 }
 
-/// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
-/// what it lacks; an automatic one becomes permanent.
+/// Creates a bridge. If netpipe already has a matching bridge, adds the settings that it lacks, and
+/// makes an automatically created bridge permanent.
 pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
         let _lock = ctx.lock_bridge(&desired.name)?;
-        let (mark, steps) = plan_add(ctx, desired)?;
-        let new = addresses::find_new_addresses(ctx, desired, &steps)?;
+        let (existing_mark, steps) = plan_add(ctx, desired)?;
+        let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
             ctx,
             desired,
-            &new,
+            &new_addresses,
             HostLinkIpAssignmentStage::Planned,
         )?;
-        // An automatic bridge that becomes permanent counts as new, and so joins this topology.
-        bridge_record::record_then_create(ctx, desired, !has_permanent_bridge_mark(&mark), || {
-            addresses::reclaim_and_check_addresses(
-                ctx,
-                desired,
-                &new,
-                HostLinkIpAssignmentStage::Recorded,
-            )?;
-            run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, !desired.ports.is_empty())
-        })?;
+
+        // An automatic bridge that becomes permanent counts as new, so the current topology becomes
+        // its owner.
+        bridge_record::record_then_create(
+            ctx,
+            desired,
+            !has_permanent_bridge_mark(&existing_mark),
+            || {
+                addresses::reclaim_and_check_addresses(
+                    ctx,
+                    desired,
+                    &new_addresses,
+                    HostLinkIpAssignmentStage::Recorded,
+                )?;
+                run_steps_and_restore_port_vlans(
+                    ctx,
+                    &desired.name,
+                    &steps,
+                    LoopCheck::probe_if(!desired.ports.is_empty()),
+                )
+            },
+        )?;
+
         crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
-        warn_of_network_managers(ctx, desired, mark.is_none());
-        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_bridge(desired.name.as_str(), &[])
+        warn_of_network_managers(ctx, desired, existing_mark.is_none());
+        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            collector.check_bridge(desired.name.as_str(), &[])
         });
+
         Ok(BridgeAddOutcome {
-            made: mark.is_none(),
-            changes: mark.map_or_else(Vec::new, |_| steps_to_shell_commands(&steps, "")),
+            made: existing_mark.is_none(),
+            changes: existing_mark.map_or_else(Vec::new, |_| steps_to_shell_commands(&steps, "")),
         })
     })
 }
 
-/// Runs steps and restores the ports' VLANs, atomically. If they `connect` something to the bridge, a loop undoes them.
+/// Runs the steps and restores the recorded VLANs of the bridge's ports, all or nothing. With
+/// `LoopCheck::Probe` and at least one step, also probes for a loop and rolls back if there is one.
 pub(crate) fn run_steps_and_restore_port_vlans(
     ctx: &Context,
     bridge: &IfName,
     steps: &[Step],
-    connect: bool,
+    loop_check: LoopCheck,
 ) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-    let probes = connect && !steps.is_empty();
-    let done = executor.run_steps(steps).and_then(|()| {
-        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, probes)
+    let loop_check = if steps.is_empty() {
+        LoopCheck::Skip
+    } else {
+        loop_check
+    };
+    let result = executor.run_steps(steps).and_then(|()| {
+        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, loop_check)
     });
-    keep_or_roll_back_steps(executor, done, || Ok(()))
+    keep_or_roll_back_steps(executor, result, || Ok(()))
 }
 
 fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new: bool) {
-    // An older bridge may have the host's addresses from that very file.
-    let own = [
-        (desired.name.as_str(), "bridge"),
-        network_manager::VETH_LINK_PATTERN,
-    ];
-    let own = is_new
-        .then(|| network_manager::advice_for_catch_all_network_file(&own))
-        .flatten();
-    let ports = desired.ports.iter();
-    let ports =
-        ports.filter_map(|nic| port::build_unmanage_advice_by_nic_name(ctx, &desired.name, nic));
-    for advice in own.into_iter().chain(ports) {
-        ctx.warn(advice.to_string());
+    // Warn only for a new bridge: an existing bridge may get the host's addresses from the
+    // catch-all file.
+    if is_new {
+        let own_links = [
+            (desired.name.as_str(), "bridge"),
+            network_manager::VETH_LINK_PATTERN,
+        ];
+        if let Some(advice) = network_manager::advice_for_catch_all_network_file(&own_links) {
+            ctx.warn(advice.to_string());
+        }
+    }
+
+    for nic in &desired.ports {
+        if let Some(advice) = port::build_unmanage_advice_by_nic_name(ctx, &desired.name, nic) {
+            ctx.warn(advice.to_string());
+        }
     }
 }
 
@@ -173,43 +199,47 @@ fn has_permanent_bridge_mark(mark: &Option<Option<String>>) -> bool {
     mark.iter().flatten().any(|mark| !is_auto_bridge_mark(mark))
 }
 
-/// Whether [`add`] would merge this request with the bridge's record, and not replace that.
+/// Returns whether the bridge exists and is permanent, in which case [`add`] merges the request
+/// into its record instead of replacing the record.
 pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<bool> {
     Ok(has_permanent_bridge_mark(&plan_add(ctx, desired)?.0))
 }
 
-/// The steps [`add`] would run, as commands. Nothing is changed.
+/// Returns the shell commands that [`add`] would run. Changes nothing.
 pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<String>> {
     let steps = plan_add(ctx, desired)?.1;
     with_error_context(&format!("cannot add bridge `{}`", desired.name), || {
-        let new = addresses::find_new_addresses(ctx, desired, &steps)?;
+        let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
         addresses::reclaim_and_check_addresses(
             ctx,
             desired,
-            &new,
+            &new_addresses,
             HostLinkIpAssignmentStage::Planned,
         )
     })?;
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
-/// The existing bridge's mark, if any, and the steps.
+/// Returns the existing bridge's owner mark and the steps to run. The mark is `None` if the bridge
+/// does not exist, and `Some(None)` if it exists without a mark.
 fn plan_add(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
 ) -> Result<(Option<Option<String>>, Vec<Step>)> {
     if desired.ovs {
-        let found = ovs_bridge::find(ctx, &desired.name)?;
-        let steps = ovs_bridge::plan_add(ctx, found.as_ref(), desired)?;
-        let mark = found.map(|found| found.bridge.owner_mark().map(str::to_owned));
+        let existing = ovs_bridge::find(ctx, &desired.name)?;
+        let steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
+        let mark = existing.map(|existing| existing.bridge.owner_mark().map(str::to_owned));
         return Ok((mark, steps));
     }
-    let found = find_existing_linux_bridge(ctx, desired)?;
-    let steps = plan_linux_bridge_add(ctx, found.as_ref(), desired)?;
-    Ok((found.map(|found| found.link.alias), steps))
+
+    let existing = find_existing_linux_bridge(ctx, desired)?;
+    let steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
+    Ok((existing.map(|existing| existing.link.alias), steps))
 }
 
-/// Looks up the bridge, with as much detail as `plan_add` needs.
+/// Looks up the Linux bridge. Reads its ports only if VLAN filtering is requested, since planning
+/// needs them only then.
 pub fn find_existing_linux_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -220,34 +250,40 @@ pub fn find_existing_linux_bridge(
     }
 }
 
-/// The steps that add a bridge's missing addresses and set it up.
+/// Plans adding a bridge's missing addresses and setting it up.
 pub fn plan_addresses_and_link_up(
     desired: &DesiredBridgeConfig,
-    held: &[InterfaceAddress],
+    current_addresses: &[InterfaceAddress],
     is_up: bool,
 ) -> Vec<Step> {
     let side = NetnsSide::Host;
     let name = &desired.name;
-    let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
-    let addresses = desired.addresses.iter().filter(lacks);
-    let addresses = addresses.map(|ip| Step::new_add_address(side, name, *ip));
-    let up = (!is_up).then(|| Step::new_link_up(side, name));
-    addresses.chain(up).collect()
+
+    let mut steps: Vec<_> = desired
+        .addresses
+        .iter()
+        .filter(|ip| !current_addresses.iter().any(|address| address.ip == **ip))
+        .map(|ip| Step::new_add_address(side, name, *ip))
+        .collect();
+    if !is_up {
+        steps.push(Step::new_link_up(side, name));
+    }
+    steps
 }
 
-/// Refuses an existing object that differs from the request.
-pub(crate) fn reject_differing_options(differs: &[String]) -> Result<()> {
-    if differs.is_empty() {
+/// Fails with a conflict if there are differences between an existing object and the request.
+pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
+    if differences.is_empty() {
         return Ok(());
     }
     Err(
-        Error::conflict(format!("it exists, and {}", differs.join("; "))).with_hint(
+        Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
             "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
         ),
     )
 }
 
-/// Tells what a repeated command has left in place.
+/// Warns about the settings that an existing object keeps although the command omitted them.
 pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept: &[String]) {
     if !kept.is_empty() {
         ctx.warn(format!(
@@ -257,7 +293,7 @@ pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept:
     }
 }
 
-/// The error for a link that is already a port of another device.
+/// Builds the error for a link that is already a port of another device.
 pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
     Error::conflict(format!("`{port}` is a port of another device already")).with_hint(format!(
         "take it out first: {}",
@@ -272,17 +308,28 @@ pub(crate) fn plan_linux_bridge_add(
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
     let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
-    let held = existing.map_or(&[][..], |found| &found.addresses);
-    let is_up = existing.is_some_and(|found| found.link.up);
-    steps.extend(plan_addresses_and_link_up(desired, held, is_up));
+    let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
+    let is_up = existing.is_some_and(|bridge| bridge.link.up);
+    steps.extend(plan_addresses_and_link_up(
+        desired,
+        current_addresses,
+        is_up,
+    ));
+
     // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = desired.vlans {
-        let link = existing.map(|found| &found.link);
-        let ports = existing.map_or(&[][..], |found| &found.ports);
+        let link = existing.map(|bridge| &bridge.link);
+        let ports = existing.map_or(&[][..], |bridge| &bridge.ports);
         let name = &desired.name;
-        let on = vlan_filtering::plan_enable(&mut netlink, name, link, ports, Some(protocol));
-        steps.extend(on?);
+        steps.extend(vlan_filtering::plan_enable(
+            &mut netlink,
+            name,
+            link,
+            ports,
+            Some(protocol),
+        )?);
     }
+
     for port in &desired.ports {
         steps.extend(plan_enslave_port(
             ctx,
@@ -292,22 +339,24 @@ pub(crate) fn plan_linux_bridge_add(
             port,
         )?);
     }
-    // The mark comes last, so a bridge without it is recognised as left by a crash.
-    let before = existing
-        .and_then(|found| found.link.alias.clone())
+
+    // Set the owner mark last, so that a bridge without a mark can be recognised as left by a
+    // crash.
+    let current_alias = existing
+        .and_then(|bridge| bridge.link.alias.clone())
         .unwrap_or_default();
-    if before != PERMANENT_BRIDGE_OWNER_MARK {
+    if current_alias != PERMANENT_BRIDGE_OWNER_MARK {
         steps.push(Step::SetAlias {
             side: NetnsSide::Host,
             name: desired.name.clone(),
             alias: PERMANENT_BRIDGE_OWNER_MARK.into(),
-            before,
+            before: current_alias,
         });
     }
     Ok(steps)
 }
 
-/// The steps that create a bridge if it is missing, and apply its own settings.
+/// Plans creating the bridge if it is missing, and setting its `accept_ra` sysctl and MTU.
 fn plan_creation_and_settings(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
@@ -318,9 +367,9 @@ fn plan_creation_and_settings(
         .mac
         .unwrap_or_else(|| default_mac(ctx, &desired.name));
     match existing {
-        Some(found) => {
-            let is_newborn = plan::is_half_created(&found.link, Some(ctx.store_id()?));
-            check_matches_request(found, desired, mac, is_newborn)?;
+        Some(bridge) => {
+            let is_half_created = plan::is_half_created(&bridge.link, Some(ctx.store_id()?));
+            check_matches_request(bridge, desired, mac, is_half_created)?;
         }
         None => steps.push(Step::AddBridge {
             name: desired.name.clone(),
@@ -330,10 +379,12 @@ fn plan_creation_and_settings(
             birth: None,
         }),
     }
+
     let accept_ra = match existing {
         None => read_default_accept_ra(),
-        // A crash left this bridge unfinished.
-        Some(found) if found.link.alias.is_none() => {
+        // A bridge without an owner mark was left unfinished by a crash, so its sysctl may still
+        // need setting.
+        Some(bridge) if bridge.link.alias.is_none() => {
             sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", desired.name))
         }
         Some(_) => None,
@@ -342,21 +393,22 @@ fn plan_creation_and_settings(
         &desired.name,
         accept_ra.as_deref(),
     ));
+
     // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
     // and adjusts it to the bridge's ports.
-    let mtu = existing.map_or(1500, |found| found.link.mtu);
-    if let Some(wanted_mtu) = desired.mtu.filter(|wanted| *wanted != mtu) {
+    let current_mtu = existing.map_or(1500, |bridge| bridge.link.mtu);
+    if let Some(desired_mtu) = desired.mtu.filter(|mtu| *mtu != current_mtu) {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
             &desired.name,
-            wanted_mtu,
-            mtu,
+            desired_mtu,
+            current_mtu,
         ));
     }
     Ok(steps)
 }
 
-/// The step that enslaves a link, unless it already is a port of this bridge.
+/// Plans making a link a port of the bridge. Returns `None` if it already is one.
 fn plan_enslave_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -364,50 +416,54 @@ fn plan_enslave_port(
     name: &IfName,
     port: &IfName,
 ) -> Result<Option<Step>> {
-    let found = links::require_link(netlink, port)?;
-    match found.master {
+    let port_link = links::require_link(netlink, port)?;
+    match port_link.master {
         Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
         Some(_) => Err(already_enslaved_error(ctx, port)),
         None => Ok(Some(Step::new_set_master(port, Some(name), None))),
     }
 }
 
-/// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
-/// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
-/// (`is_newborn`).
+/// Fails if an existing bridge is not netpipe's, or differs from the request. A bridge without an
+/// owner mark counts as netpipe's if it has `mac`, as after a killed `bridge add`, or if a killed
+/// attach created it (`is_half_created`).
 fn check_matches_request(
-    found: &LinuxBridge,
+    bridge: &LinuxBridge,
     desired: &DesiredBridgeConfig,
     mac: Mac,
-    is_newborn: bool,
+    is_half_created: bool,
 ) -> Result<()> {
-    let link = &found.link;
-    let mut differs = Vec::new();
-    let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
-    if let Some(mtu) = desired.mtu.filter(|mtu| *mtu != link.mtu && !unmarked) {
-        differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
+    let link = &bridge.link;
+    let mut differences = Vec::new();
+    let is_unfinished = link.alias.is_none() && link.mac == Some(mac) || is_half_created;
+
+    if let Some(mtu) = desired.mtu.filter(|mtu| *mtu != link.mtu && !is_unfinished) {
+        differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
     }
     if let Some(mac) = desired.mac.filter(|mac| Some(*mac) != link.mac) {
-        differs.push(format!("its MAC is not {mac}"));
+        differences.push(format!("its MAC is not {mac}"));
     }
     if desired.stp && !link.stp {
-        differs.push("it is not running the spanning tree protocol".into());
+        differences.push("it is not running the spanning tree protocol".into());
     }
-    if let Some(wanted) = desired.vlans
+    if let Some(desired_protocol) = desired.vlans
         && link.vlan_filtering
-        && link.vlan_protocol != wanted
+        && link.vlan_protocol != desired_protocol
     {
-        let is = link.vlan_protocol;
-        differs.push(format!("its VLAN protocol is {is}, not {wanted}"));
+        let current_protocol = link.vlan_protocol;
+        differences.push(format!(
+            "its VLAN protocol is {current_protocol}, not {desired_protocol}"
+        ));
     }
-    if !(found.is_owned_by_netpipe() || unmarked) {
+
+    if !(bridge.is_owned_by_netpipe() || is_unfinished) {
         return Err(Error::conflict(format!(
             "there is a bridge `{}`, and it is not netpipe's",
             link.name
         ))
         .with_hint("attach to it as it is, or specify another name"));
     }
-    reject_differing_options(&differs)
+    reject_differing_options(&differences)
 }
 
 /// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.
@@ -418,6 +474,7 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
             return Err(Error::conflict("attachments use it")
                 .with_hint("see `netpipe list`; detach them first"));
         }
+
         let mut networks = ctx.registry()?.readable_networks()?.into_iter();
         if let Some((network, _)) =
             networks.find(|(_, spec)| spec.is_managed() && spec.bridge.as_ref() == Some(name))
@@ -427,6 +484,7 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
                     .with_hint(format!("remove that first: netpipe network del {network}")),
             );
         }
+
         if ovs {
             ovs_bridge::delete(ctx, name)
         } else {
@@ -442,44 +500,48 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
-    let found = find(ctx, name)?;
-    if let Some(found) = &found {
-        let is_unfinished = linux_bridge::is_half_created(ctx, &found.link, name);
-        if !found.is_owned_by_netpipe() && !is_unfinished {
+
+    let bridge = find(ctx, name)?;
+    if let Some(bridge) = &bridge {
+        let is_unfinished = linux_bridge::is_half_created(ctx, &bridge.link, name);
+        if !bridge.is_owned_by_netpipe() && !is_unfinished {
             return delete_record_of_replaced_bridge(ctx, name);
         }
         require_no_tunnel_ports(ctx, name)?;
-        reject_unrecorded_container_ports(ctx, found)?;
-        // Foreign ports are released, not deleted.
-        steps.extend(found.ports.iter().filter_map(|port| {
+        reject_unrecorded_container_ports(ctx, bridge)?;
+
+        // Release the remaining ports instead of deleting them: they are not netpipe's.
+        steps.extend(bridge.ports.iter().filter_map(|port| {
             let port: IfName = port.name.parse().ok()?;
             Some(Step::new_set_master(&port, None, Some(name)))
         }));
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
             name: name.clone(),
-            mac: found.link.mac.filter(|_| is_unfinished),
-            mark: found.link.alias.clone(),
+            mac: bridge.link.mac.filter(|_| is_unfinished),
+            mark: bridge.link.alias.clone(),
         });
     }
-    let was_made = bridge_record::delete_record_then_bridge(ctx, name, || {
+
+    let had_record = bridge_record::delete_record_then_bridge(ctx, name, || {
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     })?;
     port::delete_nic_port_records_of_bridge(ctx, name)?;
-    Ok(was_made || found.is_some())
+    Ok(had_record || bridge.is_some())
 }
 
-/// Deletes the record of a bridge that a foreign one has replaced.
+/// Deletes the record of a bridge whose name now belongs to a bridge that is not netpipe's.
 ///
 /// # Errors
-/// A conflict if there is no such record.
+/// Returns a conflict if the bridge has no record.
 fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !bridge_record::find(ctx, name)?.is_some_and(|it| it.records_bridge_itself())
+    if !bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself())
         || !bridge_record::delete(ctx, name)?
     {
         return Err(Error::conflict("it is not netpipe's, so it stays")
             .with_hint(format!("remove it yourself: ip link del {name}")));
     }
+
     ctx.warn(format!(
         "the bridge `{name}` that is there now is not netpipe's: it stays"
     ));
@@ -488,40 +550,46 @@ fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool
 
 fn require_no_tunnel_ports(ctx: &Context, bridge: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
-    let port = tunnels
+    let tunnel = tunnels
         .iter()
-        .find(|one| one.bridge.as_ref() == Some(bridge));
-    port.map_or(Ok(()), |port| {
+        .find(|record| record.bridge.as_ref() == Some(bridge));
+    tunnel.map_or(Ok(()), |tunnel| {
         Err(
-            Error::conflict(format!("the tunnel `{}` is its port", port.name)).with_hint(format!(
-                "remove that first: netpipe tunnel del {}",
-                port.name
-            )),
+            Error::conflict(format!("the tunnel `{}` is its port", tunnel.name)).with_hint(
+                format!("remove that first: netpipe tunnel del {}", tunnel.name),
+            ),
         )
     })
 }
 
-/// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
-/// caller has found no record of them.
+/// Fails if a port of the bridge has another store's owner mark, or leads into a container although
+/// the caller found no attachment record.
 fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
-    let own = format_owner_mark(Some(ctx.store_id()?), "");
-    let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
-    if !marks.any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own)) {
-        let is_in_use =
-            |port: &&netpipe_sys::link::Link| port.peer_elsewhere && links::has_owner_mark(port);
-        let Some(port) = bridge.ports.iter().find(is_in_use) else {
-            return Ok(());
-        };
-        return Err(Error::conflict(format!(
-            "its port `{}` leads into a container, and has no record",
-            netpipe_spec::escape_and_truncate(&port.name)
-        ))
-        .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
+    let own_mark_prefix = format_owner_mark(Some(ctx.store_id()?), "");
+    let has_port_of_other_store = bridge
+        .ports
+        .iter()
+        .filter_map(|port| port.alias.as_deref())
+        .any(|alias| alias.starts_with(OWNER_MARK_PREFIX) && !alias.starts_with(&own_mark_prefix));
+    if has_port_of_other_store {
+        let name = &bridge.link.name;
+        return Err(
+            Error::conflict("attachments of another state directory use it").with_hint(format!(
+                "detach them with that --state-dir; to list them: netpipe bridge show {name}"
+            )),
+        );
     }
-    let name = &bridge.link.name;
-    Err(
-        Error::conflict("attachments of another state directory use it").with_hint(format!(
-            "detach them with that --state-dir; to list them: netpipe bridge show {name}"
-        )),
-    )
+
+    let container_port = bridge
+        .ports
+        .iter()
+        .find(|port| port.peer_elsewhere && links::has_owner_mark(port));
+    let Some(port) = container_port else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "its port `{}` leads into a container, and has no record",
+        netpipe_spec::escape_and_truncate(&port.name)
+    ))
+    .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"))
 }

@@ -1,6 +1,7 @@
-//! Makes a bridge and its attachments follow the MTU that its record, its NICs and its tunnels allow.
+//! Adjusts the MTU of a bridge and its attachments to the limit set by the bridge's record, NICs
+//! and tunnels.
 //!
-//! Callers hold no bridge or tunnel lock, because target locks come first.
+//! Callers must hold no bridge or tunnel lock, because target locks must be taken first.
 
 use ipnetwork::IpNetwork;
 
@@ -22,48 +23,53 @@ use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
 use netpipe_sys::link::Link;
 use netpipe_sys::sysctl;
 
-/// What decides the MTUs on a bridge. A preview edits the public fields.
+/// The inputs that determine the MTUs on a bridge. A dry run edits the public fields to simulate a
+/// change.
 pub(crate) struct BridgeAndPortMtus {
     name: IfName,
     link: Link,
-    /// The MTU that the user has given the bridge.
+    /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
     pub chosen: Option<u32>,
     pub ports: Vec<Link>,
     pub tunnels: Vec<TunnelRecord>,
 }
 
-/// The MTU that an attachment without `--mtu` gets on a fresh host; none if there is no such bridge.
+/// Returns the MTU that a new attachment to the bridge gets without `--mtu`, or `None` if the
+/// bridge does not exist.
 pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
-    Ok(BridgeAndPortMtus::read(ctx, bridge)?.map(|limits| limits.default_attachment_mtu()))
+    Ok(BridgeAndPortMtus::read(ctx, bridge)?
+        .map(|bridge_mtus| bridge_mtus.default_attachment_mtu()))
 }
 
-/// Applies the recorded limits after the limit `earlier` has changed. After a failure, restore the records and call
-/// it again.
+/// Applies the recorded MTU limits to a bridge and its attachments, after the limit has changed
+/// from `old_limit`. After a failure, restore the records and call this again.
 pub(crate) fn update_bridge_and_port_mtus(
     ctx: &Context,
     bridge: &IfName,
-    earlier: u32,
+    old_limit: u32,
 ) -> Result<()> {
-    let Some(limits) = BridgeAndPortMtus::read(ctx, bridge)? else {
+    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
         return Ok(());
     };
-    limits.update_port_mtus(ctx, earlier, |_| true)?;
+    bridge_mtus.update_port_mtus(ctx, old_limit, |_| true)?;
     recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
-    disable_accept_ra_again(ctx, bridge, earlier)
+    disable_accept_ra_again(ctx, bridge, old_limit)
 }
 
-/// Makes a bridge of netpipe's ignore router advertisements again, if it has regained IPv6 since it had the MTU
-/// `earlier`.
-pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<()> {
-    if earlier >= IPV6_MIN_MTU {
+/// Sets `accept_ra` to 0 again on a netpipe bridge whose previous MTU, `old_limit`, was too small
+/// for IPv6. A link that regains IPv6 gets the default sysctls.
+pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -> Result<()> {
+    if old_limit >= IPV6_MIN_MTU {
         return Ok(());
     }
+
     let netlink = &mut ctx.open_host_netlink()?;
-    let is_own = links::find(netlink, bridge)?.is_some_and(|link| is_created_by_netpipe(&link))
+    let is_netpipe_bridge = links::find(netlink, bridge)?
+        .is_some_and(|link| is_created_by_netpipe(&link))
         || bridge_record::find(ctx, bridge)?
             .and_then(|record| record.made)
-            .is_some_and(|made| made.ovs);
-    if !is_own || port::bridge_has_nic_addresses(ctx, bridge)? {
+            .is_some_and(|config| config.ovs);
+    if !is_netpipe_bridge || port::bridge_has_nic_addresses(ctx, bridge)? {
         return Ok(());
     }
 
@@ -75,7 +81,8 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, earlier: u32) -> 
     )
 }
 
-/// Refuses an MTU with which the kernel would delete one of these addresses of a bridge.
+/// Fails if `mtu` is too small for IPv6 and `addresses` has an IPv6 address, which the kernel would
+/// then delete.
 pub(crate) fn check_mtu_allows_ipv6(
     bridge: &IfName,
     addresses: &[IpNetwork],
@@ -93,24 +100,25 @@ pub(crate) fn check_mtu_allows_ipv6(
     }
 }
 
-/// Sets the MTU of a Linux bridge of netpipe's. The kernel does that itself only until somebody has set one
-/// (`br_mtu_auto_adjust` in net/bridge/br_if.c).
+/// Recomputes and sets the MTU of a Linux bridge that netpipe created. The kernel adjusts the MTU
+/// automatically only until it has been set explicitly (`br_mtu_auto_adjust` in
+/// net/bridge/br_if.c).
 pub fn recompute_and_set_kernel_bridge_mtu(ctx: &Context, bridge: &IfName) -> Result<()> {
     let _lock = ctx.lock_bridge(bridge)?;
-    let Some(limits) =
+    let Some(bridge_mtus) =
         BridgeAndPortMtus::read(ctx, bridge)?.filter(BridgeAndPortMtus::is_own_linux_bridge)
     else {
         return Ok(());
     };
 
-    let narrowest = limits.ports.iter().map(|port| port.mtu).min();
-    let mtu = narrowest
-        .filter(|_| limits.chosen.is_none())
-        .unwrap_or_else(|| limits.default_attachment_mtu());
+    let min_port_mtu = bridge_mtus.ports.iter().map(|port| port.mtu).min();
+    let mtu = min_port_mtu
+        .filter(|_| bridge_mtus.chosen.is_none())
+        .unwrap_or_else(|| bridge_mtus.default_attachment_mtu());
     run_steps_or_roll_back(
         ctx,
         &mut ctx.open_host_netlink()?,
-        &plan_bridge_mtu(bridge, mtu, limits.link.mtu),
+        &plan_bridge_mtu(bridge, mtu, bridge_mtus.link.mtu),
     )
 }
 
@@ -118,7 +126,8 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
     let mut steps = Vec::from_iter(
         (mtu != before).then(|| Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before)),
     );
-    // A link that regains IPv6 has the default settings again (`addrconf_notify` in net/ipv6/addrconf.c).
+    // A link that regains IPv6 gets the default sysctls again (`addrconf_notify` in
+    // net/ipv6/addrconf.c).
     if before < IPV6_MIN_MTU && mtu >= IPV6_MIN_MTU {
         steps.extend(disable_accept_ra_step(
             bridge,
@@ -128,8 +137,8 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
     steps
 }
 
-/// Drops the MTU that the removal of a tunnel would give back to the bridge, which a change has outdated. The caller
-/// holds the bridge's lock.
+/// Clears the original bridge MTU in the records of the bridge's tunnels, so that removing a tunnel
+/// does not restore a value that a change has made obsolete. The caller holds the bridge's lock.
 pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
@@ -157,19 +166,21 @@ impl BridgeAndPortMtus {
         let mut tunnels = ctx.registry()?.tunnels()?;
         tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
 
-        let chosen = match bridge_record::find(ctx, name)?.and_then(|record| record.made) {
+        let configured_mtu = match bridge_record::find(ctx, name)?.and_then(|record| record.made) {
             Some(_) if port::bridge_has_nic_addresses(ctx, name)? => None,
-            Some(made) => made.mtu,
+            Some(config) => config.mtu,
             None if is_created_by_netpipe(&link) => None,
-            // Its administrator has set an MTU that is not that of its narrowest port.
+            // On a foreign bridge, an MTU other than the smallest port MTU must have been set by
+            // the administrator.
             None => {
                 Some(link.mtu).filter(|mtu| ports.iter().map(|port| port.mtu).min() != Some(*mtu))
             }
         };
+
         Ok(Some(Self {
             name: name.clone(),
             link,
-            chosen,
+            chosen: configured_mtu,
             ports,
             tunnels,
         }))
@@ -179,24 +190,25 @@ impl BridgeAndPortMtus {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
 
-    /// The MTU of an attachment that has none of its own.
+    /// Returns the MTU of an attachment for which no MTU was requested.
     pub fn default_attachment_mtu(&self) -> u32 {
         let nics = self
             .ports
             .iter()
             .filter(|port| !links::has_owner_mark(port));
-        let own = self.chosen.or_else(|| nics.map(|nic| nic.mtu).min());
-        // Only a Linux bridge rises to the MTU of its tunnels.
-        let own = own.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
-        let tunnels = self.tunnels.iter().map(|tunnel| tunnel.mtu);
-        tunnels.chain(own).min().unwrap_or(DEFAULT_MTU)
+        let bridge_limit = self.chosen.or_else(|| nics.map(|nic| nic.mtu).min());
+        // Without an MTU or NICs, only a Linux bridge rises to the MTU of its tunnels. Open vSwitch
+        // stays at the default.
+        let bridge_limit = bridge_limit.or((!self.link.is_bridge()).then_some(DEFAULT_MTU));
+        let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
+        tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
     }
 
-    /// The attachments whose MTU has to change, each with its new one.
+    /// Lists the attachments whose MTU has to change, each with its new MTU.
     pub fn list_attachments_to_resize(
         &self,
         ctx: &Context,
-        earlier: u32,
+        old_limit: u32,
     ) -> Result<Vec<(AttachmentRecord, u32)>> {
         let limit = self.default_attachment_mtu();
         let is_foreign = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
@@ -207,11 +219,12 @@ impl BridgeAndPortMtus {
                 record.own_mtu,
                 record.mtu,
                 record.asked_mtu,
-                earlier,
+                old_limit,
                 limit,
             );
-            // The kernel does not tell whether an administrator has fixed the bridge at this port's MTU.
-            let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != earlier;
+            // The kernel does not report whether an administrator has pinned a foreign bridge at
+            // this port's MTU, so do not raise the port above it.
+            let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
             if mtu != record.mtu
                 && !may_exceed_bridge
                 && matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
@@ -222,20 +235,21 @@ impl BridgeAndPortMtus {
         Ok(resized)
     }
 
-    /// Resizes the attachments and the routers' links whose present MTU passes `selects_mtu`.
+    /// Updates the MTU of the attachments and router links for whose current MTU `selects_mtu`
+    /// returns true.
     pub fn update_port_mtus(
         &self,
         ctx: &Context,
-        earlier: u32,
+        old_limit: u32,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<()> {
-        let mut resized = self.list_attachments_to_resize(ctx, earlier)?;
+        let mut resized = self.list_attachments_to_resize(ctx, old_limit)?;
         resized.retain(|(record, _)| selects_mtu(record.mtu));
         for (record, mtu) in resized {
             match check_attachment_accepts_mtu(&record, mtu) {
                 Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
-                Err(why) => ctx.warn(format!(
-                    "`{}` of `{}` keeps its MTU of {}: {why}",
+                Err(error) => ctx.warn(format!(
+                    "`{}` of `{}` keeps its MTU of {}: {error}",
                     record.owner.ifname, record.owner.target, record.mtu
                 )),
             }
@@ -248,13 +262,14 @@ impl BridgeAndPortMtus {
         )
     }
 
-    /// A router's link into a bridge has the same name at both ends.
+    /// Plans the MTU of both ends of each router's link into the bridge. Both ends have the same
+    /// name.
     fn plan_router_link_mtus(
         &self,
         ctx: &Context,
         selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<Vec<Step>> {
-        // A gateway must not lose its IPv6 address.
+        // Never go below the IPv6 minimum, or the gateway would lose its IPv6 address.
         let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
         let mut steps = Vec::new();
         for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
@@ -273,16 +288,16 @@ impl BridgeAndPortMtus {
         Ok(steps)
     }
 
-    /// The work of [`update_bridge_and_port_mtus`], as commands.
-    pub fn dry_run_commands(&self, ctx: &Context, earlier: u32) -> Result<Vec<String>> {
-        let mut all = Vec::new();
-        for (record, mtu) in self.list_attachments_to_resize(ctx, earlier)? {
+    /// Returns the shell commands that [`update_bridge_and_port_mtus`] would run.
+    pub fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
+        let mut commands = Vec::new();
+        for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
             let owner = &record.owner;
-            all.push(format!(
+            commands.push(format!(
                 "netpipe exec {} ip link set {} mtu {mtu}",
                 owner.target, owner.ifname
             ));
-            all.extend(
+            commands.extend(
                 record
                     .host_ifname
                     .map(|name| format!("ip link set {name} mtu {mtu}")),
@@ -298,28 +313,29 @@ impl BridgeAndPortMtus {
                 self.link.mtu,
             ));
         }
-        all.extend(steps_to_shell_commands(&steps, ""));
-        Ok(all)
+        commands.extend(steps_to_shell_commands(&steps, ""));
+        Ok(commands)
     }
 }
 
-/// The link of a Linux or Open vSwitch bridge, and those of its ports.
+/// Returns the link of a Linux or Open vSwitch bridge and the links of its ports, or `None` if
+/// there is no such bridge.
 fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Link, Vec<Link>)>> {
     let netlink = &mut ctx.open_host_netlink()?;
     let Some(link) = links::find(netlink, name)? else {
         return Ok(None);
     };
     if link.is_bridge() {
-        return Ok(linux_bridge::find(ctx, name)?.map(|found| (found.link, found.ports)));
+        return Ok(linux_bridge::find(ctx, name)?.map(|bridge| (bridge.link, bridge.ports)));
     }
     if !ovs_bridge::exists(ctx, name)? {
         return Ok(None);
     }
 
     let mut ports = links::list(netlink)?;
-    Ok(ovs_bridge::find(ctx, name)?.map(|found| {
+    Ok(ovs_bridge::find(ctx, name)?.map(|ovs_state| {
         ports.retain(|link| {
-            found
+            ovs_state
                 .bridge
                 .ports_except_local()
                 .any(|port| port.is_system_port() && port.name == link.name)
@@ -328,21 +344,22 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
     }))
 }
 
-/// The MTU of an attachment after its bridge's limit has gone from `earlier` to `limit`. `asked` is the MTU that it
-/// had before netpipe lowered it.
+/// Returns an attachment's MTU after the bridge's limit has changed from `old_limit` to `limit`.
+/// `is_explicit` says whether the user requested the attachment's MTU, and `original_mtu` is its
+/// MTU before netpipe lowered it.
 fn attachment_mtu_after_bridge_change(
-    is_own: Option<bool>,
-    now: u32,
-    asked: Option<u32>,
-    earlier: u32,
+    is_explicit: Option<bool>,
+    current_mtu: u32,
+    original_mtu: Option<u32>,
+    old_limit: u32,
     limit: u32,
 ) -> u32 {
-    match (is_own, asked) {
+    match (is_explicit, original_mtu) {
         (Some(false), _) => limit,
-        (_, Some(asked)) => asked.min(limit),
+        (_, Some(original_mtu)) => original_mtu.min(limit),
         // Earlier releases did not record where an MTU came from.
-        (None, None) if now == earlier => limit,
-        (_, None) => now,
+        (None, None) if current_mtu == old_limit => limit,
+        (_, None) => current_mtu,
     }
 }
 
@@ -350,13 +367,15 @@ pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) 
     if mtu >= IPV6_MIN_MTU {
         return Ok(());
     }
-    let of_link = format!("/{}/", record.owner.ifname);
+
+    let link_infix = format!("/{}/", record.owner.ifname);
     let mut keys = record.sysctls.iter().map(|setting| &setting.key);
-    if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&of_link)) {
+    if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&link_infix)) {
         return Err(Error::failed(format!(
             "it has IPv6 settings, which need an MTU of {IPV6_MIN_MTU}"
         )));
     }
+
     if record
         .static_and_leased_addresses()
         .iter()
@@ -369,9 +388,14 @@ pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) 
     Ok(())
 }
 
-/// Sets the MTU of both ends of an attachment. The record changes last, so a repeat after a crash finds it again.
-pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
-    let Some(locked) = target_state::query_and_lock_attachment(ctx, seen)? else {
+/// Sets the MTU of both ends of an attachment. The record is updated last, so that a command
+/// repeated after a crash still finds the attachment to resize.
+pub(crate) fn set_attachment_mtu(
+    ctx: &Context,
+    listed_record: &AttachmentRecord,
+    mtu: u32,
+) -> Result<()> {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, listed_record)? else {
         return Ok(());
     };
     let record = &locked.record;
@@ -390,17 +414,18 @@ pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u3
         asked_mtu: record
             .asked_mtu
             .or(Some(record.mtu))
-            .filter(|asked| *asked > mtu),
+            .filter(|original_mtu| *original_mtu > mtu),
         ..record.clone()
     };
+
     // A stopped target gets the MTU from its record when it starts.
-    let TargetState::Here(place) = &locked.target_state else {
+    let TargetState::Here(resolved_target) = &locked.target_state else {
         return registry.update_attachment(record, &resized);
     };
 
-    let mut site = OpenTarget::open(ctx, place, |_| Vec::new())?;
-    let steps = plan_veth_pair_mtu(&mut site, &resized, mtu > record.mtu)?;
-    let mut executor = site.executor(ctx);
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    let steps = plan_veth_pair_mtu(&mut open_target, &resized, mtu > record.mtu)?;
+    let mut executor = open_target.executor(ctx);
     let outcome = executor
         .run_steps(&steps)
         .and_then(|()| registry.update_attachment(record, &resized));
@@ -410,26 +435,29 @@ pub(crate) fn set_attachment_mtu(ctx: &Context, seen: &AttachmentRecord, mtu: u3
 fn plan_veth_pair_mtu(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    rises: bool,
+    is_increase: bool,
 ) -> Result<Vec<Step>> {
-    // An end that somebody else has lowered even further stays so.
+    // When lowering, keep an end whose MTU someone else has lowered even further.
     let plan_end = |side, name, mtu: u32, link: &Link| {
-        (link.mtu > mtu || rises && link.mtu < mtu)
+        (link.mtu > mtu || is_increase && link.mtu < mtu)
             .then(|| Step::new_set_mtu(side, name, mtu, link.mtu))
     };
 
     let dev = &record.owner.ifname;
-    let inner = open_target.inside.link(dev);
+    let target_link = open_target.inside.link(dev);
     let mut steps = Vec::from_iter(
-        inner.and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
+        target_link
+            .and_then(|link| plan_end(NetnsSide::Target, dev, record.target_side_mtu(), link)),
     );
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut open_target.host, name)?
     {
         steps.extend(plan_end(NetnsSide::Host, name, record.port_mtu(), &link));
     }
-    // The container never sends more than the host's end takes.
-    if rises {
+
+    // Raise the host's end first and lower it last, so that the container never sends larger
+    // packets than the host's end accepts.
+    if is_increase {
         steps.reverse();
     }
     Ok(steps)
@@ -441,8 +469,9 @@ mod tests {
 
     #[test]
     fn only_an_mtu_that_came_from_the_bridge_follows_it() {
-        let raise =
-            |is_own, now, asked| attachment_mtu_after_bridge_change(is_own, now, asked, 1400, 9000);
+        let raise = |is_explicit, current_mtu, original_mtu| {
+            attachment_mtu_after_bridge_change(is_explicit, current_mtu, original_mtu, 1400, 9000)
+        };
         assert_eq!(raise(Some(false), 1400, Some(1500)), 9000);
         assert_eq!(raise(Some(true), 1400, None), 1400);
         assert_eq!(raise(Some(true), 1400, Some(1450)), 1450);

@@ -30,11 +30,13 @@ pub struct OvsBridgeState {
     pub bridge: OvsBridgeRow,
     pub link: Option<Link>,
     pub addresses: Vec<InterfaceAddress>,
-    /// For each port but the local one: its owner, and whether its link is gone.
+    /// For each port except the bridge's local port: its owner, and whether its kernel link is
+    /// missing.
     pub owners: Vec<(OvsPortOwner, bool)>,
 }
 
-/// The step that creates the bridge, or makes an automatic one permanent; none if it already is.
+/// Plans creating the bridge, or making an automatic bridge permanent. Returns `None` if the bridge
+/// is already permanent.
 fn plan_create_or_make_permanent(
     ctx: &Context,
     client: &mut OvsdbClient,
@@ -43,22 +45,23 @@ fn plan_create_or_make_permanent(
 ) -> Result<Option<OvsStep>> {
     let db = ctx.ovsdb_address();
     let name = desired.name.clone();
-    if let Some(found) = existing {
-        check_matches_request(found, desired)?;
-        let before = found.bridge.owner_mark().unwrap_or_default();
+    if let Some(ovs_state) = existing {
+        check_matches_request(ovs_state, desired)?;
+        let current_mark = ovs_state.bridge.owner_mark().unwrap_or_default();
         return Ok(
-            (before != PERMANENT_BRIDGE_OWNER_MARK).then(|| OvsStep::MarkBridge {
+            (current_mark != PERMANENT_BRIDGE_OWNER_MARK).then(|| OvsStep::MarkBridge {
                 db,
                 name,
                 mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
-                before: before.to_owned(),
+                before: current_mark.to_owned(),
             }),
         );
     }
-    let facts = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
+
+    let query_result = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
     let mac = desired.mac;
     let bridge = ovsdb::OvsBridgeConfig {
-        datapath_type: choose_datapath_type(&facts, desired.datapath)?,
+        datapath_type: choose_datapath_type(&query_result, desired.datapath)?,
         mac: mac.unwrap_or_else(|| linux_bridge::default_mac(ctx, &name)),
         mtu: desired.mtu,
         stp: desired.stp,
@@ -68,7 +71,7 @@ fn plan_create_or_make_permanent(
     Ok(Some(OvsStep::AddBridge { db, bridge }))
 }
 
-/// The steps that create an Open vSwitch bridge. An existing bridge of netpipe's is accepted if it
+/// Plans creating an Open vSwitch bridge. An existing bridge is accepted if it is netpipe's and
 /// matches the request.
 pub(crate) fn plan_add(
     ctx: &Context,
@@ -77,20 +80,23 @@ pub(crate) fn plan_add(
 ) -> Result<Vec<Step>> {
     let mut client = ctx.connect_ovsdb()?;
     let name = &desired.name;
-    let own = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
-    let mut steps = Vec::from_iter(own.map(Step::Ovs));
+    let bridge_step = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
+    let mut steps = Vec::from_iter(bridge_step.map(Step::Ovs));
+
     let accept_ra = match existing {
         None => linux_bridge::read_default_accept_ra(),
         Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
     };
     steps.extend(plan::disable_accept_ra_step(name, accept_ra.as_deref()));
-    let held = existing.map_or(&[][..], |found| &found.addresses);
-    let link = existing.and_then(|found| found.link.as_ref());
+
+    let current_addresses = existing.map_or(&[][..], |ovs_state| &ovs_state.addresses);
+    let link = existing.and_then(|ovs_state| ovs_state.link.as_ref());
     steps.extend(plan_addresses_and_link_up(
         desired,
-        held,
+        current_addresses,
         link.is_some_and(|link| link.up),
     ));
+
     let mut netlink = ctx.open_host_netlink()?;
     for port in &desired.ports {
         if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
@@ -110,7 +116,8 @@ pub(crate) fn plan_add(
     Ok(steps)
 }
 
-/// Whether a link still has to be added to the bridge.
+/// Returns whether a link still has to be added to the bridge. Fails if the link is a port of
+/// another device.
 fn is_new_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -129,38 +136,41 @@ fn is_new_port(
         }
         None => {}
     }
+
     match links::require_link(netlink, port)?.master {
         Some(_) => Err(already_enslaved_error(ctx, port)),
         None => Ok(true),
     }
 }
 
-fn check_matches_request(found: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
+fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
     let name = &desired.name;
-    if !is_netpipe_bridge(&found.bridge) {
+    if !is_netpipe_bridge(&existing.bridge) {
         return Err(Error::conflict(format!(
             "there is an Open vSwitch bridge `{name}`, and it is not netpipe's"
         ))
         .with_hint("attach to it as it is, or specify another name"));
     }
-    let mut differs = Vec::new();
-    let link = found.link.as_ref();
+
+    let mut differences = Vec::new();
+    let link = existing.link.as_ref();
     if let (Some(mtu), Some(link)) = (desired.mtu, link)
         && mtu != link.mtu
     {
-        differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
+        differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
     }
     if let Some(mac) = desired.mac
         && link.is_some_and(|link| link.mac != Some(mac))
     {
-        differs.push(format!("its MAC is not {mac}"));
+        differences.push(format!("its MAC is not {mac}"));
     }
-    if desired.stp && !found.bridge.stp {
-        differs.push("it is not running the spanning tree protocol".into());
+    if desired.stp && !existing.bridge.stp {
+        differences.push("it is not running the spanning tree protocol".into());
     }
-    let userspace = |kind| kind == OvsDatapath::Netdev;
+
+    let is_userspace = |kind| kind == OvsDatapath::Netdev;
     if (desired.datapath)
-        .is_some_and(|kind| userspace(kind) != found.bridge.has_userspace_datapath())
+        .is_some_and(|kind| is_userspace(kind) != existing.bridge.has_userspace_datapath())
     {
         return Err(
             Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
@@ -168,24 +178,26 @@ fn check_matches_request(found: &OvsBridgeState, desired: &DesiredBridgeConfig) 
             )),
         );
     }
-    reject_differing_options(&differs)
+
+    reject_differing_options(&differences)
 }
 
 /// Removes an Open vSwitch bridge. The caller holds its lock and has checked that no attachment
 /// uses it.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
-    let Some(found) = find(ctx, name)? else {
+    let Some(ovs_state) = find(ctx, name)? else {
         return bridge_record::delete(ctx, name);
     };
-    if !is_netpipe_bridge(&found.bridge) {
+    if !is_netpipe_bridge(&ovs_state.bridge) {
         return Err(Error::conflict("it is not netpipe's, so it stays")
             .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")));
     }
-    for (port, (owner, _)) in found.bridge.ports_except_local().zip(&found.owners) {
-        let shown = escape_and_truncate(&port.name);
+
+    for (port, (owner, _)) in ovs_state.bridge.ports_except_local().zip(&ovs_state.owners) {
+        let port_name = escape_and_truncate(&port.name);
         if matches!(owner, OvsPortOwner::Attachment(..)) {
             return Err(Error::conflict(format!(
-                "attachments of another state directory use it: port `{shown}` is {owner}"
+                "attachments of another state directory use it: port `{port_name}` is {owner}"
             ))
             .with_hint("detach them with that --state-dir"));
         }
@@ -194,19 +206,20 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
                 .first_interface()
                 .map_or("", |interface| &interface.kind);
             return Err(Error::conflict(format!(
-                "its port `{shown}`, of type {kind}, would go with it"
+                "its port `{port_name}`, of type {kind}, would go with it"
             ))
             .with_hint(if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-                format!("take it out first: netpipe tunnel del {shown}")
+                format!("take it out first: netpipe tunnel del {port_name}")
             } else {
-                format!("take it out first: ovs-vsctl del-port {shown}")
+                format!("take it out first: ovs-vsctl del-port {port_name}")
             }));
         }
     }
+
     let step = Step::Ovs(OvsStep::DelBridge {
         db: ctx.ovsdb_address(),
         name: name.clone(),
-        mark: found.bridge.owner_mark().unwrap_or_default().to_owned(),
+        mark: ovs_state.bridge.owner_mark().unwrap_or_default().to_owned(),
         only_unused: false,
     });
     let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
@@ -214,12 +227,13 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 }
 
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
-    let found = list(ctx)?
+    let ovs_state = list(ctx)?
         .into_iter()
-        .find(|found| found.bridge.name == name.as_str());
-    if found.is_some() {
-        return Ok(found);
+        .find(|candidate| candidate.bridge.name == name.as_str());
+    if ovs_state.is_some() {
+        return Ok(ovs_state);
     }
+
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         None => Ok(None),
         Some(link) => {
@@ -234,16 +248,20 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
 pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
     let mut netlink = ctx.open_host_netlink()?;
-    let cannot = || "cannot list bridges".to_owned();
-    let links = link::list(&mut netlink).or_fail_with(cannot)?;
-    let addresses = addr::list(&mut netlink).or_fail_with(cannot)?;
-    let named = links.iter().map(|link| (link.name.as_str(), link));
-    let by_name: HashMap<&str, &Link> = named.collect();
-    let found = bridges.into_iter().map(|bridge| {
-        let link = by_name.get(bridge.name.as_str()).copied();
+    let error_message = || "cannot list bridges".to_owned();
+    let links = link::list(&mut netlink).or_fail_with(error_message)?;
+    let addresses = addr::list(&mut netlink).or_fail_with(error_message)?;
+    let links_by_name: HashMap<&str, &Link> = links
+        .iter()
+        .map(|link| (link.name.as_str(), link))
+        .collect();
+
+    let states = bridges.into_iter().map(|bridge| {
+        let link = links_by_name.get(bridge.name.as_str()).copied();
         let owners = bridge.ports_except_local().map(|port| {
-            let gone = port.is_system_port() && !by_name.contains_key(port.name.as_str());
-            (OvsPortOwner::from_port(port), gone)
+            let is_link_missing =
+                port.is_system_port() && !links_by_name.contains_key(port.name.as_str());
+            (OvsPortOwner::from_port(port), is_link_missing)
         });
         OvsBridgeState {
             owners: owners.collect(),
@@ -254,25 +272,27 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
             bridge,
         }
     });
-    Ok(found.collect())
+    Ok(states.collect())
 }
 
-/// Whether Open vSwitch has a bridge of that name. A host link of that name proves nothing.
+/// Returns whether Open vSwitch has a bridge with this name. A host link with the name is no proof.
 pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
     if !ctx.has_ovs() {
         return Ok(false);
     }
+
     let link = links::find(&mut ctx.open_host_netlink()?, name)?;
-    // Most links can be ruled out without asking the database, which may hang.
+    // Most links can be ruled out without querying the database, which may hang.
     if link.is_some_and(|link| !may_be_internal_port(&link)) {
         return Ok(false);
     }
-    let facts = ovsdb::query_bridge_and_datapaths(&mut ctx.connect_ovsdb()?, name.as_str())?;
-    Ok(facts.bridge.is_some())
+
+    let query_result = ovsdb::query_bridge_and_datapaths(&mut ctx.connect_ovsdb()?, name.as_str())?;
+    Ok(query_result.bridge.is_some())
 }
 
-/// Whether a name refers to an Open vSwitch bridge. If no such link exists, the name decides. The
-/// database is not asked about links of other kinds.
+/// Returns whether a name refers to an Open vSwitch bridge. If no such link exists, the name's
+/// prefix decides. The database is not queried for links of other kinds.
 pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         Some(_) => exists(ctx, name),
@@ -285,27 +305,32 @@ pub fn list_all_kernel_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet
     Ok(links.into_iter().map(|link| link.name).collect())
 }
 
-/// A snapshot of the Open vSwitch bridges that some attachments use.
+/// A snapshot of the bridges in the Open vSwitch databases that a set of attachments uses.
 #[derive(Debug, Default)]
 pub struct AttachmentOvsBridgesSnapshot(Vec<OvsBridgeRow>);
 
 impl AttachmentOvsBridgesSnapshot {
-    /// Reads the databases that the records name, if any.
+    /// Reads the bridges from each Open vSwitch database that the records name.
     pub fn read(ctx: &Context, records: &[AttachmentRecord]) -> Result<Self> {
-        let mut databases: Vec<_> = records.iter().filter_map(|r| r.ovs_db.as_ref()).collect();
+        let mut databases: Vec<_> = records
+            .iter()
+            .filter_map(|record| record.ovs_db.as_ref())
+            .collect();
         databases.sort_unstable();
         databases.dedup();
-        let mut all = Vec::new();
+
+        let mut bridges = Vec::new();
         for db in databases {
-            all.extend(ovsdb::list_bridges(&mut OvsdbClient::connect(
+            bridges.extend(ovsdb::list_bridges(&mut OvsdbClient::connect(
                 db,
                 &ctx.interrupt,
             )?)?);
         }
-        Ok(Self(all))
+        Ok(Self(bridges))
     }
 
-    /// Whether an attachment's host end is a port with its mark.
+    /// Returns whether an attachment's host-side link is a port that has the attachment's owner
+    /// mark.
     pub fn has_port(&self, record: &AttachmentRecord) -> bool {
         let mark = record.owner_mark();
         let mut ports = self.0.iter().flat_map(OvsBridgeRow::ports_except_local);
@@ -315,20 +340,26 @@ impl AttachmentOvsBridgesSnapshot {
         })
     }
 
-    /// Whether the attachment's bridge is automatic and has no ports except those of `gone`.
+    /// Returns whether the attachment's bridge was created automatically, and has no ports except
+    /// those of the `removed` attachments.
     pub fn is_unused_auto_bridge(
         &self,
         record: &AttachmentRecord,
-        gone: &[AttachmentRecord],
+        removed: &[AttachmentRecord],
     ) -> bool {
-        let leaves = |port: &ovsdb::OvsPortRow| {
-            let mut ends = gone.iter().filter_map(|record| record.host_ifname.as_ref());
-            ends.any(|end| end.as_str() == port.name)
+        let is_removed_port = |port: &ovsdb::OvsPortRow| {
+            let mut host_ends = removed
+                .iter()
+                .filter_map(|record| record.host_ifname.as_ref());
+            host_ends.any(|end| end.as_str() == port.name)
         };
-        let mut named = self.0.iter().filter(|b| b.name == record.link.as_str());
-        named.any(|bridge| {
+        let mut matching_bridges = self
+            .0
+            .iter()
+            .filter(|bridge| bridge.name == record.link.as_str());
+        matching_bridges.any(|bridge| {
             bridge.owner_mark() == Some(&auto_bridge_owner_mark(record.store))
-                && bridge.ports_except_local().all(leaves)
+                && bridge.ports_except_local().all(is_removed_port)
         })
     }
 }

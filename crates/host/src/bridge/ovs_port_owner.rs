@@ -1,4 +1,4 @@
-//! The owner of an Open vSwitch port: netpipe, ovs-docker or pipework.
+//! Identifies which tool owns an Open vSwitch port: netpipe, ovs-docker or pipework.
 
 use std::fmt;
 
@@ -6,24 +6,26 @@ use netpipe_lookup::attach_point::is_bridge_owner_mark;
 use netpipe_spec::{OWNER_MARK_PREFIX, StoreId, escape_and_truncate};
 use netpipe_sys::ovsdb::{OvsBridgeRow, OvsPortRow};
 
-/// The mark of a port from `netpipe bridge add --port`, which is removed with its bridge.
+/// The owner mark of a port added with `netpipe bridge add --port`. Such a port is removed with its
+/// bridge.
 pub const PORT_OWNER_MARK: &str = "netpipe:port";
 
-/// The mark of a port that is a tunnel of netpipe's.
+/// The owner mark of a port that is a netpipe tunnel.
 pub const TUNNEL_OWNER_MARK: &str = "netpipe:tunnel";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsPortOwner {
-    /// An attachment: its store, and `host/target/ifname`.
+    /// A netpipe attachment, with its store ID and `host/target/ifname`.
     Attachment(Option<StoreId>, String),
-    /// Another netpipe command.
+    /// A port that netpipe added for something other than an attachment, such as a NIC or a tunnel.
     Netpipe,
-    /// ovs-docker, which records container and interface in `external_ids`.
+    /// A port of ovs-docker, which stores the container and interface in `external_ids`.
     OvsDocker {
         container: String,
         ifname: String,
     },
-    /// pipework, which encodes them in the name: `veth1pl4242` is eth1 of process 4242.
+    /// A port of pipework, which encodes the interface and PID in the port name: `veth1pl4242` is
+    /// eth1 of process 4242.
     Pipework {
         pid: u32,
         ifname: String,
@@ -46,18 +48,24 @@ impl OvsPortOwner {
                 _ => Self::Netpipe,
             };
         }
-        let noted = |key: &str| {
-            let interfaces = port.interfaces.iter();
-            let mut found = interfaces.filter_map(|interface| interface.external_ids.get(key));
-            found.next().cloned()
+
+        let external_id = |key: &str| {
+            port.interfaces
+                .iter()
+                .find_map(|interface| interface.external_ids.get(key))
+                .cloned()
         };
-        if let (Some(container), Some(ifname)) = (noted("container_id"), noted("container_iface")) {
+        if let (Some(container), Some(ifname)) =
+            (external_id("container_id"), external_id("container_iface"))
+        {
             return Self::OvsDocker { container, ifname };
         }
+
         parse_pipework_port_name(&port.name).unwrap_or(Self::Unknown)
     }
 
-    /// The foreign tool that manages the port.
+    /// Returns the name of the other tool that manages the port, or `None` if the owner is netpipe
+    /// or unknown.
     pub fn foreign_tool_name(&self) -> Option<&'static str> {
         match self {
             Self::OvsDocker { .. } => Some("ovs-docker"),
@@ -67,13 +75,15 @@ impl OvsPortOwner {
     }
 }
 
-/// Parses pipework's name for a host end (`LOCAL_IFNAME` in its script).
+/// Parses the name that pipework gives the host side of a veth pair (`LOCAL_IFNAME` in its script).
 fn parse_pipework_port_name(name: &str) -> Option<OvsPortOwner> {
     let (ifname, pid) = name.strip_prefix('v')?.rsplit_once("pl")?;
-    let digits = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
-    let pid = pid.parse().ok().filter(|_| digits)?;
-    (!ifname.is_empty()).then(|| OvsPortOwner::Pipework {
-        pid,
+    let is_numeric = !pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit());
+    if !is_numeric || ifname.is_empty() {
+        return None;
+    }
+    Some(OvsPortOwner::Pipework {
+        pid: pid.parse().ok()?,
         ifname: ifname.to_owned(),
     })
 }
@@ -110,8 +120,8 @@ mod tests {
     use super::OvsPortOwner;
     use netpipe_sys::ovsdb::{OWNER_MARK_EXTERNAL_ID, OvsInterfaceRow, OvsPortRow};
 
-    fn sample_port(name: &str, mark: Option<&str>, noted: &[(&str, &str)]) -> OvsPortRow {
-        let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
+    fn sample_port(name: &str, mark: Option<&str>, external_ids: &[(&str, &str)]) -> OvsPortRow {
+        let to_owned_pair = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
         OvsPortRow {
             name: name.into(),
             external_ids: mark
@@ -119,7 +129,7 @@ mod tests {
                 .into_iter()
                 .collect(),
             interfaces: vec![OvsInterfaceRow {
-                external_ids: noted.iter().map(owned).collect(),
+                external_ids: external_ids.iter().map(to_owned_pair).collect(),
                 ..OvsInterfaceRow::default()
             }],
             ..OvsPortRow::default()
@@ -128,8 +138,8 @@ mod tests {
 
     #[test]
     fn each_tool_is_known_by_what_it_leaves() {
-        let noted = [("container_id", "web"), ("container_iface", "eth1")];
-        for (port, said) in [
+        let docker_ids = [("container_id", "web"), ("container_iface", "eth1")];
+        for (port, expected) in [
             (
                 sample_port("x", Some("netpipe:0123abcd/h1/web/eth1"), &[]),
                 "netpipe: h1/web/eth1",
@@ -138,12 +148,15 @@ mod tests {
                 sample_port("x", Some("netpipe:h1/web/eth1"), &[]),
                 "netpipe: h1/web/eth1",
             ),
-            (sample_port("x", Some("netpipe:port"), &noted), "netpipe"),
             (
-                sample_port("ab12_l", None, &noted),
+                sample_port("x", Some("netpipe:port"), &docker_ids),
+                "netpipe",
+            ),
+            (
+                sample_port("ab12_l", None, &docker_ids),
                 "ovs-docker: eth1 of container web",
             ),
-            (sample_port("ab12_l", None, &noted[..1]), "-"),
+            (sample_port("ab12_l", None, &docker_ids[..1]), "-"),
             (
                 sample_port("veth1pl4242", None, &[]),
                 "pipework: eth1 of process 4242",
@@ -152,7 +165,7 @@ mod tests {
             (sample_port("vpl12", None, &[]), "-"),
             (sample_port("veth1", Some("somebody"), &[]), "-"),
         ] {
-            assert_eq!(OvsPortOwner::from_port(&port).to_string(), said);
+            assert_eq!(OvsPortOwner::from_port(&port).to_string(), expected);
         }
     }
 }

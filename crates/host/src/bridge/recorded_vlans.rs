@@ -1,7 +1,8 @@
-//! The VLANs in a Linux bridge's record. Those of a port that is away wait for its return. Callers that
-//! change anything hold the bridge's lock.
+//! Stores and restores the port VLANs in a Linux bridge's record. The VLANs of an absent port stay
+//! recorded until the port returns. Callers that change anything hold the bridge's lock.
 
-use super::{bridge_record, linux_bridge, loop_detection, vlan_filtering};
+use super::loop_detection::{self, LoopCheck};
+use super::{bridge_record, linux_bridge, vlan_filtering};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::Executor;
@@ -9,7 +10,7 @@ use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::bridge::{BridgeRecord, RecordedPortVlans};
 use netpipe_spec::{IfName, VlanEdits};
 
-/// The bridge's record, and the same with other edits for one port.
+/// Returns the bridge's current record, and a copy in which `port` has the given VLAN edits.
 pub(crate) fn bridge_record_with_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
@@ -20,20 +21,25 @@ pub(crate) fn bridge_record_with_port_vlan_edits(
     let mut after = before
         .clone()
         .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
-    match after.port_vlans.iter_mut().find(|one| one.port == *port) {
-        Some(known) => known.edits = edits,
+
+    match after
+        .port_vlans
+        .iter_mut()
+        .find(|entry| entry.port == *port)
+    {
+        Some(entry) => entry.edits = edits,
         None => after.port_vlans.push(RecordedPortVlans {
             port: port.clone(),
             edits,
             topology: ctx.origin.topology_name().cloned(),
         }),
     }
-    after.port_vlans.retain(|one| !one.edits.is_empty());
+    after.port_vlans.retain(|entry| !entry.edits.is_empty());
     Ok((before, after))
 }
 
-/// The steps that give the ports their recorded VLANs. A command names its port, with the edits that
-/// no longer hold.
+/// Plans giving the bridge's ports their recorded VLANs. `outdated` names a port and the earlier
+/// edits to revert on it.
 pub(crate) fn plan_port_vlans(
     ctx: &Context,
     record: &BridgeRecord,
@@ -46,46 +52,56 @@ pub(crate) fn plan_port_vlans(
     let Some(mut bridge) = linux_bridge::find(ctx, &record.name)? else {
         return Ok(steps);
     };
+
     let netlink = &mut ctx.open_host_netlink()?;
-    let default = bridge.link.default_pvid;
-    let members = vlan_filtering::list_vlan_memberships(netlink)?;
+    let default_pvid = bridge.link.default_pvid;
+    let memberships = vlan_filtering::list_vlan_memberships(netlink)?;
     let mut needs_filtering = false;
     for link in std::mem::take(&mut bridge.ports)
         .into_iter()
         .chain([bridge.link.clone()])
     {
-        let (Ok(port), own) = (link.name.parse::<IfName>(), link.index == bridge.link.index) else {
+        let (Ok(port), is_bridge_itself) =
+            (link.name.parse::<IfName>(), link.index == bridge.link.index)
+        else {
             continue;
         };
-        let member = members.iter().find(|one| one.index == link.index);
-        let before = member.map(|one| one.vlans.clone()).unwrap_or_default();
-        let mut wanted = before.clone();
+
+        let membership = memberships.iter().find(|entry| entry.index == link.index);
+        let before = membership
+            .map(|entry| entry.vlans.clone())
+            .unwrap_or_default();
+        let mut desired = before.clone();
         if let Some((_, edits)) = outdated.filter(|(name, _)| **name == port) {
-            wanted = edits.reverted_from(wanted, default);
+            desired = edits.reverted_from(desired, default_pvid);
         }
         match record.vlans_of_port(&port) {
-            // A tunnel may have taken the name of a port that is gone.
+            // Ignore the recorded VLANs if a bridged tunnel has taken over the name of a removed
+            // port.
             Some(recorded)
                 if ctx
                     .registry()?
                     .tunnel(&port)?
-                    .is_none_or(|it| it.bridge.is_none()) =>
+                    .is_none_or(|tunnel| tunnel.bridge.is_none()) =>
             {
-                wanted = recorded.edits.applied_to(wanted, default);
+                desired = recorded.edits.applied_to(desired, default_pvid);
                 needs_filtering |= !recorded.edits.added.is_empty();
             }
-            // Filtering must not cut these off.
-            _ => bridge.ports.extend((!own).then_some(link)),
+            // Collect the ports without recorded VLANs, which enabling VLAN filtering must not cut
+            // off.
+            _ => bridge.ports.extend((!is_bridge_itself).then_some(link)),
         }
-        if wanted != before {
+
+        if desired != before {
             steps.push(Step::Vlan(VlanStep::SetPortVlans {
                 port,
-                own,
-                wanted,
+                own: is_bridge_itself,
+                wanted: desired,
                 before,
             }));
         }
     }
+
     if needs_filtering && bridge.is_owned_by_netpipe() {
         match vlan_filtering::plan_enable(
             netlink,
@@ -94,7 +110,7 @@ pub(crate) fn plan_port_vlans(
             &bridge.ports,
             None,
         ) {
-            Ok(more) => steps.extend(more),
+            Ok(enable_steps) => steps.extend(enable_steps),
             // Only warn: `vlan add` is how users fix the ports that would be cut off, one by one.
             Err(error) => ctx.warn_once(format!("VLAN filtering stays off: {error}")),
         }
@@ -102,24 +118,24 @@ pub(crate) fn plan_port_vlans(
     Ok(steps)
 }
 
-/// Gives the ports that have just joined their VLANs. With `probes`, fails if the bridge has a loop then.
+/// Gives newly added bridge ports their recorded VLANs. With `LoopCheck::Probe`, then fails if the
+/// bridge has a forwarding loop.
 pub(crate) fn apply_port_vlans_and_probe_for_loop(
     ctx: &Context,
     executor: &mut Executor<'_>,
     bridge: &IfName,
-    probes: bool,
+    loop_check: LoopCheck,
 ) -> Result<()> {
     if let Some(record) = bridge_record::find(ctx, bridge)? {
         executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
     }
-    if probes {
-        loop_detection::send_probe_and_reject_loop(ctx, bridge)
-    } else {
-        Ok(())
+    match loop_check {
+        LoopCheck::Probe => loop_detection::send_probe_and_reject_loop(ctx, bridge),
+        LoopCheck::Skip => Ok(()),
     }
 }
 
-/// Drops the record of a port that has left the bridge.
+/// Deletes the recorded VLANs of a port that has left the bridge.
 pub(crate) fn delete_recorded_vlans_of_port(
     ctx: &Context,
     bridge: &IfName,

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::addresses::ip_added_by_step;
 use super::linux_bridge::default_mac;
+use super::loop_detection::LoopCheck;
 use super::{
     DesiredBridgeConfig, bridge_record, change_steps, ovs_bridge, plan_linux_bridge_add, port,
     recorded_vlans,
@@ -21,22 +22,26 @@ use netpipe_registry::record::{PERMANENT_BRIDGE_OWNER_MARK, is_auto_bridge_mark}
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-/// The missing parts of a bridge.
+/// The steps that restore the missing parts of a bridge, and the problems that cannot be repaired.
 #[derive(Default)]
 struct BridgeRepairPlan {
     steps: Vec<Step>,
-    /// What no step repairs, such as why former ports cannot be added again.
+    /// Descriptions of the problems that no step repairs, such as a former port that cannot be
+    /// added again.
     lost: Vec<String>,
 }
 
 /// Describes how the kernel's bridge differs from its record.
 pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    // The command may still be running.
+    // The command that is changing the bridge may still be running. Wait for its lock, then read
+    // the record again.
     if change_steps::is_change_in_progress(record)
-        && let Ok(_change) = ctx.lock_link_changes()
+        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
-        let now = bridge_record::find(ctx, &record.name)?;
-        return now.map_or(Ok(Vec::new()), |now| describe_drift(ctx, &now));
+        let current_record = bridge_record::find(ctx, &record.name)?;
+        return current_record.map_or(Ok(Vec::new()), |current_record| {
+            describe_drift(ctx, &current_record)
+        });
     }
     describe_drift(ctx, record)
 }
@@ -45,67 +50,82 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if change_steps::is_change_in_progress(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
-    let vlans = recorded_vlans::plan_port_vlans(ctx, record, None)?;
+
+    let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
     Ok([
         plan_repair(ctx, record)?.describe_problems(),
-        vlans.iter().map(describe_drift_fixed_by_step).collect(),
+        vlan_steps
+            .iter()
+            .map(describe_drift_fixed_by_step)
+            .collect(),
     ]
     .concat())
 }
 
-/// The steps of [`repair_bridge`], as commands.
+/// Returns the shell commands that [`repair_bridge`] would run.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    if let Some(made) = record.made.as_ref().filter(|made| made.replaces.is_some()) {
+    if let Some(config) = record
+        .made
+        .as_ref()
+        .filter(|config| config.replaces.is_some())
+    {
         return Ok(steps_to_shell_commands(
-            &change_steps::plan_bridge_reconfiguration(ctx, &record.name, made)?,
+            &change_steps::plan_bridge_reconfiguration(ctx, &record.name, config)?,
             "",
         ));
     }
-    let vlans = recorded_vlans::plan_port_vlans(ctx, record, None)?;
+
+    let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
     Ok(steps_to_shell_commands(
-        &[plan_repair(ctx, record)?.steps, vlans].concat(),
+        &[plan_repair(ctx, record)?.steps, vlan_steps].concat(),
         "",
     ))
 }
 
 /// Recreates a recorded bridge, or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    let _change = ctx.lock_link_changes()?;
-    let unfinished = change_steps::resume_interrupted_change(ctx, name)?;
-    let restored = restore_bridge_from_record(ctx, name);
-    if let Some(made) = unfinished {
-        change_steps::update_attachment_mtus(ctx, name, &made)?;
-        change_steps::record_change_as_complete(ctx, name, &made)?;
+    let _link_changes_lock = ctx.lock_link_changes()?;
+    let resumed_change = change_steps::resume_interrupted_change(ctx, name)?;
+    let restore_result = restore_bridge_from_record(ctx, name);
+    if let Some(config) = resumed_change {
+        change_steps::update_attachment_mtus(ctx, name, &config)?;
+        change_steps::record_change_as_complete(ctx, name, &config)?;
     }
-    restored
+    restore_result
 }
 
-/// Takes no target's lock, unlike the end of a change.
+/// Restores the missing parts of a bridge from its record. Unlike finishing a bridge change, this
+/// takes no target's lock.
 pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
-    let Some(before) = bridge_record::find(ctx, name)? else {
+    let Some(record) = bridge_record::find(ctx, name)? else {
         return Err(Error::failed("it was removed meanwhile"));
     };
-    let mut lack = plan_repair(ctx, &before)?;
-    lack.skip_addresses_in_use(ctx, name)?;
+
+    let mut repair_plan = plan_repair(ctx, &record)?;
+    repair_plan.skip_addresses_in_use(ctx, name)?;
+
     let boot_id = ctx.boot_id()?.to_owned();
     let host_cookie = ctx.host_cookie;
-    bridge_record::update_recorded_options(ctx, name, |made| {
-        (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
+    bridge_record::update_recorded_options(ctx, name, |config| {
+        (config.boot_id, config.host_cookie) = (boot_id, host_cookie);
     })?;
-    bridge::run_steps_and_restore_port_vlans(ctx, name, &lack.steps, false)?;
+    bridge::run_steps_and_restore_port_vlans(ctx, name, &repair_plan.steps, LoopCheck::Skip)?;
     drop(lock);
+
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    if lack.is_bridge_missing() && before.made.is_some_and(|made| made.compose) {
+    if repair_plan.is_bridge_missing() && record.made.is_some_and(|config| config.compose) {
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
-    match lack.lost.first() {
+
+    match repair_plan.lost.first() {
         None => Ok(()),
-        Some(lost) => Err(Error::failed(lost.clone())),
+        Some(problem) => Err(Error::failed(problem.clone())),
     }
 }
 
-/// Recreates a recorded bridge that is missing, before a caller uses it. Returns whether it did.
+/// Recreates a recorded bridge if it is missing, before the caller uses it. Returns whether the
+/// bridge was recreated and fully restored.
 pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(false);
@@ -113,18 +133,20 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if bridge_record::find(ctx, name)?.is_none_or(|record| record.made.is_none()) {
         return Ok(false);
     }
-    let repaired = restore_bridge_from_record(ctx, name);
-    if let Err(error) = &repaired {
+
+    let result = restore_bridge_from_record(ctx, name);
+    if let Err(error) = &result {
         ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
     }
-    Ok(repaired.is_ok())
+    Ok(result.is_ok())
 }
 
 impl BridgeRepairPlan {
-    /// Leaves out the addresses that somebody else uses by now; the rest is still restored.
+    /// Drops the steps that add addresses which someone else now uses. The rest of the bridge is
+    /// still restored.
     fn skip_addresses_in_use(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
         let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, name);
-        let admit = |ips: &[IpAddr]| {
+        let check_free = |ips: &[IpAddr]| {
             host_link::reclaim_and_check_addresses(
                 ctx,
                 &link,
@@ -133,25 +155,27 @@ impl BridgeRepairPlan {
                 &[],
             )
         };
+
         let ips: Vec<_> = self.steps.iter().filter_map(ip_added_by_step).collect();
-        // All at once, so that they share one probe.
-        if admit(&ips).is_ok() {
+        // Check all addresses at once first, so that they share one probe.
+        if check_free(&ips).is_ok() {
             return Ok(());
         }
+
         for ip in ips {
-            match admit(&[ip]) {
+            match check_free(&[ip]) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {
                     self.steps.retain(|step| ip_added_by_step(step) != Some(ip));
                     self.lost
                         .push(format!("it does not get {ip} back: {error}"));
                 }
-                admitted => admitted?,
+                result => result?,
             }
         }
         Ok(())
     }
 
-    /// Whether the bridge itself is missing.
+    /// Returns whether the bridge itself is missing.
     fn is_bridge_missing(&self) -> bool {
         self.steps.iter().any(|step| {
             matches!(
@@ -162,14 +186,15 @@ impl BridgeRepairPlan {
     }
 
     fn describe_problems(&self) -> Vec<String> {
-        let steps = self.steps.iter();
-        // If the bridge is missing, the other steps follow from that.
-        let steps = steps.take(if self.is_bridge_missing() {
+        // If the bridge is missing, report only that: the other steps follow from it.
+        let step_count = if self.is_bridge_missing() {
             1
         } else {
             usize::MAX
-        });
-        steps
+        };
+        self.steps
+            .iter()
+            .take(step_count)
             .map(describe_drift_fixed_by_step)
             .chain(self.lost.clone())
             .collect()
@@ -178,112 +203,128 @@ impl BridgeRepairPlan {
 
 fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan> {
     let name = &record.name;
-    let Some(made) = &record.made else {
+    let Some(config) = &record.made else {
         return Ok(BridgeRepairPlan::default());
     };
-    require_same_host_netns(ctx, &made.boot_id, made.host_cookie)?;
-    let (ports, mut lost) = find_restorable_ports(ctx, name, made)?;
-    let wanted = DesiredBridgeConfig {
+    require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
+
+    let (ports, mut unrepairable) = find_restorable_ports(ctx, name, config)?;
+    let desired = DesiredBridgeConfig {
         name: name.clone(),
-        addresses: made.addresses.clone(),
-        mtu: made.mtu,
-        mac: made.mac,
-        stp: made.stp,
-        vlans: made.vlans,
+        addresses: config.addresses.clone(),
+        mtu: config.mtu,
+        mac: config.mac,
+        stp: config.stp,
+        vlans: config.vlans,
         ports,
-        ovs: made.ovs,
-        datapath: made.datapath,
-        compose: made.compose,
+        ovs: config.ovs,
+        datapath: config.datapath,
+        compose: config.compose,
     };
-    lost.extend(address_drift::describe_dad_failures(
+    unrepairable.extend(address_drift::describe_dad_failures(
         &mut ctx.open_host_netlink()?,
         name,
-        &made.addresses,
+        &config.addresses,
     )?);
-    // A NIC that no network manager configures is down after a boot. Later, somebody may have meant that.
-    let mut starts = Vec::new();
-    if made.boot_id != ctx.boot_id()? {
-        for port in &wanted.ports {
+
+    // Set ports up only after a reboot, when a NIC that no network manager configures is down.
+    // Within the same boot, someone may have set it down on purpose.
+    let mut link_up_steps = Vec::new();
+    if config.boot_id != ctx.boot_id()? {
+        for port in &desired.ports {
             let is_down = !links::require_link(&mut ctx.open_host_netlink()?, port)?.up;
-            starts.extend(is_down.then(|| Step::new_link_up(NetnsSide::Host, port)));
+            if is_down {
+                link_up_steps.push(Step::new_link_up(NetnsSide::Host, port));
+            }
         }
     }
-    let mut steps = if made.ovs {
-        plan_ovs_repair(ctx, wanted)?
+
+    let mut steps = if config.ovs {
+        plan_ovs_repair(ctx, desired)?
     } else {
-        plan_linux_repair(ctx, wanted)?
+        plan_linux_repair(ctx, desired)?
     };
     steps.extend(address_drift::plan_missing_subnet_routes(
         &mut ctx.open_host_netlink()?,
         name,
-        &made.addresses,
+        &config.addresses,
     )?);
-    steps.extend(starts);
-    Ok(BridgeRepairPlan { steps, lost })
+    steps.extend(link_up_steps);
+    Ok(BridgeRepairPlan {
+        steps,
+        lost: unrepairable,
+    })
 }
 
-/// The ports that can be added, and the reasons why the others cannot. Ports with their own record
-/// are repaired through that.
+/// Returns the recorded ports that can be added to the bridge, and the reasons why the others
+/// cannot. Skips ports that have their own record, which is repaired separately.
 fn find_restorable_ports(
     ctx: &Context,
     name: &IfName,
-    made: &RecordedBridgeConfig,
+    config: &RecordedBridgeConfig,
 ) -> Result<(Vec<IfName>, Vec<String>)> {
     let mut ports = Vec::new();
-    let mut lost = Vec::new();
-    if made.ports.is_empty() {
-        return Ok((ports, lost));
+    let mut problems = Vec::new();
+    if config.ports.is_empty() {
+        return Ok((ports, problems));
     }
-    let recorded = port::list_nic_port_records_of_bridge(ctx, name)?;
+
+    let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
     let mut netlink = ctx.open_host_netlink()?;
     let bridge = links::find(&mut netlink, name)?;
-    for port in &made.ports {
-        if recorded.iter().any(|record| record.nic == *port) {
+
+    for port in &config.ports {
+        if nic_records.iter().any(|record| record.nic == *port) {
             continue;
         }
-        let is_elsewhere = |link: &Link| {
+        let has_other_master = |link: &Link| {
             let index = bridge.as_ref().map(|bridge| bridge.index);
             // All Open vSwitch ports share one master, so only its database knows their bridge.
-            !made.ovs && link.master.is_some() && link.master != index
+            !config.ovs && link.master.is_some() && link.master != index
         };
         match links::find(&mut netlink, port)? {
-            None => lost.push(format!("its port `{port}` no longer exists")),
-            Some(link) if is_elsewhere(&link) => {
-                lost.push(format!("`{port}` is a port of another device"));
+            None => problems.push(format!("its port `{port}` no longer exists")),
+            Some(link) if has_other_master(&link) => {
+                problems.push(format!("`{port}` is a port of another device"));
             }
             Some(_) => ports.push(port.clone()),
         }
     }
-    Ok((ports, lost))
+    Ok((ports, problems))
 }
 
 fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
-    let found = ovs_bridge::find(ctx, &desired.name)?;
-    if found.is_some() {
-        // Open vSwitch persists these settings itself.
+    let existing = ovs_bridge::find(ctx, &desired.name)?;
+    if existing.is_some() {
+        // Open vSwitch persists the MAC, MTU, datapath and STP of an existing bridge itself.
         (desired.mac, desired.mtu, desired.datapath) = (None, None, None);
         desired.stp = false;
     }
-    ovs_bridge::plan_add(ctx, found.as_ref(), &desired)
+    ovs_bridge::plan_add(ctx, existing.as_ref(), &desired)
 }
 
 fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
-    let Some(mut found) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
+    let Some(mut existing) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
         return plan_linux_bridge_add(ctx, None, &desired);
     };
+
     let mut steps = Vec::new();
-    // Recorded VLAN filtering keeps tenants apart, so it returns whichever port that cuts off.
-    found.ports.clear();
-    // The host's network manager makes the bridge with the host's addresses, if it comes first.
-    if found.link.alias.is_none() && port::bridge_has_nic_addresses(ctx, &desired.name)? {
-        found.link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
+    // Hide the ports from the check for ports that would be cut off: recorded VLAN filtering
+    // isolates tenants, so it must be restored regardless.
+    existing.ports.clear();
+
+    // Adopt an unmarked bridge that holds a NIC's addresses: the host's network manager creates
+    // that bridge if it runs before netpipe.
+    if existing.link.alias.is_none() && port::bridge_has_nic_addresses(ctx, &desired.name)? {
+        existing.link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
         steps.push(Step::new_set_owner_mark(
             NetnsSide::Host,
             &desired.name,
             PERMANENT_BRIDGE_OWNER_MARK.into(),
         ));
     }
-    let link = &found.link;
+
+    let link = &existing.link;
     if std::mem::take(&mut desired.stp) && !link.stp {
         let name = desired.name.clone();
         steps.push(Step::SetStp { name, on: true });
@@ -297,11 +338,13 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
         ));
     }
     desired.mtu = None;
-    // Only an unmarked bridge is identified by its MAC.
+
+    // Restore the MAC only on a marked bridge. An unmarked bridge is identified by its MAC instead.
     if let Some(alias) = &link.alias {
-        // An attachment that was being repaired may have made a plain bridge in its place.
-        let own = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
-        if let Some((mac, before)) = desired.mac.take().or(own).zip(link.mac)
+        // The repair of an attachment may have created an automatic bridge in place of the recorded
+        // one.
+        let derived_mac = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
+        if let Some((mac, before)) = desired.mac.take().or(derived_mac).zip(link.mac)
             && mac != before
             && !port::bridge_has_nic_addresses(ctx, &desired.name)?
         {
@@ -309,14 +352,15 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
             steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
         }
     }
-    let more = plan_linux_bridge_add(ctx, Some(&found), &desired)?;
-    // `plan_add` has refused a foreign bridge.
-    steps.extend(more);
+
+    // `plan_linux_bridge_add` fails for a foreign bridge, so the steps above never run on one.
+    steps.extend(plan_linux_bridge_add(ctx, Some(&existing), &desired)?);
     Ok(steps)
 }
 
-/// The MTU that a bridge should have now. A tunnel lowers it; none if the bridge took over a port's
-/// addresses, since that port then determines it.
+/// Returns the MTU that a bridge should have now: the recorded MTU, lowered to that of its tunnels.
+/// Returns `None` if no MTU is recorded, or if the bridge took over a NIC's addresses and so
+/// follows that NIC's MTU.
 fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Option<u32>> {
     let Some(mtu) = desired.mtu else {
         return Ok(None);
@@ -325,7 +369,12 @@ fn compute_expected_mtu(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<
     if port::bridge_has_nic_addresses(ctx, name)? {
         return Ok(None);
     }
-    let tunnels = ctx.registry()?.tunnels()?.into_iter();
-    let tunnels = tunnels.filter(|tunnel| tunnel.bridge.as_ref() == Some(name));
-    Ok(tunnels.map(|tunnel| tunnel.mtu).chain([mtu]).min())
+
+    let tunnels = ctx.registry()?.tunnels()?;
+    Ok(tunnels
+        .iter()
+        .filter(|tunnel| tunnel.bridge.as_ref() == Some(name))
+        .map(|tunnel| tunnel.mtu)
+        .chain([mtu])
+        .min())
 }

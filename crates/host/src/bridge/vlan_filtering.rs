@@ -11,9 +11,8 @@ use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The steps that turn VLAN filtering on. Ports that are untagged in the default VLAN, as the
-/// kernel sets them up, keep working. Any other foreign port would be cut off, so the bridge is
-/// refused.
+/// Plans turning VLAN filtering on. Ports that are untagged in the default VLAN, as the kernel sets
+/// them up, keep working. Fails if any other port that is not netpipe's would be cut off.
 pub fn plan_enable(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -24,6 +23,7 @@ pub fn plan_enable(
     if link.is_some_and(|link| link.vlan_filtering) {
         return Ok(Vec::new());
     }
+
     let mut steps = Vec::new();
     let before = link.map(|link| link.vlan_protocol).unwrap_or_default();
     if let Some(protocol) = protocol.filter(|protocol| *protocol != before) {
@@ -33,10 +33,11 @@ pub fn plan_enable(
             before,
         }));
     }
-    // On a kernel without VLAN filtering, the step itself reports the error.
+
+    // Skip the check on a kernel without VLAN filtering: the step itself reports that error.
     if let Some(link) = link.filter(|link| link.knows_vlans) {
-        let members = list_vlan_memberships(netlink)?;
-        check_no_port_cut_off(link, ports, &members)?;
+        let memberships = list_vlan_memberships(netlink)?;
+        check_no_port_cut_off(link, ports, &memberships)?;
     }
     steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     Ok(steps)
@@ -45,32 +46,37 @@ pub fn plan_enable(
 fn check_no_port_cut_off(
     bridge: &Link,
     ports: &[Link],
-    members: &[BridgePortWithVlans],
+    memberships: &[BridgePortWithVlans],
 ) -> Result<()> {
-    let common = |vlans: &PortVlans| {
-        let untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
-        vlans.pvid.filter(untagged).is_some() && vlans.pvid == bridge.default_pvid
+    let is_untagged_in_default_vlan = |vlans: &PortVlans| {
+        let is_untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
+        vlans.pvid.filter(is_untagged).is_some() && vlans.pvid == bridge.default_pvid
     };
+
     for port in ports {
-        let member = members.iter().find(|member| member.index == port.index);
-        let stays = member.is_some_and(|member| common(&member.vlans));
-        if links::has_owner_mark(port) || stays {
+        let membership = memberships
+            .iter()
+            .find(|membership| membership.index == port.index);
+        let keeps_working =
+            membership.is_some_and(|membership| is_untagged_in_default_vlan(&membership.vlans));
+        if links::has_owner_mark(port) || keeps_working {
             continue;
         }
-        let default = bridge.default_pvid.map_or(1, VlanId::get);
+        let default_vlan = bridge.default_pvid.map_or(1, VlanId::get);
         return Err(Error::conflict(format!(
-            "with VLAN filtering its port `{}` would be cut off: it is not in VLAN {default}, untagged",
+            "with VLAN filtering its port `{}` would be cut off: it is not in VLAN {default_vlan}, untagged",
             port.name
         ))
         .with_hint(format!(
-            "add it to a VLAN: netpipe vlan add {} {} {default} --pvid --untagged",
+            "add it to a VLAN: netpipe vlan add {} {} {default_vlan} --pvid --untagged",
             bridge.name, port.name
         )));
     }
     Ok(())
 }
 
-/// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
+/// Fails for a bridge that is not netpipe's and has VLAN filtering off, because VLANs have no
+/// effect there.
 pub(crate) fn require_enabled_if_foreign(bridge: &Link) -> Result<()> {
     if bridge.vlan_filtering || linux_bridge::is_created_by_netpipe(bridge) {
         return Ok(());
@@ -88,17 +94,17 @@ pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePo
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 
-/// Checks that an attachment with VLANs can be made here. Filtering is turned on for a foreign
-/// bridge only if `may` is set.
+/// Checks that VLAN filtering can be enabled for an attachment with VLANs. On a bridge that is not
+/// netpipe's, enabling it requires `allow_foreign` (`--vlan-filtering`).
 pub fn check_can_enable(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
-    may: bool,
+    allow_foreign: bool,
 ) -> Result<()> {
     let link = match attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => link,
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => return Ok(()),
-        other if may => {
+        other if allow_foreign => {
             let kind = other.kind();
             return Err(Error::usage(format!(
                 "--vlan-filtering is for a bridge, and this is a {kind}"
@@ -107,16 +113,18 @@ pub fn check_can_enable(
         }
         _ => return Ok(()),
     };
+
     if link.vlan_filtering {
         return Ok(());
     }
-    if !may && !linux_bridge::is_created_by_netpipe(link) {
+    if !allow_foreign && !linux_bridge::is_created_by_netpipe(link) {
         let name = &link.name;
         return Err(Error::conflict(format!(
             "`{name}` has VLAN filtering off, and it is not netpipe's"
         ))
         .with_hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
+
     if link.knows_vlans {
         let ports = link::list_bridge_ports(netlink, link.index)
             .or_fail_with(|| format!("cannot look up the ports of `{}`", link.name))?;
@@ -125,8 +133,8 @@ pub fn check_can_enable(
     Ok(())
 }
 
-/// Whether a foreign bridge has VLAN filtering only for netpipe's attachments, this new one or an
-/// existing one.
+/// Returns whether a foreign bridge has VLAN filtering on only because of netpipe's attachments:
+/// the requested one or an existing one.
 pub fn is_enabled_only_for_attachments(
     ctx: &Context,
     request: &AttachRequest,
@@ -141,48 +149,67 @@ pub fn is_enabled_only_for_attachments(
     if !link.vlan_filtering {
         return Ok(true);
     }
-    let filtering = ctx
+
+    let filtering_attachments = ctx
         .registry()?
         .find_attachments_on_link(&request.link.name, |other| other.filters)?;
-    Ok(!filtering.is_empty())
+    Ok(!filtering_attachments.is_empty())
 }
 
-/// Whether any port, except those of `gone`, has other VLANs than the default.
+/// Returns whether any port of the bridge, except those of the `detached` attachments, has VLANs
+/// other than the default.
 fn has_non_default_vlans(
     netlink: &mut NetlinkSocket,
     bridge: &Link,
-    gone: &[AttachmentRecord],
+    detached: &[AttachmentRecord],
 ) -> Result<bool> {
-    let usual = PortVlans::from_default_pvid(bridge.default_pvid);
+    let default_vlans = PortVlans::from_default_pvid(bridge.default_pvid);
     let is_port_of = |record: &AttachmentRecord, port: &str| {
-        let own = record.host_ifname.as_ref();
-        own.is_some_and(|own| own.as_str() == port)
+        let host_end = record.host_ifname.as_ref();
+        host_end.is_some_and(|host_end| host_end.as_str() == port)
     };
-    Ok(list_vlan_memberships(netlink)?.into_iter().any(|member| {
-        let leaves = gone.iter().any(|one| is_port_of(one, &member.name));
-        member.bridge == bridge.index && member.vlans != usual && !leaves
-    }))
+    Ok(list_vlan_memberships(netlink)?
+        .into_iter()
+        .any(|membership| {
+            let is_detached = detached
+                .iter()
+                .any(|record| is_port_of(record, &membership.name));
+            membership.bridge == bridge.index && membership.vlans != default_vlans && !is_detached
+        }))
 }
 
-/// The steps that turn a foreign bridge's VLAN filtering off after the last attachment that needed
-/// it. It stays on if someone has put a port into VLANs since.
+/// Plans turning a foreign bridge's VLAN filtering off when the last attachment that needed it is
+/// detached. Filtering stays on if someone has since put a port into other VLANs.
 pub fn plan_disable_after_detach(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
-    gone: &[AttachmentRecord],
+    detached: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
     if !record.filters {
         return Ok(Vec::new());
     }
-    let found = ctx.registry()?.attachments()?;
-    let is_gone = |other: &AttachmentRecord| gone.iter().any(|one| one.owner == other.owner);
-    let others = found.records.iter().filter(|other| !is_gone(other));
-    let mut users = others.chain(find_replacing_or_replaced_record(record, &found.records));
-    let needs = |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
-    if !found.broken.is_empty() || users.any(needs) {
+
+    let attachments = ctx.registry()?.attachments()?;
+    let is_detached = |other: &AttachmentRecord| {
+        detached
+            .iter()
+            .any(|detached_record| detached_record.owner == other.owner)
+    };
+    let remaining = attachments
+        .records
+        .iter()
+        .filter(|other| !is_detached(other));
+    let mut candidates = remaining.chain(find_replacing_or_replaced_record(
+        record,
+        &attachments.records,
+    ));
+    let needs_filtering =
+        |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
+    if !attachments.broken.is_empty() || candidates.any(needs_filtering) {
         return Ok(Vec::new());
     }
+
     let name = &record.link;
     let bridge = link::find(netlink, name.as_str())
         .or_fail_with(|| format!("cannot look up bridge `{name}`"))?
@@ -190,9 +217,10 @@ pub fn plan_disable_after_detach(
     let Some(bridge) = bridge else {
         return Ok(Vec::new());
     };
-    if has_non_default_vlans(netlink, &bridge, gone)? {
+    if has_non_default_vlans(netlink, &bridge, detached)? {
         return Ok(Vec::new());
     }
+
     Ok(vec![Step::Vlan(VlanStep::SetFiltering {
         bridge: name.clone(),
         on: false,
@@ -200,8 +228,8 @@ pub fn plan_disable_after_detach(
     })])
 }
 
-/// The step that turns off the VLAN filtering of a bridge of netpipe's, if no port and no record needs it. The caller
-/// has checked the bridge's own option.
+/// Plans turning off VLAN filtering on a netpipe bridge, if no port or record needs it. The caller
+/// has checked that the bridge's own options do not request filtering.
 pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Option<Step>> {
     let netlink = &mut ctx.open_host_netlink()?;
     let bridge = links::find(netlink, name)?;
@@ -218,8 +246,9 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
             .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some())
         || bridge_record::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty())
         || !registry
-            .find_attachments_on_link(name, |user| user.vlan.is_some())?
+            .find_attachments_on_link(name, |attachment| attachment.vlan.is_some())?
             .is_empty();
+
     Ok((!is_needed).then(|| {
         Step::Vlan(VlanStep::SetFiltering {
             bridge: name.clone(),
@@ -229,12 +258,15 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
     }))
 }
 
-/// The record that succeeds a detached attachment: its replacement, or the one that it was to
-/// replace.
+/// Returns the record that takes the place of a detached attachment: the record that replaces it,
+/// or the record that it was meant to replace.
 fn find_replacing_or_replaced_record<'a>(
     record: &'a AttachmentRecord,
-    all: &'a [AttachmentRecord],
+    records: &'a [AttachmentRecord],
 ) -> Option<&'a AttachmentRecord> {
-    let heir = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
-    all.iter().find(heir).or(record.replaces.as_deref())
+    let is_replacement = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
+    records
+        .iter()
+        .find(is_replacement)
+        .or(record.replaces.as_deref())
 }

@@ -1,5 +1,5 @@
 //! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
-//! route to every other host's.
+//! route to the subnet of every other host.
 
 pub mod forwarding;
 mod preconditions;
@@ -38,21 +38,23 @@ pub struct DirectRouteRequest {
     pub firewall: bool,
 }
 
-/// Adds a route with the sysctls and firewall rules for forwarding. Returns whether any of it was
-/// missing.
+/// Adds a route, with the sysctls and firewall rules needed for forwarding. Returns whether
+/// anything had to be added, and the route's record.
 pub fn add_route_to_host_subnet(
     ctx: &Context,
     request: &DirectRouteRequest,
 ) -> Result<(bool, DirectRouteRecord)> {
-    let doing = cannot_route_error_prefix(request);
-    let (made, record) = lock_and_add(ctx, request).map_err(|error| error.with_prefix(&doing))?;
+    let error_prefix = cannot_route_error_prefix(request);
+    let (changed, record) =
+        lock_and_add(ctx, request).map_err(|error| error.with_prefix(&error_prefix))?;
+
     if record.firewall {
-        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_routed_subnet(record.dev.as_str(), record.subnet)
+        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            collector.check_routed_subnet(record.dev.as_str(), record.subnet)
         });
     }
     crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
-    Ok((made, record))
+    Ok((changed, record))
 }
 
 fn cannot_route_error_prefix(request: &DirectRouteRequest) -> String {
@@ -62,98 +64,105 @@ fn cannot_route_error_prefix(request: &DirectRouteRequest) -> String {
 fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, DirectRouteRecord)> {
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
-    if let Some(known) = find_record(ctx, request.subnet)?
-        && let Some(known) =
-            lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, &known)?
+
+    if let Some(existing) = find_record(ctx, request.subnet)?
+        && let Some(existing) =
+            lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, &existing)?
                 .into_remaining_record()
     {
-        check_matches_request(request, &known)?;
-        let steps = plan_add(&known, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
+        check_matches_request(request, &existing)?;
+        let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
         run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
-        return Ok((!steps.is_empty(), known));
+        return Ok((!steps.is_empty(), existing));
     }
-    let earlier = find_record(ctx, request.subnet)?;
-    record_and_install_route(ctx, &mut netlink, request, earlier.as_ref())
+
+    let previous = find_record(ctx, request.subnet)?;
+    record_and_install_route(ctx, &mut netlink, request, previous.as_ref())
         .map(|active| (true, active))
 }
 
-/// Adds an unrecorded route, or recreates one from an earlier boot.
+/// Records and adds a new route, or recreates a route from an earlier boot.
 fn record_and_install_route(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &DirectRouteRequest,
-    earlier: Option<&DirectRouteRecord>,
+    previous: Option<&DirectRouteRecord>,
 ) -> Result<DirectRouteRecord> {
-    let facts = HostRoutingSnapshot::read(ctx, netlink)?;
-    let mut record = preconditions::build_route_record(ctx, request, &facts)?;
-    record.lifecycle.restoring = earlier.is_some();
-    let steps = plan_add(&record, &facts)?;
-    install_port_route_or_tunnel(ctx, netlink, earlier, &record, &steps)
+    let snapshot = HostRoutingSnapshot::read(ctx, netlink)?;
+    let mut record = preconditions::build_route_record(ctx, request, &snapshot)?;
+    record.lifecycle.restoring = previous.is_some();
+    let steps = plan_add(&record, &snapshot)?;
+    install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)
 }
 
-fn check_matches_request(request: &DirectRouteRequest, known: &DirectRouteRecord) -> Result<()> {
-    let other_dev = request.dev.as_ref().is_some_and(|dev| *dev != known.dev);
-    if known.via == request.via && known.metric == request.metric && !other_dev {
+fn check_matches_request(request: &DirectRouteRequest, existing: &DirectRouteRecord) -> Result<()> {
+    let has_other_dev = request.dev.as_ref().is_some_and(|dev| *dev != existing.dev);
+    if existing.via == request.via && existing.metric == request.metric && !has_other_dev {
         return Ok(());
     }
+
     Err(Error::conflict(format!(
         "there is a direct route to it via `{}` dev `{}`",
-        known.via, known.dev
+        existing.via, existing.dev
     ))
     .with_hint(format!(
         "remove it first: netpipe direct-route del {}",
-        known.subnet
+        existing.subnet
     )))
 }
 
 pub fn dry_run_add(ctx: &Context, request: &DirectRouteRequest) -> Result<Vec<String>> {
     plan_to_shell_commands(&cannot_route_error_prefix(request), || {
-        let facts = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
+        let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
         match find_record(ctx, request.subnet)? {
-            Some(known) if lifecycle::is_record_active_in_this_boot(ctx, &known)? => {
-                check_matches_request(request, &known)?;
-                plan_add(&known, &facts)
+            Some(existing) if lifecycle::is_record_active_in_this_boot(ctx, &existing)? => {
+                check_matches_request(request, &existing)?;
+                plan_add(&existing, &snapshot)
             }
             _ => plan_add(
-                &preconditions::build_route_record(ctx, request, &facts)?,
-                &facts,
+                &preconditions::build_route_record(ctx, request, &snapshot)?,
+                &snapshot,
             ),
         }
     })
 }
 
-/// The steps that create the missing parts of a record. Sysctls and rules come before the route, so
-/// that no packet is dropped.
-fn plan_add(record: &DirectRouteRecord, facts: &HostRoutingSnapshot) -> Result<Vec<Step>> {
-    let dev = facts.egress_dev(record)?;
-    let mut steps = facts
+/// Plans creating the missing parts of a direct route. Sysctls and firewall rules come before the
+/// route, so that no packet is dropped.
+fn plan_add(record: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> Result<Vec<Step>> {
+    let dev = snapshot.egress_dev(record)?;
+    let mut steps = snapshot
         .forwarding_planner(record.subnet)
         .plan_enable(RouteUplinkAndSavedSysctls::new(dev.as_str(), &record.saved));
+
     if record.firewall {
         let missing = firewall::missing_route_accept_rules(RuleSubnet::new(record.subnet)?)?;
-        let step = (!missing.is_empty()).then_some(HostIpConfigStep::AddRules(missing));
-        steps.extend(step.map(Step::Lan));
+        if !missing.is_empty() {
+            steps.push(Step::Lan(HostIpConfigStep::AddRules(missing)));
+        }
     }
-    if facts.installed_route_devs(record).is_empty() {
+
+    if snapshot.installed_route_devs(record).is_empty() {
         let route = record.to_raw_route();
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
     Ok(steps)
 }
 
-/// Lets a link that netpipe has just made forward for the routes. A failure is only a warning, since
-/// the link works, and the route's repair does the same.
+/// Enables forwarding for the direct routes on a link that netpipe has just created. A failure is
+/// only a warning, since the link works, and repairing the route enables forwarding too.
 pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
-    let admit = || -> Result<()> {
+    let enable_forwarding = || -> Result<()> {
         if list_readable_records(ctx)?.is_empty() {
             return Ok(());
         }
+
         let _lock = ctx.lock_routes()?;
         let mut netlink = ctx.open_host_netlink()?;
-        let facts = HostRoutingSnapshot::read(ctx, &mut netlink)?;
+        let snapshot = HostRoutingSnapshot::read(ctx, &mut netlink)?;
         for record in list_readable_records(ctx)? {
             let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
-            let step = facts
+            let step = snapshot
                 .forwarding_planner(record.subnet)
                 .plan_enable_on_link(route, link.as_str());
             if lifecycle::is_record_active_in_this_boot(ctx, &record)? {
@@ -162,60 +171,76 @@ pub fn enable_forwarding_on_new_link(ctx: &Context, link: &IfName) {
         }
         Ok(())
     };
-    if let Err(error) = admit() {
+
+    if let Err(error) = enable_forwarding() {
         ctx.warn(format!(
             "`{link}` may not forward for the direct routes: {error}; run: netpipe check --repair"
         ));
     }
 }
 
-/// The steps that remove what is left of a record.
+/// Plans removing whatever is left of a direct route: the route, its firewall rules and its
+/// forwarding sysctls.
 fn plan_delete(
     ctx: &Context,
     record: &DirectRouteRecord,
-    facts: &HostRoutingSnapshot,
+    snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     if !record.adopted {
-        for dev in facts.installed_route_devs(record) {
+        for dev in snapshot.installed_route_devs(record) {
             let route = record.to_raw_route();
             steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
         }
     }
+
     let rules: Vec<RouteAcceptRule> =
         firewall::list_own_route_accept_rules(Some(RuleSubnet::new(record.subnet)?))?;
     if !rules.is_empty() {
         steps.push(Step::Lan(HostIpConfigStep::DelRules(rules)));
     }
-    let is_other = |other: &DirectRouteRecord| {
+
+    let is_remaining_route = |other: &DirectRouteRecord| {
         let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
         // A route from an earlier boot needs no forwarding yet; its repair reads the sysctls again.
-        let of_now = other.lifecycle.is_same_boot_and_netns(&record.lifecycle);
-        other.subnet != record.subnet && same_family && of_now
+        let is_current_boot = other.lifecycle.is_same_boot_and_netns(&record.lifecycle);
+        other.subnet != record.subnet && same_family && is_current_boot
     };
-    let uplink = |record: &DirectRouteRecord| {
-        let dev = facts.egress_dev(record);
+    let uplink_name = |record: &DirectRouteRecord| {
+        let dev = snapshot.egress_dev(record);
         dev.unwrap_or_else(|_| record.dev.clone()).to_string()
     };
-    let others = list_records(ctx)?.into_iter().filter(is_other);
-    let others: Vec<_> = others.map(|other| (uplink(&other), other.saved)).collect();
-    let others = others.iter();
-    let others =
-        Vec::from_iter(others.map(|(dev, saved)| RouteUplinkAndSavedSysctls::new(dev, saved)));
-    let forwarding = facts.forwarding_planner(record.subnet);
-    let off_at = |dev: &str| {
+    let other_uplinks: Vec<_> = list_records(ctx)?
+        .into_iter()
+        .filter(is_remaining_route)
+        .map(|other| (uplink_name(&other), other.saved))
+        .collect();
+    let others: Vec<_> = other_uplinks
+        .iter()
+        .map(|(dev, saved)| RouteUplinkAndSavedSysctls::new(dev, saved))
+        .collect();
+
+    let forwarding = snapshot.forwarding_planner(record.subnet);
+    let plan_disable_on = |dev: &str| {
         forwarding.plan_disable(RouteUplinkAndSavedSysctls::new(dev, &record.saved), &others)
     };
-    let mut off = off_at(&uplink(record));
-    // The route may have moved since it was added.
-    let first = off_at(record.dev.as_str());
-    off.retain(|step| !first.contains(step));
-    let lent = NatUndoState::read(ctx)?.unwrap_or_default();
-    let is_nats = |step: &Step| {
-        matches!(step, Step::SetSysctl { setting, .. } if lent.switches.contains_key(&setting.key))
-            || (record.subnet.is_ipv6() && !lent.ipv6.is_empty())
+    let mut current_uplink_steps = plan_disable_on(&uplink_name(record));
+    // The route may have moved to another uplink since it was added, so handle the recorded uplink
+    // too.
+    let recorded_uplink_steps = plan_disable_on(record.dev.as_str());
+    current_uplink_steps.retain(|step| !recorded_uplink_steps.contains(step));
+
+    let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
+    let is_needed_by_nat = |step: &Step| {
+        matches!(step, Step::SetSysctl { setting, .. } if nat_state.switches.contains_key(&setting.key))
+            || (record.subnet.is_ipv6() && !nat_state.ipv6.is_empty())
     };
-    steps.extend(first.into_iter().chain(off).filter(|step| !is_nats(step)));
+    steps.extend(
+        recorded_uplink_steps
+            .into_iter()
+            .chain(current_uplink_steps)
+            .filter(|step| !is_needed_by_nat(step)),
+    );
     Ok(steps)
 }
 
@@ -285,7 +310,9 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
 
     fn clean_up_after_rollback(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> FailedSteps {
         match self.plan_deletion(ctx, netlink) {
-            Ok(rest) => Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&rest),
+            Ok(remaining_steps) => {
+                Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&remaining_steps)
+            }
             Err(_) => FailedSteps::new(),
         }
     }
@@ -301,6 +328,7 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
             };
             return record_and_install_route(ctx, netlink, &request, Some(self)).map(drop);
         }
+
         let steps = self.plan_creation(ctx, netlink)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
     }
@@ -311,25 +339,27 @@ fn list_record_results(ctx: &Context) -> Result<Vec<Result<DirectRouteRecord>>> 
         .list_records(&keys::direct_routes_prefix(&ctx.host))
 }
 
-/// The forwarding switches of single links that the routes need, each with whether they found it off.
+/// Lists the per-link forwarding sysctls that the direct routes need, each with whether it was off
+/// before the routes.
 pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> {
     let routes = list_readable_records(ctx)?;
-    let mut all = BTreeMap::new();
+    let mut sysctls = BTreeMap::new();
     if routes.is_empty() {
-        return Ok(all);
+        return Ok(sysctls);
     }
-    let facts = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
+
+    let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
     for route in routes {
-        let dev = facts
+        let dev = snapshot
             .egress_dev(&route)
             .unwrap_or_else(|_| route.dev.clone());
-        all.extend(
-            facts
+        sysctls.extend(
+            snapshot
                 .forwarding_planner(route.subnet)
                 .required_link_sysctls(RouteUplinkAndSavedSysctls::new(dev.as_str(), &route.saved)),
         );
     }
-    Ok(all)
+    Ok(sysctls)
 }
 
 pub fn list_readable_records(ctx: &Context) -> Result<Vec<DirectRouteRecord>> {

@@ -24,26 +24,32 @@ use netpipe_sys::sysctl;
 
 const RT_TABLE_MAIN: u32 = 254;
 
+/// The host's links, addresses, routes and recorded bridges at one moment.
 pub struct HostRoutingSnapshot {
     links: Vec<Link>,
     addresses: Vec<InterfaceAddress>,
+    /// Each route with the index of its outgoing link.
     routes: Vec<(u32, RawRoute)>,
     bridges: Vec<IfName>,
 }
 
 impl HostRoutingSnapshot {
     pub fn read(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Self> {
-        let cannot = || "cannot look up links, addresses and routes".to_owned();
+        let error_message = || "cannot look up links, addresses and routes".to_owned();
         let bridges = ctx
             .registry()?
             .list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
-        let bridges = bridges.into_iter().flatten().filter(|it| it.made.is_some());
+        let bridges = bridges
+            .into_iter()
+            .flatten()
+            .filter(|bridge| bridge.made.is_some());
+
         Ok(Self {
             bridges: bridges.map(|bridge| bridge.name).collect(),
-            addresses: addr::list(netlink).or_fail_with(cannot)?,
-            routes: raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?,
+            addresses: addr::list(netlink).or_fail_with(error_message)?,
+            routes: raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?,
             // Read links last, so that every route's link is known even if it has just appeared.
-            links: link::list(netlink).or_fail_with(cannot)?,
+            links: link::list(netlink).or_fail_with(error_message)?,
         })
     }
 
@@ -62,7 +68,8 @@ impl HostRoutingSnapshot {
         }
     }
 
-    /// The interface of a recorded route. It may have become a bridge port since the record was made.
+    /// Returns the current outgoing interface of a recorded route. The recorded interface may have
+    /// become a bridge port since the record was written.
     pub fn egress_dev(&self, record: &DirectRouteRecord) -> Result<IfName> {
         match self.installed_route_devs(record).into_iter().next() {
             Some(dev) => Ok(dev),
@@ -71,39 +78,52 @@ impl HostRoutingSnapshot {
         }
     }
 
-    /// The outgoing interfaces of the kernel routes that equal the recorded one.
+    /// Returns the outgoing interfaces of the kernel routes that equal the recorded route.
     pub fn installed_route_devs(&self, record: &DirectRouteRecord) -> Vec<IfName> {
-        let wanted = record.to_raw_route();
-        let all = self.routes.iter();
-        let same = all.filter(|(_, route)| route.is_same(&wanted));
-        let names = same.filter_map(|(index, _)| self.link_name(*index).parse().ok());
-        names
+        let recorded_route = record.to_raw_route();
+        self.routes
+            .iter()
+            .filter(|(_, route)| route.is_same(&recorded_route))
+            .filter_map(|(index, _)| self.link_name(*index).parse::<IfName>().ok())
             .filter(|name| !record.pinned || *name == record.dev)
             .collect()
     }
 
-    /// The interface on whose subnet a next hop is.
+    /// Finds the interface whose subnet contains the next hop `via`. If `dev` is given, only that
+    /// interface is considered.
     pub fn find_next_hop_dev(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
         self.validate_next_hop(via, dev)?;
-        let is_asked = |address: &&InterfaceAddress| {
+
+        let is_on_requested_dev = |address: &&InterfaceAddress| {
             dev.is_none_or(|dev| self.link_name(address.link) == dev.as_str())
         };
-        let near = self.addresses.iter().filter(is_asked);
-        let near: Vec<_> = near
+        let candidates: Vec<_> = self
+            .addresses
+            .iter()
+            .filter(is_on_requested_dev)
             .filter(|address| address.ip.contains(via) && address.ip.prefix() > 0)
-            .map(|address| (address, self.links.iter().find(|l| l.index == address.link)))
+            .map(|address| {
+                (
+                    address,
+                    self.links.iter().find(|link| link.index == address.link),
+                )
+            })
             .collect();
+
         let is_up = |link: &Link| link.up && link.carrier;
-        if let Some((address, _)) = near.iter().find(|(_, link)| link.is_some_and(is_up)) {
+        if let Some((address, _)) = candidates.iter().find(|(_, link)| link.is_some_and(is_up)) {
             reject_network_or_broadcast(address.ip, via)?;
             return self.link_name(address.link).parse();
         }
-        if let Some((address, link)) = near.first() {
-            link.map_or(Ok(()), require_link_up)?;
+        if let Some((address, link)) = candidates.first() {
+            if let Some(link) = link {
+                require_link_up(link)?;
+            }
             let name = self.link_name(address.link);
-            let why = format!("`{via}` is in the subnet of `{name}`, which has no carrier");
-            return Err(Error::conflict(why).with_hint("check its cable or its ports"));
+            let message = format!("`{via}` is in the subnet of `{name}`, which has no carrier");
+            return Err(Error::conflict(message).with_hint("check its cable or its ports"));
         }
+
         Err(Error::conflict(match dev {
             Some(dev) => format!("`{via}` is in no subnet of `{dev}`"),
             None => format!("`{via}` is in no subnet of this host's links"),
@@ -118,6 +138,7 @@ impl HostRoutingSnapshot {
                     .with_hint("specify the address of the other host"),
             );
         }
+
         let Some(name) = dev else {
             return match via {
                 IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(Error::usage(format!(
@@ -134,26 +155,29 @@ impl HostRoutingSnapshot {
         })?)
     }
 
-    /// Refuses a route that overlaps with another. Returns whether the same route already exists.
+    /// Fails if the recorded route overlaps a different route. Returns whether an identical route
+    /// already exists.
     pub fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<bool> {
-        let wanted = record.to_raw_route();
+        let recorded_route = record.to_raw_route();
         let subnet = record.subnet;
         let overlaps = |route: &RawRoute| {
             let other = route.destination;
             let same_family = other.is_ipv4() == subnet.is_ipv4();
-            let within = other.contains(subnet.network()) || subnet.contains(other.network());
+            let subnets_overlap =
+                other.contains(subnet.network()) || subnet.contains(other.network());
             route.table == RT_TABLE_MAIN
                 && route.is_unicast()
                 && !route.is_default()
                 && same_family
-                && within
+                && subnets_overlap
         };
-        let others = self.routes.iter().filter(|(_, route)| overlaps(route));
-        let mut there = false;
-        for (index, other) in others {
+
+        let overlapping_routes = self.routes.iter().filter(|(_, route)| overlaps(route));
+        let mut exists = false;
+        for (index, other) in overlapping_routes {
             let name = self.link_name(*index);
-            if other.is_same(&wanted) && (!record.pinned || name == record.dev.as_str()) {
-                there = true;
+            if other.is_same(&recorded_route) && (!record.pinned || name == record.dev.as_str()) {
+                exists = true;
                 continue;
             }
             return Err(Error::conflict(format!(
@@ -161,7 +185,7 @@ impl HostRoutingSnapshot {
             ))
             .with_hint("remove that one, or specify a subnet that no route leads to"));
         }
-        Ok(there)
+        Ok(exists)
     }
 }
 
@@ -174,13 +198,14 @@ fn require_link_up(link: &Link) -> Result<()> {
     }
 }
 
-/// A subnet's network and broadcast addresses belong to no host (RFC 1122 section 3.2.1.3).
+/// Fails if `via` is the subnet's network or broadcast address, which belong to no host (RFC 1122
+/// section 3.2.1.3).
 fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
     let IpNetwork::V4(v4) = subnet else {
         return Ok(());
     };
-    let edges: [IpAddr; 2] = [v4.network().into(), v4.broadcast().into()];
-    if v4.prefix() < 31 && edges.contains(&via) {
+    let reserved_ips: [IpAddr; 2] = [v4.network().into(), v4.broadcast().into()];
+    if v4.prefix() < 31 && reserved_ips.contains(&via) {
         Err(Error::usage(format!(
             "`{via}` is not a host address in {}/{}",
             v4.network(),
@@ -195,16 +220,17 @@ fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
 pub fn build_route_record(
     ctx: &Context,
     request: &DirectRouteRequest,
-    facts: &HostRoutingSnapshot,
+    snapshot: &HostRoutingSnapshot,
 ) -> Result<DirectRouteRecord> {
-    let dev = facts.find_next_hop_dev(request.via, request.dev.as_ref())?;
+    let dev = snapshot.find_next_hop_dev(request.via, request.dev.as_ref())?;
     let subnet = RuleSubnet::new(request.subnet)?;
     let rules = if request.firewall {
         firewall::required_route_accept_rules(subnet)?
     } else {
         Vec::new()
     };
-    let saved = read_sysctls_to_save(ctx, request.subnet, &dev, facts)?;
+    let saved = read_sysctls_to_save(ctx, request.subnet, &dev, snapshot)?;
+
     let mut record = DirectRouteRecord {
         version: RECORD_VERSION,
         host: ctx.host.clone(),
@@ -220,31 +246,34 @@ pub fn build_route_record(
         firewall: request.firewall,
         rules,
     };
-    record.adopted = facts.reject_overlapping_route(&record)?;
+    record.adopted = snapshot.reject_overlapping_route(&record)?;
     Ok(record)
 }
 
-/// The sysctls from before the family's first route, which the last one restores.
+/// Returns the sysctl values from before the first direct route of this address family. Removing
+/// the last such route restores them.
 fn read_sysctls_to_save(
     ctx: &Context,
     subnet: IpNetwork,
     dev: &IfName,
-    facts: &HostRoutingSnapshot,
+    snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Sysctl>> {
     let key = global_sysctl_key(subnet.is_ipv6());
     if sysctl::get(key).is_none() {
         return Err(Error::failed(format!("the kernel has no setting `{key}`"))
             .with_hint("see whether IPv6 is disabled: cat /proc/cmdline"));
     }
+
     let boot = ctx.boot_id()?;
-    let mut earlier = super::list_records(ctx)?;
-    earlier.retain(|other| {
+    let mut other_routes = super::list_records(ctx)?;
+    other_routes.retain(|other| {
         other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
     });
-    let forwarding = facts.forwarding_planner(subnet);
-    if earlier.is_empty() {
+
+    let forwarding = snapshot.forwarding_planner(subnet);
+    if other_routes.is_empty() {
         return Ok(forwarding.sysctls_to_save());
     }
-    let earlier = earlier.into_iter().flat_map(|other| other.saved);
-    Ok(forwarding.saved_sysctls_with_uplink(earlier.collect(), dev.as_str()))
+    let saved = other_routes.into_iter().flat_map(|other| other.saved);
+    Ok(forwarding.saved_sysctls_with_uplink(saved.collect(), dev.as_str()))
 }

@@ -1,5 +1,6 @@
-//! Keeps a container with a list `out` or an exit from other DNS servers than netpipe: closes Docker's server, and hides
-//! the other servers of its resolv.conf. This works without netpipe's server.
+//! Keeps a container that has an outbound list or a tenant exit from using DNS servers other than
+//! netpipe's. Blocks Docker's embedded server, and hides the other servers in the container's
+//! resolv.conf. This works even while netpipe's server is not running.
 
 use std::io::ErrorKind;
 
@@ -21,10 +22,12 @@ use netpipe_sys::netns::Netns;
 
 fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
     let list = network.and_then(|network| record.effective_outbound_list(network));
-    list.is_some_and(|it| it.restricts_dns_lookups()) || network.is_some_and(NetworkSpec::uses_exit)
+    list.is_some_and(|list| list.restricts_dns_lookups())
+        || network.is_some_and(NetworkSpec::uses_exit)
 }
 
-/// The network of a link in a tenant. Other links have neither lists nor an exit.
+/// Returns the network of an attachment in a tenant. Returns `None` for other attachments, which
+/// have neither access lists nor an exit.
 fn find_tenant_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
     match (record.tenant_port_name(), &record.network) {
         (Some(_), Some(name)) => ctx.registry()?.network(name),
@@ -32,24 +35,32 @@ fn find_tenant_network(ctx: &Context, record: &AttachmentRecord) -> Result<Optio
     }
 }
 
-/// Closes Docker's server for a link that is about to be created in a namespace, if its list needs that. The
-/// link that it replaces gives up its claim.
+/// Blocks Docker's DNS server in a namespace for a link that is about to be created, if the link's
+/// outbound list or exit requires that. Also releases the block of the link that it replaces.
 pub fn block_docker_dns_for_new_link(
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     netns: &Netns,
 ) -> Result<()> {
-    let former = record.replaces.as_ref();
-    let former = former.and_then(|former| former.tenant_port_name());
-    let own = record.tenant_port_name();
-    let own = own.filter(|_| must_block_docker_dns(record, network));
-    if own.is_some() || former.is_some() {
-        docker_dns_guard::update_docker_dns_reject_table(netns, former.as_slice(), own)?;
+    let replaced_port = record
+        .replaces
+        .as_ref()
+        .and_then(|replaced| replaced.tenant_port_name());
+    let blocking_port = record
+        .tenant_port_name()
+        .filter(|_| must_block_docker_dns(record, network));
+    if blocking_port.is_some() || replaced_port.is_some() {
+        docker_dns_guard::update_docker_dns_reject_table(
+            netns,
+            replaced_port.as_slice(),
+            blocking_port,
+        )?;
     }
     Ok(())
 }
 
-/// Closes or opens Docker's server as the list of an existing link says. Returns whether that was a change.
+/// Blocks or unblocks Docker's DNS server as an existing link's outbound list and exit require.
+/// Returns whether anything changed.
 pub fn sync_docker_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -62,7 +73,7 @@ pub fn sync_docker_dns_block(
     docker_dns_guard::update_docker_dns_reject_table(netns, &[port], is_needed.then_some(port))
 }
 
-/// Gives up the claim of a link that is removed.
+/// Releases the block on Docker's DNS server that a removed link held.
 pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
     match record.tenant_port_name() {
         Some(port) => {
@@ -72,22 +83,24 @@ pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns
     }
 }
 
-/// Compares a namespace's table with a link's list. If they differ, returns whether the server should be closed.
+/// Compares a namespace's DNS reject table with what a link requires. Returns `None` if they agree,
+/// and otherwise whether Docker's server should be blocked.
 pub fn find_docker_dns_block_drift(
     ctx: &Context,
     record: &AttachmentRecord,
-    found: &DockerDnsRejectTableState,
+    table_state: &DockerDnsRejectTableState,
 ) -> Result<Option<bool>> {
     let port = record.tenant_port_name();
     let Some(port) = port.filter(|_| record.netns_cookie != record.host_cookie) else {
         return Ok(None);
     };
     let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
-    Ok((!found.is_correct_for_link(port, is_needed)).then_some(is_needed))
+    Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
 }
 
-/// Has the DNS server learn the earlier answers of these clients for the names of a list that they are about to get.
-/// Otherwise the change would end their connections to those names.
+/// Makes the DNS server allow the addresses that it has already resolved for `clients`, for the
+/// domains of an outbound list that is about to apply. Otherwise the new list would end their
+/// connections to those domains.
 fn preallow_resolved_ips_of_acl_domains(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -105,38 +118,47 @@ fn preallow_resolved_ips_of_acl_domains(
     }
 }
 
-/// Follows a recorded change of a link's own list, around the `router`'s. Returns when the DNS server knows of it.
+/// Applies a recorded change of an attachment's outbound list to DNS, calling `update_router` in
+/// between. Returns once the DNS server has loaded the change.
 pub fn apply_attachment_acl_and_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
-    router: impl FnOnce() -> Result<()>,
+    update_router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let network = find_tenant_network(ctx, record)?;
     let list = network
         .as_ref()
-        .and_then(|it| record.effective_outbound_list(it));
-    let clients = record.addresses.iter().map(|own| own.ip().into()).collect();
+        .and_then(|network| record.effective_outbound_list(network));
+    let clients = record
+        .addresses
+        .iter()
+        .map(|address| address.ip().into())
+        .collect();
     preallow_resolved_ips_of_acl_domains(ctx, record.tenant.as_ref(), clients, list.as_ref());
-    router()?;
-    if let TargetState::Here(place) = target_state::query_for_record(ctx, record)? {
-        sync_docker_dns_block(ctx, record, &place.netns)?;
+
+    update_router()?;
+    if let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? {
+        sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
         hide_or_show_resolv_conf_servers(ctx, record);
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
     Ok(())
 }
 
-/// The same for a network's list. The agents of other hosts repair their own containers.
+/// Applies a recorded change of a network's outbound list to DNS in this host's containers, calling
+/// `update_router` in between. The agents of other hosts update their own containers.
 pub fn apply_network_acl_and_dns_block(
     ctx: &Context,
     name: &NetworkName,
     network: &NetworkSpec,
-    router: impl FnOnce() -> Result<()>,
+    update_router: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let tenant = network.tenant.as_ref();
     let list = network.outbound.as_ref();
     preallow_resolved_ips_of_acl_domains(ctx, tenant, network.subnets.clone(), list);
-    router()?;
+
+    update_router()?;
+
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| {
         record.network.as_ref() == Some(name)
@@ -149,7 +171,7 @@ pub fn apply_network_acl_and_dns_block(
     sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
 
-/// Follows a recorded change of a tenant's exit in its containers on this host.
+/// Applies a recorded change of a tenant's exit to DNS in the tenant's containers on this host.
 pub fn sync_dns_block_after_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
@@ -162,11 +184,11 @@ fn sync_docker_dns_block_and_resolv_conf(
 ) -> Result<()> {
     for record in records {
         match target_state::query_for_record(ctx, record) {
-            Ok(TargetState::Here(place)) => {
-                sync_docker_dns_block(ctx, record, &place.netns)?;
+            Ok(TargetState::Here(resolved_target)) => {
+                sync_docker_dns_block(ctx, record, &resolved_target.netns)?;
                 hide_or_show_resolv_conf_servers(ctx, record);
             }
-            // A link that is created later gets its guard then.
+            // The target is not running. Its DNS is blocked when its link is created.
             Ok(_) => {}
             Err(error) => ctx.warn(format!(
                 "DNS in `{}` is updated only after `netpipe check --repair`: {error}",
@@ -174,30 +196,38 @@ fn sync_docker_dns_block_and_resolv_conf(
             )),
         }
     }
+
     if let Some(record) = records.last() {
         agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
     Ok(())
 }
 
-/// Hides or shows the other servers in a resolv.conf that lists netpipe, as the target's lists say. musl asks all
-/// servers at once, and the addresses in another server's answer would not be learnt.
+/// Hides or restores the other nameservers in a resolv.conf that lists netpipe, as the target's
+/// outbound lists require. musl queries all servers at once, and netpipe would not learn the
+/// addresses in another server's answer.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
     let file = match (&record.described_in, &record.container) {
-        (Some(all), Some(id)) => starting::find_resolv_conf(all, id),
+        (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),
         _ => record.resolv_conf.clone(),
     };
     let Some(file) = file else { return };
-    let is_alone = || {
-        let all = ctx.registry()?.attachments_of_target(&record.owner.target);
-        all.map(|all| all.iter().any(|link| needs_netpipe_dns(ctx, link)))
+
+    let needs_only_netpipe = || {
+        let attachments = ctx.registry()?.attachments_of_target(&record.owner.target);
+        attachments.map(|attachments| {
+            attachments
+                .iter()
+                .any(|attachment| needs_netpipe_dns(ctx, attachment))
+        })
     };
-    let edited = ResolvConf::edit_file(&file, |conf| {
+    let result = ResolvConf::edit_file(&file, |conf| {
         if conf.listed.is_some() {
-            conf.is_alone = is_alone().unwrap_or(conf.is_alone);
+            conf.is_alone = needs_only_netpipe().unwrap_or(conf.is_alone);
         }
     });
-    if let Err(error) = edited
+
+    if let Err(error) = result
         && !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
     {
         ctx.warn(format!("cannot change `{}`: {error}", file.display()));

@@ -1,5 +1,6 @@
-//! The DNS servers that a container would fall back to: Docker's, and the other servers of its resolv.conf. They stay
-//! closed while netpipe's server is away. Each change has a note, so that any process can undo it without the store.
+//! Blocks the DNS servers that a container would fall back to: Docker's embedded server, and the
+//! other servers in its resolv.conf. They stay blocked while netpipe's server is down. Each block
+//! is tracked by a symbolic link, so that any process can undo it without the store.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -13,7 +14,8 @@ use netpipe_sys::firewall::{NftFamily, NftTableSnapshot};
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{self, Netns};
 
-/// A directory of symbolic links: `COOKIE.net` leads to a network namespace, and `COOKIE.conf` to a resolv.conf.
+/// The directory of symbolic links that track DNS blocks: `COOKIE.net` points to a network
+/// namespace, and `COOKIE.conf` to a resolv.conf.
 #[derive(Clone)]
 pub struct FallbackDnsBlockSymlinkDir(PathBuf);
 
@@ -22,7 +24,8 @@ impl FallbackDnsBlockSymlinkDir {
         Self(agent::per_boot_state_dir_path(state_dir, "dns"))
     }
 
-    /// Notes that this host uses netpipe's DNS server, until [`Self::unblock_all`].
+    /// Creates the directory, which marks this host as using netpipe's DNS server until
+    /// [`Self::unblock_all`].
     pub fn create_state_dir(&self) -> Result<()> {
         create_private_dir(&self.0).or_file_error("create", &self.0)
     }
@@ -32,8 +35,9 @@ impl FallbackDnsBlockSymlinkDir {
     }
 
     pub fn tracked_netns_cookies(&self) -> Vec<u64> {
-        let all = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        all.filter_map(|it| it.path().file_stem()?.to_str()?.parse().ok())
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| entry.path().file_stem()?.to_str()?.parse().ok())
             .collect()
     }
 
@@ -41,44 +45,50 @@ impl FallbackDnsBlockSymlinkDir {
         self.0.join(format!("{cookie}.{kind}"))
     }
 
-    /// Notes that Docker's server is about to be closed in a namespace. Returns whether there is a note.
+    /// Records that Docker's DNS server is about to be blocked in a namespace. Returns whether the
+    /// symbolic link was written.
     pub fn track_netns(&self, cookie: u64, netns: &Path) -> bool {
-        let new = self.0.join(format!("new-{cookie}"));
-        let _ = symlink(netns, &new);
-        fs::rename(new, self.state_file_path(cookie, "net")).is_ok()
+        let temp_path = self.0.join(format!("new-{cookie}"));
+        let _ = symlink(netns, &temp_path);
+        fs::rename(temp_path, self.state_file_path(cookie, "net")).is_ok()
     }
 
-    /// Runs `work` in a noted namespace, and returns whether that still exists.
+    /// Runs `work` in a tracked namespace, and returns whether that namespace still exists.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
-        let work = || (netns::current_netns_cookie() == cookie).then(work);
-        let done =
-            Netns::open(&self.state_file_path(cookie, "net")).and_then(|it| it.run_inside(work));
-        if let Ok(Some(Err(error))) = &done {
+        let work_if_same_netns = || (netns::current_netns_cookie() == cookie).then(work);
+        let result = Netns::open(&self.state_file_path(cookie, "net"))
+            .and_then(|tracked_netns| tracked_netns.run_inside(work_if_same_netns));
+        if let Ok(Some(Err(error))) = &result {
             tracing::warn!(%error, netns_cookie = cookie, "cannot change the DNS server of a container");
         }
-        matches!(done, Ok(Some(_)))
+        matches!(result, Ok(Some(_)))
     }
 
-    /// Has a container's queries wait for netpipe's server, which does not listen there yet.
+    /// Drops a container's queries to Docker's DNS server, so that the container retries until
+    /// netpipe's server listens there.
     pub fn block_docker_dns(&self, cookie: u64, netns: &Path) {
-        // The thread of a container's other network must not call the server before the table is written.
+        // Serialise callers: a thread for another network of the same container must not contact
+        // the DNS server before the nftables table is written.
         static BLOCK_MUTEX: std::sync::Mutex<()> = std::sync::Mutex::new(());
-        let _turn = lock_ignoring_poison(&BLOCK_MUTEX);
+        let _guard = lock_ignoring_poison(&BLOCK_MUTEX);
         if !self.state_file_path(cookie, "net").is_symlink() && self.track_netns(cookie, netns) {
             self.run_in_netns(cookie, docker::silently_drop_embedded_dns_queries);
         }
     }
 
-    /// Does that wherever an agent of version 0.4.0 or earlier listens, which falls back to Docker when it stops.
+    /// Blocks Docker's DNS server in every namespace where an agent of version 0.4.0 or earlier
+    /// listens. Such an agent lets queries fall back to Docker when it stops.
     pub fn block_docker_dns_for_upgrade(&self) {
-        let read = || {
+        let read_cookie_and_table = || {
             (
                 netns::current_netns_cookie(),
                 NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", false),
             )
         };
+
         for path in other_netns::list_netns_paths_except_current() {
-            if let Ok((cookie, Ok(Some(_)))) = Netns::open(&path).and_then(|it| it.run_inside(read))
+            if let Ok((cookie, Ok(Some(_)))) =
+                Netns::open(&path).and_then(|netns| netns.run_inside(read_cookie_and_table))
                 && self.create_state_dir().is_ok()
             {
                 self.block_docker_dns(cookie, &path);
@@ -86,37 +96,45 @@ impl FallbackDnsBlockSymlinkDir {
         }
     }
 
-    /// Returns whether the container still runs.
+    /// Unblocks Docker's DNS server in a namespace. Returns whether the container is still running.
     pub fn unblock_docker_dns(&self, cookie: u64) -> bool {
-        let runs = self.run_in_netns(cookie, docker::unblock_embedded_dns);
+        let is_running = self.run_in_netns(cookie, docker::unblock_embedded_dns);
         let _ = fs::remove_file(self.state_file_path(cookie, "net"));
-        runs
+        is_running
     }
 
     pub fn are_other_nameservers_hidden(&self, cookie: u64) -> bool {
         self.state_file_path(cookie, "conf").is_symlink()
     }
 
-    /// Hides the other servers in a container's resolv.conf, or without a file shows them again.
+    /// Hides the other nameservers in the container's resolv.conf at `file`. With `None`, restores
+    /// them in the tracked file.
     pub fn set_other_nameservers_hidden(&self, cookie: u64, file: Option<&Path>) {
-        let note = self.state_file_path(cookie, "conf");
-        let _ = file.map(|file| symlink(file, &note));
+        let symlink_path = self.state_file_path(cookie, "conf");
+        if let Some(file) = file {
+            let _ = symlink(file, &symlink_path);
+        }
+
         let edit = |conf: &mut ResolvConf| {
             conf.hides_fallback =
                 file.and(conf.listed).is_some() && !conf.has_only_docker_nameserver();
         };
-        // The container may have gone, or have made the file its own.
-        let _ = fs::read_link(&note).and_then(|file| ResolvConf::edit_file(&file, edit));
-        let _ = file.is_none().then(|| fs::remove_file(note));
+        // Ignore errors: the container may no longer exist, or may have replaced the file.
+        let _ = fs::read_link(&symlink_path).and_then(|file| ResolvConf::edit_file(&file, edit));
+
+        if file.is_none() {
+            let _ = fs::remove_file(symlink_path);
+        }
     }
 
-    /// Gives all containers their engines' servers back. The kernel waits some milliseconds for each.
+    /// Restores the engines' DNS servers in all containers. Uses threads, because the kernel waits
+    /// some milliseconds for each container.
     pub fn unblock_all(&self) {
-        let all = self.tracked_netns_cookies();
+        let cookies = self.tracked_netns_cookies();
         std::thread::scope(|scope| {
-            for part in all.chunks(16) {
+            for chunk in cookies.chunks(16) {
                 scope.spawn(move || {
-                    for cookie in part {
+                    for cookie in chunk {
                         self.unblock_docker_dns(*cookie);
                         self.set_other_nameservers_hidden(*cookie, None);
                     }
@@ -127,7 +145,8 @@ impl FallbackDnsBlockSymlinkDir {
     }
 }
 
-/// Ends netpipe's DNS on this host, whether its server runs or not.
+/// Disables netpipe's DNS on this host and unblocks the fallback servers, whether or not netpipe's
+/// server is running.
 pub fn stop_dns_and_unblock_fallbacks(state_dir: &Path) {
     agent::call_dns_server(state_dir, &DnsControlRequest::Retire);
     FallbackDnsBlockSymlinkDir::new(state_dir).unblock_all();

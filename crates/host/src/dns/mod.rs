@@ -1,4 +1,5 @@
-//! DNS as the host sees it: netpipe's server, the upstream servers, and the guards in containers.
+//! The host's side of DNS: locating netpipe's server, reading the upstream servers, and blocking
+//! other servers in containers.
 
 pub mod bypass_guard;
 pub mod fallback;

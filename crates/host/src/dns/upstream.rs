@@ -9,112 +9,128 @@ use netpipe_sys::route::route_get;
 
 const DNS_PORT: u16 = 53;
 
-/// The servers that systemd-resolved asks.
+/// The file that lists the upstream servers of systemd-resolved.
 const SYSTEMD_RESOLV_CONF_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The most bytes that are read of the file.
+/// The maximum number of bytes to read from a resolv.conf file.
 const MAX_RESOLV_CONF_BYTES: u64 = 1 << 20;
 
-/// glibc's MAXNS, RES_MAXRETRANS and RES_MAXRETRY.
+/// glibc's limits for resolv.conf: `MAXNS` here, and `RES_MAXRETRANS` and `RES_MAXRETRY` below.
 const MAX_NAMESERVERS: usize = 3;
 const MAX_TIMEOUT_SECS: u32 = 30;
 const MAX_QUERY_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct UpstreamDnsConfig {
-    /// In the order in which they are asked.
+    /// The nameservers, in the order in which they are queried.
     pub servers: Vec<SocketAddr>,
-    /// The time that a server has for an answer.
+    /// How long to wait for a server's answer.
     pub timeout: Duration,
-    /// How often a question is sent to a server; at least once.
+    /// How many times a query is sent to a server; at least 1.
     pub attempts: u32,
     pub only_tcp: bool,
 }
 
 impl UpstreamDnsConfig {
-    /// Reads the file. Doing so for each question follows every way in which it changes, mounts too.
+    /// Reads /etc/resolv.conf. Calling this for each query picks up every kind of change to the
+    /// file, including a new mount.
     pub fn read() -> Self {
         Self::from_file("/etc/resolv.conf")
     }
 
-    /// The same with only the servers that another namespace can ask, which may be none. systemd-resolved's own
-    /// servers take the place of its stub.
+    /// Reads /etc/resolv.conf, keeping only the servers that can be queried from another network
+    /// namespace. There may be none. systemd-resolved's upstream servers replace its loopback stub.
     pub fn read_non_local_servers() -> Self {
-        let mut found = Self::read();
-        if found.servers.iter().any(|server| server.ip().is_loopback()) {
-            let mut behind = Self::from_file(SYSTEMD_RESOLV_CONF_FILE).servers;
-            behind.retain(|server| !found.servers.contains(server));
-            found.servers.extend(behind);
+        let mut config = Self::read();
+        if config
+            .servers
+            .iter()
+            .any(|server| server.ip().is_loopback())
+        {
+            let mut resolved_upstreams = Self::from_file(SYSTEMD_RESOLV_CONF_FILE).servers;
+            resolved_upstreams.retain(|server| !config.servers.contains(server));
+            config.servers.extend(resolved_upstreams);
         }
-        // A server at the host's own address, such as a container's published port, asks on by the host's route.
+
+        // Drop servers at the host's own addresses, such as a container's published port: they
+        // would forward the query over the host's route.
         let mut netlink = NetlinkSocket::open().ok();
-        let mut is_elsewhere = |ip| {
+        let mut is_remote = |ip| {
             let netlink = netlink.as_mut();
-            netlink.is_some_and(|it| {
-                !route_get::lookup_route_to_ip(it, ip, None).is_ok_and(|way| way.is_own)
+            netlink.is_some_and(|netlink| {
+                !route_get::lookup_route_to_ip(netlink, ip, None).is_ok_and(|route| route.is_own)
             })
         };
-        found.servers.retain(|server| match server.ip() {
+        config.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
-            ip => !ip.is_loopback() && !ip.is_unspecified() && is_elsewhere(ip),
+            ip => !ip.is_loopback() && !ip.is_unspecified() && is_remote(ip),
         });
-        found
+        config
     }
 
-    /// The addresses of the host's name servers, and of those that systemd-resolved asks for it.
+    /// Returns the addresses of the host's nameservers and of systemd-resolved's upstream servers.
     pub fn read_nameserver_ips() -> impl Iterator<Item = IpAddr> {
-        let both = [Self::read(), Self::from_file(SYSTEMD_RESOLV_CONF_FILE)];
-        let servers = both.into_iter().flat_map(|file| file.servers);
-        servers.map(|server| server.ip())
+        [Self::read(), Self::from_file(SYSTEMD_RESOLV_CONF_FILE)]
+            .into_iter()
+            .flat_map(|config| config.servers)
+            .map(|server| server.ip())
     }
 
     fn from_file(path: &str) -> Self {
-        // A missing file says as much as an empty one.
+        // Treat a missing file like an empty one.
         let bytes = file::read_first_bytes(path, MAX_RESOLV_CONF_BYTES).unwrap_or_default();
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         Self::parse(&String::from_utf8_lossy(&bytes), index_of)
     }
 
-    /// Skips what glibc skips: a line that is indented or has no address, and unknown options.
+    /// Parses resolv.conf. Like glibc, skips indented lines, nameserver lines without a valid
+    /// address, and unknown options.
     pub fn parse(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
-        let mut found = Self {
+        let mut config = Self {
             servers: Vec::new(),
             timeout: Duration::from_secs(5),
             attempts: 2,
             only_tcp: false,
         };
+
         for line in text.split('\n') {
             let mut words = line.split([' ', '\t']);
             let keyword = words.next();
             let mut words = words.filter(|word| !word.is_empty());
             match keyword {
-                Some("nameserver") if found.servers.len() < MAX_NAMESERVERS => {
+                Some("nameserver") if config.servers.len() < MAX_NAMESERVERS => {
                     let server = words
                         .next()
                         .and_then(|word| parse_nameserver(word, &index_of));
-                    found.servers.extend(server);
+                    config.servers.extend(server);
                 }
-                Some("options") => words.for_each(|option| found.apply_option(option)),
+                Some("options") => {
+                    for option in words {
+                        config.apply_option(option);
+                    }
+                }
                 _ => {}
             }
         }
-        if found.servers.is_empty() {
-            found.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
+
+        if config.servers.is_empty() {
+            config.servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
-        found
+        config
     }
 
     fn apply_option(&mut self, option: &str) {
-        let number = |text: &str, most: u32| {
+        let parse_number = |text: &str, max: u32| {
             let digits = text.chars().map_while(|digit| digit.to_digit(10));
-            let number = digits.fold(0, |number, digit| most.min(number * 10 + digit));
+            let number = digits.fold(0, |number, digit| max.min(number * 10 + digit));
             number.max(1)
         };
+
         match option.split_once(':') {
             Some(("timeout", text)) => {
-                self.timeout = Duration::from_secs(number(text, MAX_TIMEOUT_SECS).into());
+                self.timeout = Duration::from_secs(parse_number(text, MAX_TIMEOUT_SECS).into());
             }
-            Some(("attempts", text)) => self.attempts = number(text, MAX_QUERY_ATTEMPTS),
+            Some(("attempts", text)) => self.attempts = parse_number(text, MAX_QUERY_ATTEMPTS),
             _ => self.only_tcp |= option.starts_with("use-vc"),
         }
     }
@@ -124,20 +140,22 @@ fn parse_nameserver(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Optio
     if let Some(address) = inet_aton(word) {
         return Some((address, DNS_PORT).into());
     }
+
     let (address, zone) = word.split_once('%').unwrap_or((word, ""));
     match address.parse::<Ipv6Addr>().ok()?.to_canonical() {
         IpAddr::V4(address) => Some((address, DNS_PORT).into()),
         IpAddr::V6(address) => {
-            let named = Some(zone).filter(|zone| !zone.is_empty());
-            let scope = named.and_then(|zone| index_of(zone).or_else(|| zone.parse().ok()));
+            let zone_name = Some(zone).filter(|zone| !zone.is_empty());
+            let scope = zone_name.and_then(|zone| index_of(zone).or_else(|| zone.parse().ok()));
             Some(SocketAddrV6::new(address, DNS_PORT, 0, scope.unwrap_or(0)).into())
         }
     }
 }
 
-/// An address as inet_aton(3) reads it: up to four of C's numbers, of which the last fills the rest.
+/// Parses an IPv4 address as inet_aton(3) does: up to four numbers in C notation, of which the last
+/// fills the remaining bytes.
 fn inet_aton(word: &str) -> Option<Ipv4Addr> {
-    let number = |text: &str| {
+    let parse_number = |text: &str| {
         let (digits, radix) = match text.strip_prefix("0x").or(text.strip_prefix("0X")) {
             Some(digits) => (digits, 16),
             None => (text, if text.starts_with('0') { 8 } else { 10 }),
@@ -145,10 +163,13 @@ fn inet_aton(word: &str) -> Option<Ipv4Addr> {
         let number = u32::from_str_radix(digits, radix).ok();
         number.filter(|_| !digits.starts_with('+'))
     };
-    let numbers: Vec<u32> = word.split('.').map(number).collect::<Option<_>>()?;
-    let (last, first) = numbers.split_last().filter(|(_, first)| first.len() < 4)?;
+
+    let numbers: Vec<u32> = word.split('.').map(parse_number).collect::<Option<_>>()?;
+    let (last, leading) = numbers
+        .split_last()
+        .filter(|(_, leading)| leading.len() < 4)?;
     let mut octets = last.to_be_bytes();
-    for (octet, number) in octets.iter_mut().zip(first) {
+    for (octet, number) in octets.iter_mut().zip(leading) {
         *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
     }
     Some(octets.into())
@@ -180,14 +201,14 @@ mod tests {
                 "[::1]:53 [::2]:53 [::3]:53",
             ),
         ] {
-            let found: Vec<_> = parse_resolv_conf(text)
+            let parsed_servers: Vec<_> = parse_resolv_conf(text)
                 .servers
                 .iter()
-                .map(|it| it.to_string())
+                .map(|server| server.to_string())
                 .collect();
-            assert_eq!(found.join(" "), servers, "{text}");
+            assert_eq!(parsed_servers.join(" "), servers, "{text}");
         }
-        for none in [
+        for invalid_text in [
             "",
             "search lan",
             "nameserver",
@@ -200,9 +221,9 @@ mod tests {
             "nameserver 192.0.2.08",
         ] {
             assert_eq!(
-                parse_resolv_conf(none),
+                parse_resolv_conf(invalid_text),
                 parse_resolv_conf("nameserver 127.0.0.1"),
-                "{none}"
+                "{invalid_text}"
             );
         }
     }
@@ -218,9 +239,9 @@ mod tests {
             ("options timeout:99999999999999 attempts:9", (30, 5, false)),
             ("options timeout:0 attempts:x", (1, 1, false)),
         ] {
-            let found = parse_resolv_conf(text);
-            let found = (found.timeout.as_secs(), found.attempts, found.only_tcp);
-            assert_eq!(found, options, "{text}");
+            let config = parse_resolv_conf(text);
+            let parsed_options = (config.timeout.as_secs(), config.attempts, config.only_tcp);
+            assert_eq!(parsed_options, options, "{text}");
         }
     }
 }

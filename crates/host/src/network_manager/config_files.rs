@@ -1,4 +1,5 @@
-//! Reads the files of network managers, and words commands that write some.
+//! Reads the configuration files of network managers, and formats shell commands that write such
+//! files.
 
 use netpipe_base::file;
 use std::fs;
@@ -7,23 +8,24 @@ use std::path::{Path, PathBuf};
 
 pub use netpipe_context::command_line::shell_quote;
 
-/// The most bytes read of a file.
+/// The maximum number of bytes to read from a configuration file.
 const MAX_FILE_BYTES: u64 = 256 * 1024;
 
-/// A file's text; empty if it cannot be read.
+/// Returns a file's text, or an empty string if the file cannot be read.
 pub fn read_or_empty(path: &Path) -> String {
-    let bytes = path
-        .is_file()
-        .then(|| file::read_first_bytes(path, MAX_FILE_BYTES).ok());
-    String::from_utf8_lossy(&bytes.flatten().unwrap_or_default()).into_owned()
+    if !path.is_file() {
+        return String::new();
+    }
+    let bytes = file::read_first_bytes(path, MAX_FILE_BYTES).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// A directory's entries, sorted by name.
+/// Lists a directory's entries, sorted by name. Empty if the directory cannot be read.
 pub fn list_dir_sorted(directory: impl AsRef<Path>) -> Vec<PathBuf> {
-    let all = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut all: Vec<_> = all.map(|entry| entry.path()).collect();
-    all.sort();
-    all
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    paths
 }
 
 pub fn file_name(path: &Path) -> &str {
@@ -31,21 +33,22 @@ pub fn file_name(path: &Path) -> &str {
     name.unwrap_or_default()
 }
 
-/// Whether systemd runs a service. A manager's files in /run outlive it.
+/// Returns whether a systemd service is running. A manager's files in /run are no proof, because
+/// they remain after it stops.
 pub fn is_systemd_service_running(service: &str) -> bool {
     fs::symlink_metadata(format!("/run/systemd/units/invocation:{service}.service")).is_ok()
 }
 
-/// Whether this is the network namespace of the managers. In another, their indices and names mean
-/// other links.
+/// Returns whether this thread is in PID 1's network namespace, where the network managers run. In
+/// any other namespace, their interface indices and names refer to different links.
 pub fn is_in_init_netns() -> bool {
-    let id = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
-    id("1")
+    let netns_inode = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
+    netns_inode("1")
         .ok()
-        .is_none_or(|init| id("thread-self").ok() == Some(init))
+        .is_none_or(|init| netns_inode("thread-self").ok() == Some(init))
 }
 
-/// A line `key=value` in the syntax of systemd.syntax(7), which keyfiles share.
+/// A `key=value` line in the syntax of systemd.syntax(7), which NetworkManager's keyfiles share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IniEntry {
     pub section: String,
@@ -62,40 +65,47 @@ impl IniFile {
     }
 
     pub fn parse(text: &str) -> Self {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         let mut section = "";
         let text = text.replace("\\\n", " ");
+
         for line in text.lines().map(str::trim) {
-            if let Some(name) = line.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+            if let Some(name) = line
+                .strip_prefix('[')
+                .and_then(|rest| rest.strip_suffix(']'))
+            {
                 section = name;
-                // Sections such as [Route] repeat, so each header is kept, as a setting without a key.
-                all.push(IniEntry::new(section, "", ""));
+                // Sections such as `[Route]` can repeat, so keep each header as an entry with an
+                // empty key.
+                entries.push(IniEntry::new(section, "", ""));
             } else if let Some((key, value)) = line.split_once('=')
                 && !line.starts_with(['#', ';', '='])
             {
-                all.push(IniEntry::new(section, key, value));
+                entries.push(IniEntry::new(section, key, value));
             }
         }
-        Self(all)
+        Self(entries)
     }
 
-    /// The last value of a key.
+    /// Returns the last value of a key, or `None` if it is missing or empty.
     pub fn get(&self, section: &str, key: &str) -> Option<&str> {
-        let mut all = self.0.iter().rev();
-        let found = all.find(|one| one.section == section && one.key == key);
-        found
-            .map(|one| one.value.as_str())
-            .filter(|it| !it.is_empty())
+        self.0
+            .iter()
+            .rev()
+            .find(|entry| entry.section == section && entry.key == key)
+            .map(|entry| entry.value.as_str())
+            .filter(|value| !value.is_empty())
     }
 
-    /// The keys and values of a section.
+    /// Returns the keys and values of a section.
     pub fn section_entries<'a>(
         &'a self,
         section: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let all = self.0.iter();
-        let all = all.filter(move |one| one.section == section && !one.key.is_empty());
-        all.map(|one| (one.key.as_str(), one.value.as_str()))
+        self.0
+            .iter()
+            .filter(move |entry| entry.section == section && !entry.key.is_empty())
+            .map(|entry| (entry.key.as_str(), entry.value.as_str()))
     }
 }
 
@@ -109,15 +119,16 @@ impl IniEntry {
     }
 }
 
-/// Words, each quoted for a shell.
-pub fn shell_join<T: AsRef<str>>(all: impl IntoIterator<Item = T>) -> String {
-    let all = all
+/// Joins arguments with spaces, each quoted for a shell.
+pub fn shell_join<T: AsRef<str>>(arguments: impl IntoIterator<Item = T>) -> String {
+    arguments
         .into_iter()
-        .map(|one| shell_quote(one.as_ref()).into_owned());
-    all.collect::<Vec<_>>().join(" ")
+        .map(|argument| shell_quote(argument.as_ref()).into_owned())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
-/// The command that writes a file with these lines.
+/// Returns a shell command that writes `lines` to the file at `path`.
 pub fn format_write_file_command<T: AsRef<str>>(
     path: &str,
     lines: impl IntoIterator<Item = T>,

@@ -1,4 +1,5 @@
-//! ifupdown (interfaces(5)).
+//! Detects links that ifupdown configures (interfaces(5)), and suggests commands to reconfigure
+//! them.
 
 use std::path::{Path, PathBuf};
 
@@ -8,71 +9,84 @@ use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
-/// The most files read: they may include each other.
+/// The maximum number of interfaces files to read. A limit is needed because they can include each
+/// other.
 const MAX_INCLUDED_FILES: usize = 256;
 
 const INTERFACES_FILE: &str = "/etc/network/interfaces";
 
-/// The options that mean the same on a bridge, beside those of resolvconf (`dns-*`).
+/// The stanza options that mean the same on a bridge as on a NIC. resolvconf's `dns-*` options do
+/// too.
 const ADDRESSING_OPTIONS: &str = "address netmask network broadcast gateway metric pointopoint scope \
     hostname client vendor leasetime dhcp autoconf accept_ra privext request_prefix \
     preferred-lifetime dad-attempts dad-interval";
 
-/// The files with stanzas that give a link addresses.
+/// The interfaces files with stanzas that give one link its addresses.
 #[derive(Debug, Clone, Default)]
 pub struct IfupdownLinkFiles {
     paths: Vec<PathBuf>,
-    /// Whether they have nothing but addressing, so that they can be the bridge's as they are.
+    /// Whether the link's stanzas have only addressing options, so that they can be moved to the
+    /// bridge unchanged.
     pub(super) is_plain: bool,
 }
 
-/// What one file says about a link.
+/// The configuration of one link in one interfaces file.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ParsedLinkConfig {
+    /// Whether the link is brought up automatically (`auto` or `allow-hotplug`).
     is_started: bool,
     gives_addresses: bool,
-    /// Whether there is more than addressing: another option, a template or an alias.
+    /// Whether the link has more than addressing: another option, a template or an alias.
     has_more: bool,
-    /// The patterns of the files that it includes.
+    /// The path patterns of the files that this file includes.
     sources: Vec<String>,
 }
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
-    // It exists once ifup has run, if only for the loopback.
-    let state = Path::new("/run/network/ifstate");
-    if !state.exists() {
+    // The state file exists once `ifup` has run, even if only for the loopback.
+    let state_file = Path::new("/run/network/ifstate");
+    if !state_file.exists() {
         return LinkManagementState::Free;
     }
-    let is_its = |line: &str| line.split('=').next() == Some(&link.name);
-    let mut is_started = config_files::read_or_empty(state).lines().any(is_its);
-    let mut all = vec![PathBuf::from(INTERFACES_FILE)];
+
+    let is_line_of_link = |line: &str| line.split('=').next() == Some(&link.name);
+    let mut is_started = config_files::read_or_empty(state_file)
+        .lines()
+        .any(is_line_of_link);
+    let mut files = vec![PathBuf::from(INTERFACES_FILE)];
     let mut paths = Vec::new();
-    let mut is_plain = true;
-    for nth in 0..MAX_INCLUDED_FILES {
-        let Some(path) = all.get(nth).cloned() else {
+    let mut has_only_addressing = true;
+
+    for index in 0..MAX_INCLUDED_FILES {
+        let Some(path) = files.get(index).cloned() else {
             break;
         };
-        let said = parse_link_from_interfaces_file(&config_files::read_or_empty(&path), &link.name);
-        for source in said.sources {
+        let parsed =
+            parse_link_from_interfaces_file(&config_files::read_or_empty(&path), &link.name);
+        for source in parsed.sources {
             let pattern = path.with_file_name(source);
-            let mut found = config_files::list_dir_sorted(pattern.parent().unwrap_or(&pattern));
-            found.retain(|it| {
+            let mut included = config_files::list_dir_sorted(pattern.parent().unwrap_or(&pattern));
+            included.retain(|candidate| {
                 glob::matches(
                     config_files::file_name(&pattern),
-                    config_files::file_name(it),
+                    config_files::file_name(candidate),
                 )
             });
-            found.retain(|it| !all.contains(it));
-            all.extend(found);
+            included.retain(|candidate| !files.contains(candidate));
+            files.extend(included);
         }
-        is_started |= said.is_started;
-        is_plain &= !said.has_more;
-        paths.extend(said.gives_addresses.then_some(path));
+
+        is_started |= parsed.is_started;
+        has_only_addressing &= !parsed.has_more;
+        if parsed.gives_addresses {
+            paths.push(path);
+        }
     }
+
     if is_started && !paths.is_empty() {
         LinkManagementState::Addressed(LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
             paths,
-            is_plain,
+            is_plain: has_only_addressing,
         }))
     } else {
         LinkManagementState::Free
@@ -80,45 +94,52 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
 }
 
 fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
-    let mut said = ParsedLinkConfig::default();
-    let mut is_inside = false;
+    let mut parsed = ParsedLinkConfig::default();
+    let mut is_in_link_stanza = false;
     for line in text.replace("\\\n", " ").lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["auto" | "allow-auto" | "allow-hotplug", ref names @ ..] => {
-                said.is_started |= names.contains(&name);
+                parsed.is_started |= names.contains(&name);
             }
-            ["iface", own, ref rest @ ..] => {
-                is_inside = own == name;
-                said.gives_addresses |= is_inside && rest.get(1).is_some_and(|it| *it != "manual");
-                let is_usual = matches!(rest, [_, "static" | "dhcp" | "auto" | "manual"]);
-                said.has_more |= is_inside && !is_usual;
-                said.has_more |= own.split_once(':').is_some_and(|(link, _)| link == name);
+            ["iface", iface, ref rest @ ..] => {
+                is_in_link_stanza = iface == name;
+                parsed.gives_addresses |=
+                    is_in_link_stanza && rest.get(1).is_some_and(|method| *method != "manual");
+                let has_usual_method = matches!(rest, [_, "static" | "dhcp" | "auto" | "manual"]);
+                parsed.has_more |= is_in_link_stanza && !has_usual_method;
+                parsed.has_more |= iface.split_once(':').is_some_and(|(link, _)| link == name);
             }
-            ["source", pattern] => said.sources.push(pattern.into()),
-            ["source-directory", directory] => said.sources.push(format!("{directory}/*")),
-            [option, ..] if is_inside => {
+            ["source", pattern] => parsed.sources.push(pattern.into()),
+            ["source-directory", directory] => parsed.sources.push(format!("{directory}/*")),
+            [option, ..] if is_in_link_stanza => {
                 let is_harmless = ["#", "dns-", "allow-"]
                     .iter()
-                    .any(|it| option.starts_with(it));
-                said.has_more |=
-                    !is_harmless && !ADDRESSING_OPTIONS.split(' ').any(|it| it == option);
+                    .any(|prefix| option.starts_with(prefix));
+                parsed.has_more |= !is_harmless
+                    && !ADDRESSING_OPTIONS
+                        .split(' ')
+                        .any(|known_option| known_option == option);
             }
             _ => {}
         }
     }
-    said
+    parsed
 }
 
 impl IfupdownLinkFiles {
-    /// The start of a command that runs once the files are saved. In interfaces.d a copy would count.
+    /// Returns a command prefix, ending in `&&`, that copies the files to /var/backups. A backup
+    /// inside interfaces.d would be read as configuration.
     fn format_backup_command(&self) -> String {
-        let others = self.paths.iter().map(|path| path.to_string_lossy());
-        let others = others.filter(|path| path != INTERFACES_FILE);
-        let all = shell_join(others.chain([INTERFACES_FILE.into()]));
-        format!("mkdir -p /var/backups && cp --backup=numbered {all} /var/backups &&")
+        let included_files = self
+            .paths
+            .iter()
+            .map(|path| path.to_string_lossy())
+            .filter(|path| path != INTERFACES_FILE);
+        let files = shell_join(included_files.chain([INTERFACES_FILE.into()]));
+        format!("mkdir -p /var/backups && cp --backup=numbered {files} /var/backups &&")
     }
 
-    /// The command that edits the `iface` lines of a link.
+    /// Returns a `sed` command that replaces the start of each `iface` line of `nic`.
     fn format_iface_edit_command(&self, nic: &IfName, replacement: &str) -> String {
         let nic = nic.as_str().replace('.', "[.]");
         let script = format!("s/^[[:blank:]]*iface[[:blank:]]+{nic}[[:blank:]]/{replacement}/");
@@ -126,21 +147,25 @@ impl IfupdownLinkFiles {
         format!("sed -E -i {} {}", shell_quote(&script), shell_join(paths))
     }
 
-    /// The commands are a group, so that a remote shell has read all before the first cuts it off.
+    /// Returns the commands that move the NIC's stanzas to the bridge. They form one subshell, so
+    /// that a remote shell has read them all before the first cuts its connection.
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &ProposedManagerBridgeConfig<'_>,
+        bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         let ProposedManagerBridgeConfig {
             bridge, nic, mac, ..
-        } = wanted;
-        // Stanzas of one link run in their order, so this one comes before all others.
-        let first = format!(
+        } = bridge_config;
+
+        // The stanzas of one link run in file order, so insert the bridge's stanza before all
+        // others.
+        let insert_script = format!(
             "1i auto {bridge}\\niface {bridge} inet manual\\n  \
              pre-up test -e /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
              pre-up ip link set {nic} master {bridge} up || true\\n\
              iface {nic} inet manual\\n  post-up ip link set {nic} master {bridge} || true"
         );
+
         let name = shell_quote(bridge.as_str());
         vec![
             self.format_backup_command(),
@@ -148,7 +173,7 @@ impl IfupdownLinkFiles {
             self.format_iface_edit_command(nic, &format!("iface {bridge} ")),
             format!(
                 "sed -i '{}' /etc/network/interfaces",
-                first.replace('\'', "'\\''")
+                insert_script.replace('\'', "'\\''")
             ),
             format!("ip address flush dev {name} scope global; ifup {name})"),
         ]
@@ -172,7 +197,7 @@ mod tests {
 
     #[test]
     fn only_addressing_may_move_to_the_bridge() {
-        for (lines, has_more) in [
+        for (lines, has_other_settings) in [
             ("address 10.0.0.2/8\n# mtu 9000\n\ndns-search a", false),
             ("iface eth1 inet dhcp\nmtu 9000", false),
             ("mtu 9000", true),
@@ -181,28 +206,35 @@ mod tests {
             ("iface eth0 inet6 auto inherits lan", true),
             ("iface eth0:1 inet static", true),
         ] {
-            let said = parse_link_from_interfaces_file(
+            let parsed = parse_link_from_interfaces_file(
                 &format!("iface eth0 inet static\n{lines}"),
                 "eth0",
             );
-            assert_eq!(said.has_more, has_more, "{lines}");
+            assert_eq!(parsed.has_more, has_other_settings, "{lines}");
         }
     }
 
     #[test]
     fn only_plain_ethernet_gets_commands_and_they_save_the_files_first() {
-        let commands = |kind: &str, is_plain| {
+        let commands = |kind: &str, has_only_addressing| {
             let link = Link {
                 kind: Some(kind.into()),
                 hardware: libc::ARPHRD_ETHER,
                 ..Link::default()
             };
             let paths = vec!["/etc/network/interfaces.d/a".into()];
-            let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles { paths, is_plain });
-            format_commands_for_fixture_br0(|wanted| manager.format_bridge_commands(&link, wanted))
+            let manager = LinkManagerConfig::Ifupdown(IfupdownLinkFiles {
+                paths,
+                is_plain: has_only_addressing,
+            });
+            format_commands_for_fixture_br0(|bridge_config| {
+                manager.format_bridge_commands(&link, bridge_config)
+            })
         };
-        let saved = "interfaces.d/a /etc/network/interfaces /var/backups &&\n(ifdown eth0\n";
-        assert!(commands("veth", true).contains(saved));
+
+        let expected_backup =
+            "interfaces.d/a /etc/network/interfaces /var/backups &&\n(ifdown eth0\n";
+        assert!(commands("veth", true).contains(expected_backup));
         assert_eq!(commands("veth", false), "");
         assert_eq!(commands("bond", true), "");
     }
@@ -211,7 +243,7 @@ mod tests {
     fn a_manual_stanza_and_a_comment_give_no_addresses() {
         let text = "source d/*\nsource-directory e\nauto lo \\\n eth0\n\
                     #iface eth1 inet dhcp\niface eth1 inet manual\n iface eth0 inet6 auto\n";
-        let said = |is_started, gives_addresses| ParsedLinkConfig {
+        let expected = |is_started, gives_addresses| ParsedLinkConfig {
             is_started,
             gives_addresses,
             has_more: false,
@@ -219,11 +251,11 @@ mod tests {
         };
         assert_eq!(
             parse_link_from_interfaces_file(text, "eth0"),
-            said(true, true)
+            expected(true, true)
         );
         assert_eq!(
             parse_link_from_interfaces_file(text, "eth1"),
-            said(false, false)
+            expected(false, false)
         );
     }
 }

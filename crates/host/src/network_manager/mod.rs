@@ -1,5 +1,5 @@
-//! Finds the network manager that configures a link of the host, and words the commands that make it
-//! work beside netpipe. netpipe only reads a manager's files.
+//! Finds the network manager that configures a host link, and suggests the commands that make it
+//! coexist with netpipe. netpipe only reads a manager's files.
 
 mod config_files;
 mod ifupdown;
@@ -13,11 +13,12 @@ use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::Link;
 pub use networkd::advice_for_catch_all_network_file;
 
-/// The names and kinds of the host's ends of veth pairs, and of its shims.
+/// The name pattern and link kind of the host-side ends of netpipe's veth pairs.
 pub const VETH_LINK_PATTERN: (&str, &str) = ("np????????????", "veth");
+/// The name pattern and link kind of netpipe's shims, which connect the host to its containers.
 pub const SHIM_LINK_PATTERN: (&str, &str) = ("nh????????????", "macvlan");
 
-/// A problem with a network manager, and the shell commands that end it.
+/// A problem with a network manager, and the shell commands that fix it.
 #[derive(Debug)]
 pub struct NetworkManagerAdvice {
     pub problem: String,
@@ -25,11 +26,13 @@ pub struct NetworkManagerAdvice {
 }
 
 impl NetworkManagerAdvice {
-    /// Without commands, the problem ends with what to do `by_hand`.
-    pub fn new(mut problem: String, commands: Vec<String>, by_hand: &str) -> Self {
+    /// Creates the advice. If there are no commands, appends `manual_instructions` to the problem's
+    /// description.
+    pub fn new(mut problem: String, commands: Vec<String>, manual_instructions: &str) -> Self {
         if commands.is_empty() {
-            problem =
-                format!("{problem}; {by_hand} (\"Make the bridge permanent\" in docs/lan.md)");
+            problem = format!(
+                "{problem}; {manual_instructions} (\"Make the bridge permanent\" in docs/lan.md)"
+            );
         }
         Self { problem, commands }
     }
@@ -49,19 +52,21 @@ impl std::fmt::Display for NetworkManagerAdvice {
     }
 }
 
-/// What the host's network managers do with a link.
+/// How the host's network managers treat a link.
 #[derive(Debug, Clone, Default)]
 pub enum LinkManagementState {
+    /// No manager configures the link.
     #[default]
     Free,
-    /// A manager runs that may yet configure it.
+    /// A manager is running and may still configure the link.
     Undecided,
-    /// A manager configures it, but as a port or without addresses.
+    /// A manager configures the link, but as a bridge port or without addresses.
     Plain,
+    /// A manager configures the link's addresses.
     Addressed(LinkManagerConfig),
 }
 
-/// A manager, with its configuration of one link.
+/// A network manager, with its configuration of one link.
 #[derive(Debug, Clone)]
 pub enum LinkManagerConfig {
     Networkd(networkd::NetworkdConfig),
@@ -69,7 +74,7 @@ pub enum LinkManagerConfig {
     Ifupdown(ifupdown::IfupdownLinkFiles),
 }
 
-/// A bridge that is to get the addresses of its port from a manager.
+/// A proposed bridge that a network manager would create, with the addresses of the bridge's NIC.
 #[derive(Debug)]
 pub struct ProposedManagerBridgeConfig<'a> {
     pub bridge: &'a IfName,
@@ -82,29 +87,34 @@ pub fn detect_link_manager(link: &Link) -> LinkManagementState {
     if !config_files::is_in_init_netns() {
         return LinkManagementState::Free;
     }
-    let rank = |claim: &LinkManagementState| match claim {
+
+    let rank = |state: &LinkManagementState| match state {
         LinkManagementState::Free => 0,
         LinkManagementState::Undecided => 1,
         LinkManagementState::Plain => 2,
         LinkManagementState::Addressed(_) => 3,
     };
-    let all = [
+    let detectors = [
         ifupdown::detect_management,
         nm::detect_management,
         networkd::detect_management,
     ];
-    let all = all.into_iter().map(|claim| claim(link));
-    all.max_by_key(rank).unwrap_or_default()
+    detectors
+        .into_iter()
+        .map(|detect| detect(link))
+        .max_by_key(rank)
+        .unwrap_or_default()
 }
 
-/// Whether a link is wired Ethernet that no manager has to create. A veth stands in for such a card.
+/// Returns whether a link is a wired Ethernet NIC, as opposed to a link that a manager has to
+/// create. A veth counts as such a NIC.
 fn is_ethernet(link: &Link) -> bool {
-    let radio = Path::new("/sys/class/net")
+    let wireless_path = Path::new("/sys/class/net")
         .join(&link.name)
         .join("phy80211");
     matches!(link.kind.as_deref(), None | Some("veth"))
         && link.hardware == libc::ARPHRD_ETHER
-        && !radio.exists()
+        && !wireless_path.exists()
 }
 
 impl LinkManagementState {
@@ -126,8 +136,9 @@ impl LinkManagerConfig {
         }
     }
 
-    /// Whether it has not finished with the link. networkd never finishes once an address is taken
-    /// from it, and systemd-networkd-wait-online then holds the boot for two minutes.
+    /// Returns whether the manager is still configuring the link. networkd never finishes if an
+    /// address is removed meanwhile, and systemd-networkd-wait-online then delays the boot by two
+    /// minutes.
     pub fn is_still_configuring(&self) -> bool {
         matches!(self, Self::Networkd(network) if network.is_busy)
     }
@@ -140,45 +151,49 @@ impl LinkManagerConfig {
         }
     }
 
-    /// Whether netpipe's commands keep all that the link needs. Wrong ones take a host off the LAN
-    /// for good, so there are none in doubt.
+    /// Returns whether the suggested commands would preserve all settings that the link needs.
+    /// Wrong commands take a host off the LAN permanently, so none are suggested when in doubt.
     fn can_suggest_commands(&self, link: &Link) -> bool {
-        let entry = self.netplan_id();
+        let netplan_id = self.netplan_id();
         match self {
             Self::Networkd(_) => {
-                entry.is_none_or(|it| is_ethernet(link) && !netplan::uses_802_1x(it))
+                netplan_id.is_none_or(|id| is_ethernet(link) && !netplan::uses_802_1x(id))
             }
             Self::NetworkManager(profile) => is_ethernet(link) && profile.is_plain_ethernet(),
             Self::Ifupdown(stanza) => is_ethernet(link) && stanza.is_plain,
         }
     }
 
-    /// Shell commands after which the manager makes the bridge and configures it in the port's place.
+    /// Returns shell commands that make the manager create the bridge and configure it instead of
+    /// the NIC. Empty if no safe commands are known.
     pub fn format_bridge_commands(
         &self,
         link: &Link,
-        wanted: &ProposedManagerBridgeConfig<'_>,
+        bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         if !self.can_suggest_commands(link) {
             return Vec::new();
         }
-        if let Some(entry) = self.netplan_id() {
-            return netplan::format_bridge_setup_commands(entry, wanted);
+
+        if let Some(netplan_id) = self.netplan_id() {
+            return netplan::format_bridge_setup_commands(netplan_id, bridge_config);
         }
         match self {
-            Self::Networkd(network) => network.format_bridge_commands(wanted),
-            Self::NetworkManager(profile) => profile.format_bridge_commands(wanted),
-            Self::Ifupdown(stanza) => stanza.format_bridge_commands(wanted),
+            Self::Networkd(network) => network.format_bridge_commands(bridge_config),
+            Self::NetworkManager(profile) => profile.format_bridge_commands(bridge_config),
+            Self::Ifupdown(stanza) => stanza.format_bridge_commands(bridge_config),
         }
     }
 
-    /// Shell commands after which the manager leaves the link alone.
+    /// Returns shell commands that stop the manager from configuring the link. Empty if no safe
+    /// commands are known.
     pub fn format_unmanage_commands(&self, link: &Link, nic: &IfName) -> Vec<String> {
         if !self.can_suggest_commands(link) {
             return Vec::new();
         }
-        if let Some(entry) = self.netplan_id() {
-            return netplan::format_drop_ips_and_apply_commands(entry);
+
+        if let Some(netplan_id) = self.netplan_id() {
+            return netplan::format_drop_ips_and_apply_commands(netplan_id);
         }
         match self {
             Self::Networkd(network) => {
@@ -192,13 +207,13 @@ impl LinkManagerConfig {
 
 #[cfg(test)]
 fn format_commands_for_fixture_br0(
-    lines: impl FnOnce(&ProposedManagerBridgeConfig<'_>) -> Vec<String>,
+    format_commands: impl FnOnce(&ProposedManagerBridgeConfig<'_>) -> Vec<String>,
 ) -> String {
-    let all = lines(&ProposedManagerBridgeConfig {
+    let commands = format_commands(&ProposedManagerBridgeConfig {
         bridge: &"br0".parse().unwrap(),
         nic: &"eth0".parse().unwrap(),
         mac: "02:00:00:00:00:10".parse().unwrap(),
         is_leased: false,
     });
-    all.join("\n")
+    commands.join("\n")
 }

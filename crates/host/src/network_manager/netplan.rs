@@ -1,11 +1,12 @@
-//! netplan, which writes the files of networkd or NetworkManager from its own.
+//! Suggests netplan commands. netplan generates the files of systemd-networkd or NetworkManager
+//! from its own YAML files.
 
 use std::path::Path;
 
 use super::ProposedManagerBridgeConfig;
 use super::config_files::{self, shell_join, shell_quote};
 
-/// The keys that move from a link to its bridge.
+/// The netplan keys that move from a NIC to its bridge.
 const ADDRESSING_KEYS: [&str; 11] = [
     "dhcp4",
     "dhcp6",
@@ -20,50 +21,55 @@ const ADDRESSING_KEYS: [&str; 11] = [
     "routing-policy",
 ];
 
-/// The entry from which netplan has generated a file, if it has. It need not be the link's name.
+/// Returns the netplan ID from which a file was generated, or `None` if netplan did not generate
+/// the file. The ID need not be the link's name.
 pub fn id_from_generated_file(path: &Path) -> Option<&str> {
     let name = path.file_stem()?.to_str()?.trim_start_matches("10-");
-    let entry = name.strip_prefix("netplan-")?;
-    // NetworkManager keeps its own profiles there too, and nmcli changes those.
-    (path.starts_with("/run") && !entry.starts_with("NM-")).then_some(entry)
+    let netplan_id = name.strip_prefix("netplan-")?;
+    // Exclude `netplan-NM-*` files: they are NetworkManager's own profiles, which are changed with
+    // nmcli.
+    (path.starts_with("/run") && !netplan_id.starts_with("NM-")).then_some(netplan_id)
 }
 
-/// Whether an entry has 802.1X, for which netplan configures wpa_supplicant beside networkd.
-pub fn uses_802_1x(entry: &str) -> bool {
-    Path::new(&format!("/run/netplan/wpa-{entry}.conf")).exists()
+/// Returns whether a netplan interface uses 802.1X, for which netplan configures wpa_supplicant in
+/// addition to networkd.
+pub fn uses_802_1x(netplan_id: &str) -> bool {
+    Path::new(&format!("/run/netplan/wpa-{netplan_id}.conf")).exists()
 }
 
-/// A dot separates the parts of netplan's keys.
-fn format_ethernet_key(entry: &str) -> String {
-    format!("ethernets.{}", entry.replace('.', "\\."))
+/// Returns the netplan key of an Ethernet interface. Dots in the ID are escaped, because a dot
+/// separates the parts of a key.
+fn format_ethernet_key(netplan_id: &str) -> String {
+    format!("ethernets.{}", netplan_id.replace('.', "\\."))
 }
 
-fn format_clear_addressing_command(entry: &str) -> String {
+fn format_clear_addressing_command(netplan_id: &str) -> String {
     let keys = ADDRESSING_KEYS.map(|key| format!("{key}: null")).join(", ");
     shell_join([
         "netplan",
         "set",
-        &format!("{}={{{keys}}}", format_ethernet_key(entry)),
+        &format!("{}={{{keys}}}", format_ethernet_key(netplan_id)),
     ])
 }
 
 pub fn format_bridge_setup_commands(
-    entry: &str,
-    wanted: &ProposedManagerBridgeConfig<'_>,
+    netplan_id: &str,
+    bridge_config: &ProposedManagerBridgeConfig<'_>,
 ) -> Vec<String> {
-    let ProposedManagerBridgeConfig { bridge, mac, .. } = wanted;
+    let ProposedManagerBridgeConfig { bridge, mac, .. } = bridge_config;
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),
-        // netplan drops an entry that has become empty.
-        format!(" ethernets: {{{entry}: {{}}}}"),
+        // Repeat the NIC's entry here, because netplan drops an entry that has become empty.
+        format!(" ethernets: {{{netplan_id}: {{}}}}"),
         " bridges:".to_owned(),
         format!("  {bridge}:"),
-        format!("   interfaces: [{entry}]"),
+        format!("   interfaces: [{netplan_id}]"),
         format!("   macaddress: \"{mac}\""),
         "   parameters: {stp: false}".to_owned(),
     ];
-    let key = shell_join([format_ethernet_key(entry)]);
+
+    let key = shell_join([format_ethernet_key(netplan_id)]);
     let file = shell_quote(&path);
     let keys = ADDRESSING_KEYS.join("|");
     vec![
@@ -74,14 +80,14 @@ pub fn format_bridge_setup_commands(
         format!(
             "netplan get {key} | awk '/^[a-z]/ {{own = /^({keys}):/}} own {{print \"   \" $0}}' >>{file}"
         ),
-        format_clear_addressing_command(entry),
+        format_clear_addressing_command(netplan_id),
         "netplan apply".into(),
     ]
 }
 
-pub fn format_drop_ips_and_apply_commands(entry: &str) -> Vec<String> {
+pub fn format_drop_ips_and_apply_commands(netplan_id: &str) -> Vec<String> {
     vec![
-        format_clear_addressing_command(entry),
+        format_clear_addressing_command(netplan_id),
         "netplan apply".into(),
     ]
 }
@@ -92,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_generated_file_names_its_entry() {
-        for (path, own) in [
+        for (path, expected) in [
             ("/run/systemd/network/10-netplan-id0.network", Some("id0")),
             (
                 "/run/NetworkManager/system-connections/netplan-eth0.nmconnection",
@@ -104,7 +110,7 @@ mod tests {
             ),
             ("/etc/systemd/network/10-netplan-eth0.network", None),
         ] {
-            assert_eq!(id_from_generated_file(path.as_ref()), own);
+            assert_eq!(id_from_generated_file(path.as_ref()), expected);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! systemd-networkd (systemd.network(5)). Its state of a link is the file that sd-network reads.
+//! Detects links that systemd-networkd configures (systemd.network(5)), and suggests commands to
+//! reconfigure them. A link's state comes from the file that sd-network reads.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,15 +13,16 @@ use netpipe_sys::link::Link;
 
 const SERVICE_NAME: &str = "systemd-networkd";
 
-/// The start of the paths of proposed files, if one sorts before the user's file. The first file that
-/// matches a link counts, so the user's needs no change.
-fn path_prefix_sorting_before(users: &Path) -> Option<String> {
-    let is_first = |start: &&str| format!("{start}-~").as_str() < config_files::file_name(users);
-    let start = ["00-netpipe", "0-netpipe"].into_iter().find(is_first)?;
-    Some(format!("/etc/systemd/network/{start}"))
+/// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if there
+/// is none. networkd uses the first file that matches a link, so the user's file need not change.
+fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
+    let sorts_first =
+        |prefix: &&str| format!("{prefix}-~").as_str() < config_files::file_name(user_file);
+    let prefix = ["00-netpipe", "0-netpipe"].into_iter().find(sorts_first)?;
+    Some(format!("/etc/systemd/network/{prefix}"))
 }
 
-/// The `.network` file of a link, with its drop-ins.
+/// The contents of a link's `.network` file and its drop-ins.
 #[derive(Debug, Clone)]
 pub struct NetworkdConfig {
     pub(super) path: PathBuf,
@@ -32,25 +34,28 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running(SERVICE_NAME) {
         return LinkManagementState::Free;
     }
+
     let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
-    let phase = state.get("", "ADMIN_STATE");
+    let admin_state = state.get("", "ADMIN_STATE");
     let Some(path) = state.get("", "NETWORK_FILE").map(PathBuf::from) else {
-        return match phase {
+        return match admin_state {
             Some("unmanaged") => LinkManagementState::Free,
             _ => LinkManagementState::Undecided,
         };
     };
+
     let mut settings = IniFile::read(&path);
-    let more = state.get("", "NETWORK_FILE_DROPINS").unwrap_or_default();
-    for path in more.trim_matches('"').split(':') {
+    let drop_ins = state.get("", "NETWORK_FILE_DROPINS").unwrap_or_default();
+    for path in drop_ins.trim_matches('"').split(':') {
         settings.0.extend(IniFile::read(path).0);
     }
-    match phase {
+
+    match admin_state {
         Some("unmanaged") => LinkManagementState::Free,
         _ if !has_address_config(&settings) => LinkManagementState::Plain,
         _ => LinkManagementState::Addressed(LinkManagerConfig::Networkd(NetworkdConfig {
             path,
-            is_busy: !matches!(phase, Some("configured" | "failed")),
+            is_busy: !matches!(admin_state, Some("configured" | "failed")),
             settings,
         })),
     }
@@ -71,61 +76,74 @@ fn has_address_config(settings: &IniFile) -> bool {
 impl NetworkdConfig {
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &ProposedManagerBridgeConfig<'_>,
+        bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
         let ProposedManagerBridgeConfig {
             bridge, nic, mac, ..
-        } = wanted;
-        let Some(start) = path_prefix_sorting_before(&self.path) else {
+        } = bridge_config;
+        let Some(prefix) = path_prefix_sorting_before(&self.path) else {
             return Vec::new();
         };
+
         let name = format!("Name={bridge}");
         let mac = format!("MACAddress={mac}");
-        let own = self.settings.0.iter().filter(|one| one.section != "Match");
-        let own = own.map(|one| match one.key.as_str() {
-            "" => format!("[{}]", one.section),
-            key => format!("{key}={}", one.value),
-        });
-        let own = ["[Match]".to_owned(), name.clone()].into_iter().chain(own);
-        let mut port = vec!["[Match]".to_owned(), format!("Name={nic}")];
-        port.extend(["[Network]".to_owned(), format!("Bridge={bridge}")]);
+        let copied_settings = self
+            .settings
+            .0
+            .iter()
+            .filter(|entry| entry.section != "Match")
+            .map(|entry| match entry.key.as_str() {
+                "" => format!("[{}]", entry.section),
+                key => format!("{key}={}", entry.value),
+            });
+        let bridge_lines = ["[Match]".to_owned(), name.clone()]
+            .into_iter()
+            .chain(copied_settings);
+
+        let mut port_lines = vec!["[Match]".to_owned(), format!("Name={nic}")];
+        port_lines.extend(["[Network]".to_owned(), format!("Bridge={bridge}")]);
         if let Some(mtu) = self.settings.get("Link", "MTUBytes") {
-            port.extend(["[Link]".to_owned(), format!("MTUBytes={mtu}")]);
+            port_lines.extend(["[Link]".to_owned(), format!("MTUBytes={mtu}")]);
         }
-        let network = format!("{start}-{bridge}.network");
-        let mut all = vec![
+
+        let network_file = format!("{prefix}-{bridge}.network");
+        let mut commands = vec![
             format_write_file_command(
-                &format!("{start}-{bridge}.netdev"),
+                &format!("{prefix}-{bridge}.netdev"),
                 ["[NetDev]", &name, "Kind=bridge", &mac],
             ),
-            format_write_file_command(&format!("{start}-{nic}.network"), port),
-            format_write_file_command(&network, own),
+            format_write_file_command(&format!("{prefix}-{nic}.network"), port_lines),
+            format_write_file_command(&network_file, bridge_lines),
         ];
-        // The default client id depends on the link's name, and a server may know the host by it.
-        let has_id = ["IAID", "ClientIdentifier"].map(|key| self.settings.get("DHCPv4", key));
-        if wanted.is_leased && has_id == [None, None] {
-            all.push(format!(
+
+        // Keep the NIC's DHCP client ID: the default depends on the link's name, and a server may
+        // identify the host by it.
+        let client_id_settings =
+            ["IAID", "ClientIdentifier"].map(|key| self.settings.get("DHCPv4", key));
+        if bridge_config.is_leased && client_id_settings == [None, None] {
+            commands.push(format!(
                 r"networkctl status -n0 {} | sed -n 's/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p' >>{}",
                 shell_quote(nic.as_str()),
-                shell_quote(&network)
+                shell_quote(&network_file)
             ));
         }
-        all.push("networkctl reload".into());
-        all
+        commands.push("networkctl reload".into());
+        commands
     }
 }
 
-/// The commands after which networkd leaves the links alone whose names match these patterns,
-/// although the file `users` matches them.
+/// Returns the commands that make networkd ignore the links whose names match `patterns`, even
+/// though `user_file` matches them.
 pub fn format_unmanage_commands<'a>(
-    users: &Path,
+    user_file: &Path,
     patterns: impl IntoIterator<Item = &'a str>,
 ) -> Vec<String> {
-    let Some(start) = path_prefix_sorting_before(users) else {
+    let Some(prefix) = path_prefix_sorting_before(user_file) else {
         return Vec::new();
     };
-    let file = |pattern: &str| {
-        let path = format!("{start}-{}.network", pattern.trim_end_matches('?'));
+
+    let write_file_command = |pattern: &str| {
+        let path = format!("{prefix}-{}.network", pattern.trim_end_matches('?'));
         format_write_file_command(
             &path,
             [
@@ -136,12 +154,13 @@ pub fn format_unmanage_commands<'a>(
             ],
         )
     };
-    let all = patterns.into_iter().map(file);
-    all.chain(["networkctl reload".into()]).collect()
+    let commands = patterns.into_iter().map(write_file_command);
+    commands.chain(["networkctl reload".into()]).collect()
 }
 
-/// Finds files by which networkd would manage links of netpipe's without naming them. Each link is
-/// given by its name, with `?` for any digit, and its kind. It need not exist.
+/// Returns advice if a catch-all `.network` file would make networkd manage netpipe's links without
+/// naming them. Each link is given as its name, with `?` for any digit, and its kind. The links
+/// need not exist.
 pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
     if links.is_empty()
         || !config_files::is_systemd_service_running(SERVICE_NAME)
@@ -149,38 +168,47 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
     {
         return None;
     }
-    let places = ["/usr/lib", "/usr/local/lib", "/run", "/etc"];
-    let all =
-        places.map(|place| config_files::list_dir_sorted(Path::new(place).join("systemd/network")));
-    let all = all.into_iter().flatten();
-    let all = all.filter(|path| config_files::file_name(path).ends_with(".network"));
-    let all: BTreeMap<_, _> = all
-        .map(|it| (config_files::file_name(&it).to_owned(), it))
+
+    let directories = ["/usr/lib", "/usr/local/lib", "/run", "/etc"];
+    let paths_by_name: BTreeMap<_, _> = directories
+        .into_iter()
+        .flat_map(|directory| {
+            config_files::list_dir_sorted(Path::new(directory).join("systemd/network"))
+        })
+        .filter(|path| config_files::file_name(path).ends_with(".network"))
+        .map(|path| (config_files::file_name(&path).to_owned(), path))
         .collect();
-    let all: Vec<_> = all
+    let files: Vec<_> = paths_by_name
         .values()
         .map(|path| (path, IniFile::read(path)))
         .collect();
-    let catching = |(pattern, kind): &(&str, &str)| {
+
+    let find_catch_all_file = |(pattern, kind): &(&str, &str)| {
         let name = pattern.replace('?', "0");
-        let (path, settings) = all
+        let (path, settings) = files
             .iter()
-            .find(|(_, it)| match_section_applies(it, &name, kind))?;
+            .find(|(_, settings)| match_section_applies(settings, &name, kind))?;
         let mut names = settings
             .section_entries("Match")
             .filter(|(key, _)| *key == "Name");
-        let is_meant = names.any(|(_, value)| value.split_whitespace().any(|word| word == name));
-        (!is_meant && !is_enabled_value(settings.get("Link", "Unmanaged"))).then_some(path)
+        let is_named_explicitly =
+            names.any(|(_, value)| value.split_whitespace().any(|word| word == name));
+        (!is_named_explicitly && !is_enabled_value(settings.get("Link", "Unmanaged")))
+            .then_some(path)
     };
-    let paths = links.iter().filter_map(catching);
+
+    let paths = links.iter().filter_map(find_catch_all_file);
     let path = paths.min_by_key(|path| path.file_name())?;
-    let caught = links.iter().filter(|link| catching(link).is_some());
+    let matched_links = links
+        .iter()
+        .filter(|link| find_catch_all_file(link).is_some());
+
     let problem = format!(
         "`{}` matches netpipe's links too: systemd-networkd takes them out of their bridges, \
          removes their addresses, and waits for them at the boot",
         path.display()
     );
-    let commands = format_unmanage_commands(path, caught.map(|(pattern, _)| *pattern));
+    let commands = format_unmanage_commands(path, matched_links.map(|(pattern, _)| *pattern));
     Some(NetworkManagerAdvice::new(
         problem,
         commands,
@@ -188,42 +216,52 @@ pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<Netwo
     ))
 }
 
-/// Whether a file's [Match] fits a virtual link. Other keys than these are taken not to fit.
+/// Returns whether a file's `[Match]` section matches a virtual link. A section with keys other
+/// than `Name`, `Kind`, `Driver` and `Type` counts as not matching.
 fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
-    let fits = |wanted: &str, own: &str| {
+    let key_matches = |match_key: &str, value: &str| {
         let lists = settings
             .section_entries("Match")
-            .filter(|(key, _)| *key == wanted);
+            .filter(|(key, _)| *key == match_key);
         let mut is_listed = false;
         let mut has_list = false;
         for (_, list) in lists {
             let mut patterns = list.trim_start_matches('!').split_whitespace();
-            let is_in = patterns.any(|it| glob::matches(it.trim_matches(['"', '\'']), own));
+            let is_match =
+                patterns.any(|pattern| glob::matches(pattern.trim_matches(['"', '\'']), value));
             match list.starts_with('!') {
-                true if is_in => return false,
+                true if is_match => return false,
                 true => {}
-                false => (is_listed, has_list) = (is_listed || is_in, true),
+                false => (is_listed, has_list) = (is_listed || is_match, true),
             }
         }
         is_listed || !has_list
     };
-    // The type is the kernel's DEVTYPE, or else that of the hardware.
-    let device = match kind {
+
+    // networkd's `Type` is the kernel's `DEVTYPE`, or else the link's hardware type.
+    let device_type = match kind {
         "veth" | "macvlan" | "ipvlan" | "gretap" | "ip6gretap" => "ether",
         other => other,
     };
-    let known = [
+    let link_properties = [
         ("Name", name),
         ("Kind", kind),
         ("Driver", kind),
-        ("Type", device),
+        ("Type", device_type),
     ];
-    let is_known = |key: &str| known.iter().any(|(own, _)| *own == key);
+    let is_known = |key: &str| {
+        link_properties
+            .iter()
+            .any(|(known_key, _)| *known_key == key)
+    };
+
     settings.section_entries("Match").next().is_some()
         && settings
             .section_entries("Match")
             .all(|(key, _)| is_known(key))
-        && known.iter().all(|(key, own)| fits(key, own))
+        && link_properties
+            .iter()
+            .all(|(key, value)| key_matches(key, value))
 }
 
 #[cfg(test)]
@@ -236,20 +274,24 @@ mod tests {
 
     #[test]
     fn proposed_files_sort_before_the_users() {
-        for (users, start) in [
+        for (user_file, prefix) in [
             ("/run/10-eth0.network", Some("00-netpipe")),
             ("/run/00-eth0.network", Some("0-netpipe")),
             ("/run/00-netpipe-eth0.network", Some("0-netpipe")),
             ("/run/0-eth0.network", None),
         ] {
-            let path = start.map(|start| format!("/etc/systemd/network/{start}"));
-            assert_eq!(path_prefix_sorting_before(users.as_ref()), path, "{users}");
+            let path = prefix.map(|prefix| format!("/etc/systemd/network/{prefix}"));
+            assert_eq!(
+                path_prefix_sorting_before(user_file.as_ref()),
+                path,
+                "{user_file}"
+            );
         }
     }
 
     #[test]
     fn a_port_and_a_link_without_settings_get_no_addresses() {
-        for (text, gives) in [
+        for (text, expected) in [
             ("[Network]\nDHCP=ipv4", true),
             ("[Network]\nDHCP=No", false),
             ("[Address]\nAddress=10.0.0.1/8", true),
@@ -257,7 +299,11 @@ mod tests {
             ("[Network]\nDHCP=yes\nBridge=br0", false),
             ("[Network]\nKeepMaster=yes", false),
         ] {
-            assert_eq!(has_address_config(&IniFile::parse(text)), gives, "{text}");
+            assert_eq!(
+                has_address_config(&IniFile::parse(text)),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -268,24 +314,24 @@ mod tests {
             is_busy: false,
             settings: IniFile::default(),
         });
-        for (kind, has_none) in [("veth", false), ("bond", true), ("vlan", true)] {
+        for (kind, expects_no_commands) in [("veth", false), ("bond", true), ("vlan", true)] {
             let link = Link {
                 kind: Some(kind.into()),
                 hardware: libc::ARPHRD_ETHER,
                 ..Link::default()
             };
-            let lines = format_commands_for_fixture_br0(|wanted| {
-                manager.format_bridge_commands(&link, wanted)
+            let lines = format_commands_for_fixture_br0(|bridge_config| {
+                manager.format_bridge_commands(&link, bridge_config)
             });
-            assert_eq!(lines.is_empty(), has_none, "{kind}");
+            assert_eq!(lines.is_empty(), expects_no_commands, "{kind}");
             let lines = manager.format_unmanage_commands(&link, &"eth0".parse().unwrap());
-            assert_eq!(lines.is_empty(), has_none, "{kind}");
+            assert_eq!(lines.is_empty(), expects_no_commands, "{kind}");
         }
     }
 
     #[test]
     fn only_files_that_fit_a_veth_catch_it() {
-        for (lines, fits) in [
+        for (lines, expected) in [
             ("Name=*", true),
             ("Type=ether", true),
             ("Name=e* n*", true),
@@ -299,7 +345,7 @@ mod tests {
             let settings = IniFile::parse(&format!("[Match]\n{lines}"));
             assert_eq!(
                 match_section_applies(&settings, "np00", "veth"),
-                fits,
+                expected,
                 "{lines}"
             );
         }
@@ -313,9 +359,10 @@ mod tests {
             is_busy: false,
             settings: IniFile::parse(text),
         };
-        let lines =
-            format_commands_for_fixture_br0(|wanted| network.format_bridge_commands(wanted));
-        let own = "'[Match]' Name=br0 '[Route]' Gateway=a '[Route]' Gateway=b >";
-        assert!(lines.contains(own), "{lines}");
+        let lines = format_commands_for_fixture_br0(|bridge_config| {
+            network.format_bridge_commands(bridge_config)
+        });
+        let expected = "'[Match]' Name=br0 '[Route]' Gateway=a '[Route]' Gateway=b >";
+        assert!(lines.contains(expected), "{lines}");
     }
 }

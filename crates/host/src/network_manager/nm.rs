@@ -1,4 +1,5 @@
-//! NetworkManager, by its state of each device and its profiles (nm-settings-keyfile(5)).
+//! Detects links that NetworkManager configures, from its per-device state and its profiles
+//! (nm-settings-keyfile(5)), and suggests commands to reconfigure them.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,8 @@ use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig}
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-/// The profile that is active on a link. Its path is empty if it is not a keyfile.
+/// The NetworkManager profile that is active on a link. `path` is empty if the profile is not
+/// stored as a keyfile.
 #[derive(Debug, Clone, Default)]
 pub struct NmProfile {
     pub(super) path: PathBuf,
@@ -18,19 +20,23 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     if !config_files::is_systemd_service_running("NetworkManager") {
         return LinkManagementState::Free;
     }
+
     let state = IniFile::read(format!("/run/NetworkManager/devices/{}", link.index));
     let uuid = state.get("device", "connection-uuid");
-    let is_active = |one: &NmProfile| uuid.is_some() && one.connection_setting("uuid") == uuid;
-    // The state names a profile only once it is active, which on a bridge takes a port.
-    let is_bridges = |one: &NmProfile| {
+    let is_active =
+        |profile: &NmProfile| uuid.is_some() && profile.connection_setting("uuid") == uuid;
+    // Find a bridge's profile by interface name: the device state names a profile only once it is
+    // active, and a bridge's profile needs a port to become active.
+    let is_bridge_profile = |profile: &NmProfile| {
         link.is_bridge()
-            && one.connection_setting("interface-name") == Some(&link.name)
-            && one.connection_setting("autoconnect") != Some("false")
-            && !one.is_external()
+            && profile.connection_setting("interface-name") == Some(&link.name)
+            && profile.connection_setting("autoconnect") != Some("false")
+            && !profile.is_external()
     };
-    let all = read_profiles();
-    let found = all.iter().find(|one| is_bridges(one));
-    match found.or_else(|| all.iter().find(|one| is_active(one))) {
+
+    let profiles = read_profiles();
+    let bridge_profile = profiles.iter().find(|profile| is_bridge_profile(profile));
+    match bridge_profile.or_else(|| profiles.iter().find(|profile| is_active(profile))) {
         None if uuid.is_some() => {
             LinkManagementState::Addressed(LinkManagerConfig::NetworkManager(NmProfile::default()))
         }
@@ -44,14 +50,19 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
 }
 
 fn read_profiles() -> Vec<NmProfile> {
-    let places = ["/run", "/etc", "/usr/lib"];
-    let all = places
-        .map(|it| config_files::list_dir_sorted(format!("{it}/NetworkManager/system-connections")));
-    let read = |path| NmProfile {
+    let roots = ["/run", "/etc", "/usr/lib"];
+    let directory_listings = roots.map(|root| {
+        config_files::list_dir_sorted(format!("{root}/NetworkManager/system-connections"))
+    });
+    let read_profile = |path| NmProfile {
         settings: IniFile::read(&path),
         path,
     };
-    all.into_iter().flatten().map(read).collect()
+    directory_listings
+        .into_iter()
+        .flatten()
+        .map(read_profile)
+        .collect()
 }
 
 impl NmProfile {
@@ -59,12 +70,12 @@ impl NmProfile {
         self.settings.get("connection", key)
     }
 
-    /// Whether it only describes what another program has configured.
+    /// Returns whether the profile only mirrors what another program has configured.
     fn is_external(&self) -> bool {
         self.settings.get(".nmmeta", "external") == Some("true")
     }
 
-    /// Whether it is known to be for Ethernet without 802.1X.
+    /// Returns whether the profile is known to be for Ethernet without 802.1X.
     pub(super) fn is_plain_ethernet(&self) -> bool {
         matches!(
             self.connection_setting("type"),
@@ -73,80 +84,86 @@ impl NmProfile {
     }
 
     fn configures_addresses(&self) -> bool {
-        let gives = |family| {
+        let assigns_addresses = |family| {
             let method = self.settings.get(family, "method");
             !matches!(method, Some("disabled" | "ignore" | "link-local"))
         };
         self.connection_setting("controller")
             .or(self.connection_setting("master"))
             .is_none()
-            && (gives("ipv4") || gives("ipv6"))
+            && (assigns_addresses("ipv4") || assigns_addresses("ipv6"))
     }
 
-    /// The settings of one family, as nmcli names and spells them.
+    /// Returns the profile's settings for one address family (`ipv4` or `ipv6`) as nmcli arguments.
     fn nmcli_ip_args(&self, family: &str) -> Vec<String> {
-        let mut all = Vec::new();
-        let mut put = |key: &str, value: &str| all.extend([key.to_owned(), value.to_owned()]);
+        let mut arguments = Vec::new();
+        let mut push_setting =
+            |key: &str, value: &str| arguments.extend([key.to_owned(), value.to_owned()]);
         for (key, value) in self.settings.section_entries(family) {
             match key.trim_end_matches(|c: char| c.is_ascii_digit()) {
                 "address" | "addresses" => {
                     let (address, gateway) = value.split_once(',').unwrap_or((value, ""));
-                    put(&format!("+{family}.addresses"), address);
+                    push_setting(&format!("+{family}.addresses"), address);
                     if !gateway.is_empty() {
-                        put(&format!("{family}.gateway"), gateway);
+                        push_setting(&format!("{family}.gateway"), gateway);
                     }
                 }
                 "route" | "routes" => {
                     let options = self.settings.get(family, &format!("{key}_options"));
                     let route = [value].into_iter().chain(options).collect::<Vec<_>>();
-                    put(
+                    push_setting(
                         &format!("+{family}.routes"),
                         &route.join(",").replace(',', " "),
                     );
                 }
-                "routing-rule" => put(&format!("+{family}.routing-rules"), value),
+                "routing-rule" => push_setting(&format!("+{family}.routing-rules"), value),
                 _ if key.ends_with("_options") => {}
                 _ => {
                     let list = value.trim_end_matches(';').replace(';', ",");
-                    put(&format!("{family}.{key}"), &list);
+                    push_setting(&format!("{family}.{key}"), &list);
                 }
             }
         }
-        all
+        arguments
     }
 
     pub(super) fn format_bridge_commands(
         &self,
-        wanted: &ProposedManagerBridgeConfig<'_>,
+        bridge_config: &ProposedManagerBridgeConfig<'_>,
     ) -> Vec<String> {
-        let bridge = wanted.bridge.as_str();
-        let nic = wanted.nic.as_str();
-        let mut own = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
+        let bridge = bridge_config.bridge.as_str();
+        let nic = bridge_config.nic.as_str();
+        let mut ip_arguments = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
         if let Some(zone) = self.connection_setting("zone") {
-            own.extend(["connection.zone".into(), zone.into()]);
+            ip_arguments.extend(["connection.zone".into(), zone.into()]);
         }
         let mtu = self.settings.get("ethernet", "mtu");
         let mtu = mtu.map(|mtu| format!(" {}", shell_join(["ethernet.mtu", mtu])));
-        // NetworkManager has a profile with the bridge's own name already, of what it sees.
+
+        // Prefix the profile names: NetworkManager already has a generated profile with the
+        // bridge's own name.
         let [name, port] = [bridge, nic].map(|link| shell_join([format!("netpipe-{link}")]));
-        let mac = wanted.mac;
-        // Otherwise a bridge that the agent restores counts as somebody else's, and gets no address.
+        let mac = bridge_config.mac;
+
+        // Without `keep-configuration=no`, NetworkManager treats a bridge that the agent restores
+        // as externally managed, and gives it no address.
         let lines = [
             &format!("[device-netpipe-{bridge}]"),
             &format!("match-device=interface-name:{bridge},interface-name:{nic}"),
             "keep-configuration=no",
         ];
         let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
-        let takes_over = format_write_file_command(&file, lines);
+        let write_conf_command = format_write_file_command(&file, lines);
+
         let bridge = shell_join([bridge]);
         let nic = shell_join([nic]);
-        let own = shell_join(own);
+        let ip_arguments = shell_join(ip_arguments);
         vec![
-            takes_over,
+            write_conf_command,
             "nmcli general reload conf".into(),
             format!(
                 "nmcli connection add type bridge con-name {name} ifname {bridge} stp no \
-                 bridge.mac-address {mac} connection.autoconnect-slaves yes {own}"
+                 bridge.mac-address {mac} connection.autoconnect-slaves yes {ip_arguments}"
             ),
             format!(
                 "nmcli connection add type ethernet con-name {port} ifname {nic} master {bridge} \
@@ -197,12 +214,12 @@ mod tests {
     fn the_bridge_gets_the_settings_of_the_profile() {
         let text = "[ipv4]\naddress1=10.0.0.2/24,10.0.0.1\ndns=1.1.1.1;9.9.9.9;\n\
                     route1=10.1.0.0/16,10.0.0.9,5\nroute1_options=table=7\n";
-        let lines = format_commands_for_fixture_br0(|wanted| {
-            parse_profile(text).format_bridge_commands(wanted)
+        let lines = format_commands_for_fixture_br0(|bridge_config| {
+            parse_profile(text).format_bridge_commands(bridge_config)
         });
-        let own = "+ipv4.addresses 10.0.0.2/24 ipv4.gateway 10.0.0.1 ipv4.dns 1.1.1.1,9.9.9.9 \
+        let expected = "+ipv4.addresses 10.0.0.2/24 ipv4.gateway 10.0.0.1 ipv4.dns 1.1.1.1,9.9.9.9 \
                    +ipv4.routes '10.1.0.0/16 10.0.0.9 5 table=7'\n";
-        assert!(lines.contains(own), "{lines}");
+        assert!(lines.contains(expected), "{lines}");
     }
 
     #[test]

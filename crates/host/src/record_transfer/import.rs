@@ -1,4 +1,4 @@
-//! Writes a host's records into another store, and takes them out again after a failure.
+//! Writes a host's records into another store, and undoes the writes after a failure.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ type VersionedKeyValues = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 #[derive(Default)]
 pub struct ImportUndoLog {
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// The revisions at which it has overwritten records that other hosts write too.
+    /// For each overwritten record that other hosts also write, the revision of the import's write.
     merged: BTreeMap<Vec<u8>, Revision>,
 }
 
@@ -24,7 +24,7 @@ impl ImportUndoLog {
         !self.before.is_empty() && self.before.iter().all(|(_, value)| value.is_none())
     }
 
-    /// Deletes a key unless it has changed since it was read.
+    /// Deletes a key and logs its value, unless the key has changed since it was read.
     pub(crate) fn delete_key(&mut self, kv: &dyn Kv, pair: &KeyValue) -> Result<()> {
         let unchanged = Txn::when([Compare::mod_revision_equals(
             pair.key.clone(),
@@ -46,82 +46,105 @@ impl ImportUndoLog {
                 || Op::delete(key.clone()),
                 |value| Op::put(key.clone(), value.clone()),
             );
-            // Another host may have an address in a new network by now.
-            let network = keys::parse_network_name(key).filter(|_| value.is_none());
-            let unused = network.map(|name| keys::network_addresses_prefix(&name));
-            let unused = unused.map(|prefix| {
-                Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix))
-            });
-            // The previous value would erase what another host has changed since.
+
+            // Delete a newly imported network only if it has no addresses: another host may use it
+            // by now.
+            let network_is_unused = keys::parse_network_name(key)
+                .filter(|_| value.is_none())
+                .map(|name| {
+                    let prefix = keys::network_addresses_prefix(&name);
+                    Compare::key_missing(prefix.clone()).with_range_end(prefix_range_end(&prefix))
+                });
+            // Restore a shared record only if it is unchanged, or the previous value would erase
+            // another host's update.
             let unchanged = self
                 .merged
                 .get(key)
                 .map(|revision| Compare::mod_revision_equals(key.clone(), *revision));
-            kv.txn(&Txn::when(unused.into_iter().chain(unchanged)).then([op]))?;
+            kv.txn(&Txn::when(network_is_unused.into_iter().chain(unchanged)).then([op]))?;
         }
         Ok(())
     }
 }
 
-/// What [`plan_merge`] needs to know of the destination.
-pub fn read_destination_records(kv: &dyn Kv, own: &KeyValueMap) -> Result<KeyValueMap> {
-    let (_, stored) = read_destination_with_revisions(kv, own)?;
+/// Reads the records of the destination store that [`plan_merge`] needs.
+pub fn read_destination_records(kv: &dyn Kv, host_records: &KeyValueMap) -> Result<KeyValueMap> {
+    let (_, stored) = read_destination_with_revisions(kv, host_records)?;
     Ok(stored
         .into_iter()
         .map(|(key, (_, value))| (key, value))
         .collect())
 }
 
-/// Reads all networks and the keys in `own`. Also returns the revision at which the networks were read.
+/// Reads all networks and the keys in `host_records` from the destination. Also returns the
+/// revision at which the networks were read.
 fn read_destination_with_revisions(
     kv: &dyn Kv,
-    own: &KeyValueMap,
+    host_records: &KeyValueMap,
 ) -> Result<(Revision, VersionedKeyValues)> {
     let networks = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
-    let own = host_records::get_given_keys_in_batches(kv, &Vec::from_iter(own.keys().cloned()))?;
-    let all = own.into_iter().chain(networks.kvs);
-    let all = all.map(|pair| (pair.key, (pair.mod_revision, pair.value)));
-    Ok((networks.revision, all.collect()))
+    let existing =
+        host_records::get_given_keys_in_batches(kv, &Vec::from_iter(host_records.keys().cloned()))?;
+    let stored = existing
+        .into_iter()
+        .chain(networks.kvs)
+        .map(|pair| (pair.key, (pair.mod_revision, pair.value)))
+        .collect();
+    Ok((networks.revision, stored))
 }
 
-/// Writes the host's records in batches, networks first. A batch succeeds only if the inputs of the merge have
-/// not changed.
+/// Writes the host's records in batches, networks first. A batch succeeds only if the records that
+/// the merge read have not changed; otherwise the merge is repeated.
 pub fn import_records(
     kv: &dyn Kv,
     host: &str,
-    own: &KeyValueMap,
-    place: &str,
+    host_records: &KeyValueMap,
+    destination: &str,
     log: &mut ImportUndoLog,
 ) -> Result<()> {
     'again: for _ in 0..MAX_CAS_ATTEMPTS {
-        let (mut revision, stored) = read_destination_with_revisions(kv, own)?;
+        let (mut revision, stored) = read_destination_with_revisions(kv, host_records)?;
         let values = stored
             .iter()
             .map(|(key, (_, value))| (key.clone(), value.clone()));
-        let mut all = Vec::from_iter(plan_merge(host, own, &values.collect(), place)?);
-        all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks_prefix()));
-        for part in
-            netpipe_store::split_into_txn_batches(&all, MAX_TXN_OPS / 2, |(_, value)| value.len())
+        let mut writes = Vec::from_iter(plan_merge(
+            host,
+            host_records,
+            &values.collect(),
+            destination,
+        )?);
+        writes.sort_by_key(|(key, _)| !key.starts_with(&keys::networks_prefix()));
+
+        for batch in
+            netpipe_store::split_into_txn_batches(&writes, MAX_TXN_OPS / 2, |(_, value)| {
+                value.len()
+            })
         {
-            // Renumbering may give an index entry a new key, which was not read.
-            let read = part.iter().filter(|(key, _)| !keys::is_index_key(key));
-            let as_read = read.map(|(key, _)| {
+            // Do not guard index entries: renumbering may have given them new keys, which were not
+            // read.
+            let read_entries = batch.iter().filter(|(key, _)| !keys::is_index_key(key));
+            let unchanged_guards = read_entries.map(|(key, _)| {
                 Compare::mod_revision_equals(
                     key.clone(),
                     stored.get(key).map_or(0, |entry| entry.0),
                 )
             });
-            let txn = Txn::when(as_read.chain([prefix_unchanged_since_guard(
+            let txn = Txn::when(unchanged_guards.chain([prefix_unchanged_since_guard(
                 keys::networks_prefix(),
                 revision,
             )]));
-            let puts = part.iter().cloned().map(|(key, value)| Op::put(key, value));
-            let done = kv.txn(&txn.then(puts))?;
-            if !done.succeeded {
+
+            let puts = batch
+                .iter()
+                .cloned()
+                .map(|(key, value)| Op::put(key, value));
+            let response = kv.txn(&txn.then(puts))?;
+            if !response.succeeded {
                 continue 'again;
             }
-            revision = done.revision;
-            for (key, _) in part {
+
+            revision = response.revision;
+            for (key, _) in batch {
                 let before = stored.get(key).map(|entry| entry.1.clone());
                 let is_shared =
                     keys::parse_network_name(key).is_some() || *key == keys::fabric_ports_key();
@@ -149,15 +172,15 @@ mod tests {
     fn an_undo_spares_what_another_host_has_changed_since() {
         let directory = tempfile::tempdir().unwrap();
         let kv = LocalKv::open(directory.path()).unwrap();
-        let [quiet, busy] = ["quiet", "busy"].map(|it| keys::network_key(&it.parse().unwrap()));
-        let mut own = KeyValueMap::new();
+        let [quiet, busy] = ["quiet", "busy"].map(|name| keys::network_key(&name.parse().unwrap()));
+        let mut host_records = KeyValueMap::new();
         for key in [&quiet, &busy] {
             kv.put(key, &encode_network("first")).unwrap();
-            own.insert(key.clone(), encode_network("own"));
+            host_records.insert(key.clone(), encode_network("own"));
         }
 
         let mut log = ImportUndoLog::default();
-        import_records(&kv, "h", &own, "the store", &mut log).unwrap();
+        import_records(&kv, "h", &host_records, "the store", &mut log).unwrap();
         kv.put(&busy, &encode_network("later")).unwrap();
         log.undo(&kv).unwrap();
 

@@ -1,4 +1,4 @@
-//! Merges a host's records into those of another store. No I/O.
+//! Plans merging a host's records into the records of another store. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,11 @@ const MAX_LISTED_CONFLICTS: usize = 20;
 
 type NamedNetworkRecords = Vec<(NetworkName, NetworkRecord)>;
 
-/// Whether a key of the host's local store moves with the host. The index of agents, for example, does not.
+/// Returns whether a key of the host's local store moves with the host. The index of agents, for
+/// example, does not.
 pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
-    let shared = [keys::networks_prefix(), keys::all_addresses_prefix()];
-    shared
+    let shared_prefixes = [keys::networks_prefix(), keys::all_addresses_prefix()];
+    shared_prefixes
         .into_iter()
         .chain(keys::host_record_prefixes(host))
         .any(|prefix| key.starts_with(&prefix))
@@ -29,56 +30,65 @@ pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
 }
 
 fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
-    let read = |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
-    pairs.iter().filter_map(read).collect()
+    let decode_pair =
+        |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
+    pairs.iter().filter_map(decode_pair).collect()
 }
 
-/// The first network among these records that has default access lists or an exit.
+/// Returns the first network among these records that has default access lists or an exit.
 pub fn find_network_with_acl_or_exit(pairs: &KeyValueMap) -> Option<NetworkName> {
-    let mut all = decode_networks(pairs).into_iter();
-    all.find_map(|(name, record)| record.spec.has_access_lists_or_exit().then_some(name))
+    let mut networks = decode_networks(pairs).into_iter();
+    networks.find_map(|(name, record)| record.spec.has_access_lists_or_exit().then_some(name))
 }
 
-/// The pairs to write to import the host's `own` records. `stored` has the destination's networks and its values for the
-/// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
+/// Returns the key-value pairs to write in order to import `host_records`. `stored` has the
+/// destination's networks and its values for the host's keys. Tenants with the same name are
+/// merged; other tenants may be renumbered.
 ///
 /// # Errors
-/// A conflict that lists each network, service, port and address on which the two differ. It calls the destination
-/// `place`, such as "the fabric".
+/// Returns a conflict that lists each network, service, port and address on which the two stores
+/// differ. The message names the other store as `destination`, such as "the fabric".
 pub fn plan_merge(
     host: &str,
-    own: &KeyValueMap,
+    host_records: &KeyValueMap,
     stored: &KeyValueMap,
-    place: &str,
+    destination: &str,
 ) -> Result<KeyValueMap> {
-    let mut all = decode_networks(stored);
+    let mut networks = decode_networks(stored);
     let mut conflicts = Vec::new();
-    let spent = stored.get_key_value(&keys::tenant_numbers_key());
-    let spent = spent.map(|(key, value)| decode::<UsedOrRetiredTenantNumbers>(key, value));
-    let numbers = spent.transpose()?.unwrap_or_default();
-    let mut changed = BTreeMap::new();
-    for (name, record) in decode_networks(own) {
+    let tenant_numbers = match stored.get_key_value(&keys::tenant_numbers_key()) {
+        Some((key, value)) => decode::<UsedOrRetiredTenantNumbers>(key, value)?,
+        None => UsedOrRetiredTenantNumbers::default(),
+    };
+
+    let mut renumbered_tenants = BTreeMap::new();
+    for (name, record) in decode_networks(host_records) {
         let before = record.router;
-        match merge_network_into_list(&mut all, &name, record, &numbers, place) {
-            Ok(after) => changed.extend(before.zip(after)),
+        match merge_network_into_list(&mut networks, &name, record, &tenant_numbers, destination) {
+            Ok(after) => renumbered_tenants.extend(before.zip(after)),
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
     }
-    let mut written = KeyValueMap::new();
-    for nth in 0..all.len() {
-        // A network of an earlier release has no number yet.
-        all[nth].1.segment =
-            allocation::choose_layer2_segment_number(&all[nth].0, &all[nth].1.spec, &all);
-        let key = keys::network_key(&all[nth].0);
-        let record = &all[nth].1;
+
+    let mut writes = KeyValueMap::new();
+    for index in 0..networks.len() {
+        // A network written by an earlier release has no segment number yet.
+        networks[index].1.segment = allocation::choose_layer2_segment_number(
+            &networks[index].0,
+            &networks[index].1.spec,
+            &networks,
+        );
+        let key = keys::network_key(&networks[index].0);
+        let record = &networks[index].1;
         let existing = stored
             .get(&key)
             .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
         if existing.as_ref() != Some(record) {
-            written.insert(key, encode(record)?);
+            writes.insert(key, encode(record)?);
         }
     }
-    for (key, value) in own
+
+    for (key, value) in host_records
         .iter()
         .filter(|(key, _)| !key.starts_with(&keys::networks_prefix()))
     {
@@ -88,56 +98,64 @@ pub fn plan_merge(
                 escape_and_truncate(&String::from_utf8_lossy(key))
             )));
         }
+
         let existing = stored.get(key);
-        if let Some(existing) =
-            existing.filter(|_| key.starts_with(&keys::services_ports_and_drains_prefix()))
+        if let Some(existing) = existing
+            && key.starts_with(&keys::services_ports_and_drains_prefix())
         {
-            let both = services::merge_service_or_ports_record(
+            let merged = services::merge_service_or_ports_record(
                 key,
                 value,
                 existing,
-                place,
+                destination,
                 &mut conflicts,
             )?;
-            written.extend((both != *existing).then(|| (key.clone(), both)));
+            if merged != *existing {
+                writes.insert(key.clone(), merged);
+            }
             continue;
         }
-        conflicts
-            .extend(existing.and_then(|it| describe_address_conflict(host, key, value, it, place)));
-        let (key, value) = renumber::store_entry_with_new_uplink_name(key, value, &changed)?;
+
+        conflicts.extend(existing.and_then(|stored_value| {
+            describe_address_conflict(host, key, value, stored_value, destination)
+        }));
+        let (key, value) =
+            renumber::store_entry_with_new_uplink_name(key, value, &renumbered_tenants)?;
         if stored.get(&key) != Some(&value) {
-            written.insert(key, value);
+            writes.insert(key, value);
         }
     }
+
     match conflicts.len() {
-        0 => Ok(written),
+        0 => Ok(writes),
         count => {
             conflicts.truncate(MAX_LISTED_CONFLICTS);
-            conflicts.extend(
-                (count > MAX_LISTED_CONFLICTS)
-                    .then(|| format!("and {} more", count - MAX_LISTED_CONFLICTS)),
-            );
-            Err(Error::conflict(format!("this host's records conflict with {place}'s:\n  {}", conflicts.join("\n  ")))
+            if count > MAX_LISTED_CONFLICTS {
+                conflicts.push(format!("and {} more", count - MAX_LISTED_CONFLICTS));
+            }
+            Err(Error::conflict(format!("this host's records conflict with {destination}'s:\n  {}", conflicts.join("\n  ")))
                 .with_hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and try again")
                 .with_hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
         }
     }
 }
 
-/// Adds a network to `all`, or merges it with the one of the same name. Returns its tenant's number.
+/// Adds a network to `networks`, or merges it with the network of the same name. Returns the number
+/// of its tenant.
 fn merge_network_into_list(
-    all: &mut NamedNetworkRecords,
+    networks: &mut NamedNetworkRecords,
     name: &NetworkName,
     mut record: NetworkRecord,
-    numbers: &UsedOrRetiredTenantNumbers,
-    place: &str,
+    tenant_numbers: &UsedOrRetiredTenantNumbers,
+    destination: &str,
 ) -> Result<Option<u16>> {
-    if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
+    if let Some((_, existing)) = networks.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
             return Err(Error::conflict(format!(
-                "{place} has another one of this name"
+                "{destination} has another one of this name"
             )));
         }
+
         // A network without users was added explicitly, and must not be removed with its last user.
         if record.users.is_empty() && existing.is_declared_by_docker() {
             existing.users.clear();
@@ -146,11 +164,14 @@ fn merge_network_into_list(
             .users
             .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));
         existing.users.extend(record.users);
+
         record
             .kept_off
             .retain(|entry| !existing.kept_off.contains(entry));
         existing.kept_off.extend(record.kept_off);
-        // Without it, the members from earlier releases that still lag would never follow.
+
+        // Keep the network's original definition, or members recorded by earlier releases that
+        // still use it would never be updated.
         existing.original = existing.original.take().or(record.original);
         existing.sharing.permanent |= record.sharing.permanent;
         for topology in record.sharing.topologies {
@@ -160,49 +181,56 @@ fn merge_network_into_list(
         }
         return Ok(existing.router);
     }
-    let is_sibling = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
-    if all
+
+    let has_same_tenant = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
+    if networks
         .iter()
-        .any(|(_, other)| is_sibling(other) && other.spec.exit != record.spec.exit)
+        .any(|(_, other)| has_same_tenant(other) && other.spec.exit != record.spec.exit)
     {
         return Err(Error::conflict(format!(
-            "its tenant has another exit in {place}"
+            "its tenant has another exit in {destination}"
         )));
     }
     allocation::reject_subnet_or_vlan_conflict(
         &record.spec,
-        all.iter().map(|(name, network)| (name, &network.spec)),
+        networks.iter().map(|(name, network)| (name, &network.spec)),
     )?;
-    // A host of the fabric may still have a removed tenant of that number.
-    record.router = record.router.filter(|number| !numbers.is_used(*number));
-    let record = renumber::with_free_tenant_and_segment_numbers(name, record, all, numbers)?;
-    all.push((name.clone(), record));
-    Ok(all.last().and_then(|(_, network)| network.router))
+
+    // Do not reuse the number of a removed tenant: a host of the fabric may still have that
+    // tenant's router.
+    record.router = record
+        .router
+        .filter(|number| !tenant_numbers.is_used(*number));
+    let record =
+        renumber::with_free_tenant_and_segment_numbers(name, record, networks, tenant_numbers)?;
+    networks.push((name.clone(), record));
+    Ok(networks.last().and_then(|(_, network)| network.router))
 }
 
-/// Describes the conflict if `key` is an address that has another holder in the destination.
+/// Describes the conflict if `key` is an address that has a different owner in the destination.
 fn describe_address_conflict(
     host: &str,
     key: &[u8],
-    own: &[u8],
+    local_value: &[u8],
     existing: &[u8],
-    place: &str,
+    destination: &str,
 ) -> Option<String> {
-    let (network, ip) = keys::parse_network_and_ip(key).filter(|_| own != existing)?;
-    let described = |value| {
+    let (network, ip) = keys::parse_network_and_ip(key).filter(|_| local_value != existing)?;
+    let describe_owner = |value| {
         decode(key, value).map_or(
             "a record that cannot be read".into(),
             |address: AddressRecord| address.describe_owner(),
         )
     };
-    let is_own = decode(key, existing).is_ok_and(|address: AddressRecord| {
+    let is_owned_by_host = decode(key, existing).is_ok_and(|address: AddressRecord| {
         address.owner_host() == Some(host) && address.rival.is_none()
     });
-    (!is_own).then(|| {
+
+    (!is_owned_by_host).then(|| {
         format!(
-            "{ip} of `{network}`: {} has it here, and {} in {place}",
-            described(own),
-            described(existing)
+            "{ip} of `{network}`: {} has it here, and {} in {destination}",
+            describe_owner(local_value),
+            describe_owner(existing)
         )
     })
 }
@@ -215,20 +243,20 @@ mod tests {
 
     fn plan_merge_into_fabric(
         host: &str,
-        own: &KeyValueMap,
+        host_records: &KeyValueMap,
         stored: &KeyValueMap,
     ) -> Result<KeyValueMap> {
-        super::plan_merge(host, own, stored, "the fabric")
+        super::plan_merge(host, host_records, stored, "the fabric")
     }
 
-    fn build_key_values(all: &[(&str, serde_json::Value)]) -> KeyValueMap {
-        let pair = |(key, value): &(&str, serde_json::Value)| {
+    fn build_key_values(entries: &[(&str, serde_json::Value)]) -> KeyValueMap {
+        let to_pair = |(key, value): &(&str, serde_json::Value)| {
             (
                 format!("/netpipe/v1/{key}").into(),
                 value.to_string().into(),
             )
         };
-        all.iter().map(pair).collect()
+        entries.iter().map(to_pair).collect()
     }
 
     fn network_json(tenant: &str, number: u16, subnet: &str) -> serde_json::Value {
@@ -242,13 +270,14 @@ mod tests {
     #[test]
     fn tenants_of_one_name_become_one_and_others_keep_apart() {
         let stored = build_key_values(&[("networks/shop", network_json("acme", 1, "10.1.0.0/24"))]);
-        let own = build_key_values(&[
+        let host_records = build_key_values(&[
             ("networks/blog", network_json("emca", 1, "10.1.0.0/24")),
             ("networks/more", network_json("acme", 7, "10.2.0.0/24")),
             ("networks/shop", network_json("acme", 7, "10.1.0.0/24")),
             ("users/h2/npr1/web/eth1", json!(null)),
         ]);
-        let written = plan_merge_into_fabric("h2", &own, &stored).unwrap();
+
+        let written = plan_merge_into_fabric("h2", &host_records, &stored).unwrap();
         let numbers = decode_networks(&written)
             .into_iter()
             .map(|(name, network)| (name.to_string(), network.router));
@@ -257,9 +286,9 @@ mod tests {
             [("blog".into(), Some(2)), ("more".into(), Some(1))]
         );
         assert!(written.contains_key(&b"/netpipe/v1/users/h2/npr2/web/eth1"[..]));
-        let both = stored.into_iter().chain(written).collect();
+        let merged = stored.into_iter().chain(written).collect();
         assert_eq!(
-            plan_merge_into_fabric("h2", &own, &both).unwrap(),
+            plan_merge_into_fabric("h2", &host_records, &merged).unwrap(),
             KeyValueMap::new(),
             "a repetition"
         );
@@ -267,10 +296,12 @@ mod tests {
 
     #[test]
     fn a_host_brings_no_number_that_a_removed_tenant_had() {
-        let spent = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
-        let stored = build_key_values(&[("networks/tenants/numbers", spent)]);
-        let own = build_key_values(&[("networks/blog", network_json("emca", 1, "10.1.0.0/24"))]);
-        let written = decode_networks(&plan_merge_into_fabric("h2", &own, &stored).unwrap());
+        let tenant_numbers = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
+        let stored = build_key_values(&[("networks/tenants/numbers", tenant_numbers)]);
+        let host_records =
+            build_key_values(&[("networks/blog", network_json("emca", 1, "10.1.0.0/24"))]);
+        let written =
+            decode_networks(&plan_merge_into_fabric("h2", &host_records, &stored).unwrap());
         assert_eq!(written[0].1.router, Some(3));
     }
 
@@ -280,12 +311,13 @@ mod tests {
             ("networks/shop", network_json("acme", 1, "10.1.0.0/24")),
             ("addresses/br0/10.0.0.5", owned_address_json("h1")),
         ]);
-        let own = build_key_values(&[
+        let host_records = build_key_values(&[
             ("networks/more", network_json("acme", 1, "10.1.0.0/16")),
             ("networks/shop", network_json("emca", 2, "10.1.0.0/24")),
             ("addresses/br0/10.0.0.5", owned_address_json("h2")),
         ]);
-        let message = plan_merge_into_fabric("h2", &own, &stored)
+
+        let message = plan_merge_into_fabric("h2", &host_records, &stored)
             .unwrap_err()
             .to_string();
         for piece in [
@@ -304,6 +336,7 @@ mod tests {
             let record = json!({ "version": 1, "network": "shop", "addresses": [ip] });
             build_key_values(&[("addresses/:services/acme/api", record)])
         };
+
         let stored = api("10.1.0.254");
         assert_eq!(
             plan_merge_into_fabric("h2", &stored, &stored).unwrap(),

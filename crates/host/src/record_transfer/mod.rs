@@ -1,4 +1,5 @@
-//! Takes a host's records from one store to another, for a fabric or for `setup --kv`.
+//! Moves a host's records from one store to another, when the host joins or leaves a fabric, or for
+//! `setup --kv`.
 
 pub mod import;
 pub mod merge;

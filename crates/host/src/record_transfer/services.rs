@@ -1,4 +1,5 @@
-//! The services that a host brings into another store, and those that it takes along when it leaves. No I/O.
+//! Merges the services that a host brings into another store, and selects the services that it
+//! takes along when it leaves. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,115 +12,132 @@ use netpipe_registry::service::{
 };
 use netpipe_spec::{ServiceName, join_with_commas};
 
-/// The name of the first service among these keys.
+/// Returns the name of the first service whose key is in `store_keys`.
 pub fn find_first_service_name<'k>(
-    all: impl IntoIterator<Item = &'k Vec<u8>>,
+    store_keys: impl IntoIterator<Item = &'k Vec<u8>>,
 ) -> Option<ServiceName> {
-    let mut all = all.into_iter();
-    all.find_map(|key| Some(keys::parse_tenant_and_service_name(key)?.1))
+    store_keys
+        .into_iter()
+        .find_map(|key| Some(keys::parse_tenant_and_service_name(key)?.1))
 }
 
-/// The value to import for a key about services that `place` has too. Services of one tenant and name become one
-/// if they have the same addresses, and the ports of both are joined. Each difference is added to `conflicts`.
+/// Returns the value to import for a service or port key that the destination store also has.
+/// Services with the same tenant and name are merged if they have the same addresses, and the two
+/// port lists are joined. Each difference is added to `conflicts`.
 pub(super) fn merge_service_or_ports_record(
     key: &[u8],
-    own: &[u8],
+    local_value: &[u8],
     stored: &[u8],
-    place: &str,
+    destination: &str,
     conflicts: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
     if let Some((tenant, name)) = keys::parse_tenant_and_service_name(key) {
-        let own: ServiceRecord = decode(key, own)?;
-        let other: ServiceRecord = decode(key, stored)?;
-        if own != other {
-            let describe = |it: &ServiceRecord| {
-                format!("{} of `{}`", join_with_commas(&it.addresses), it.network)
+        let local_service: ServiceRecord = decode(key, local_value)?;
+        let stored_service: ServiceRecord = decode(key, stored)?;
+        if local_service != stored_service {
+            let describe = |service: &ServiceRecord| {
+                format!(
+                    "{} of `{}`",
+                    join_with_commas(&service.addresses),
+                    service.network
+                )
             };
             conflicts.push(format!(
-                "service `{name}` of tenant `{tenant}` has {} here, and {} in {place}; remove its \
+                "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; remove its \
                  backends here, and run `netpipe gc`",
-                describe(&own),
-                describe(&other)
+                describe(&local_service),
+                describe(&stored_service)
             ));
         }
     } else if key == keys::fabric_ports_key() {
-        let mut all: FabricPortsRecord = decode(key, stored)?;
-        for port in decode::<FabricPortsRecord>(key, own)?.ports {
+        let mut merged: FabricPortsRecord = decode(key, stored)?;
+        for port in decode::<FabricPortsRecord>(key, local_value)?.ports {
             conflicts.extend(
-                all.ports
+                merged
+                    .ports
                     .iter()
-                    .find_map(|other| describe_port_conflict(&port, other, place)),
+                    .find_map(|other| describe_port_conflict(&port, other, destination)),
             );
-            if !all.ports.contains(&port) {
-                all.ports.push(port);
+            if !merged.ports.contains(&port) {
+                merged.ports.push(port);
             }
         }
-        return encode(&all);
+        return encode(&merged);
     }
     Ok(stored.to_vec())
 }
 
-/// Describes the conflict if two services want the same port on every host.
+/// Describes the conflict if two different services publish the same port on every host.
 fn describe_port_conflict(
-    own: &FabricServicePortRange,
+    local: &FabricServicePortRange,
     other: &FabricServicePortRange,
-    place: &str,
+    destination: &str,
 ) -> Option<String> {
-    let port = own.ports.start().max(other.ports.start());
-    let is_shared = own.ports.contains(port) && other.ports.contains(port);
-    let [here, there] =
-        [own, other].map(|it| format!("service `{}` of tenant `{}`", it.service, it.tenant));
-    (is_shared && own.protocol == other.protocol && here != there).then(|| {
-        let protocol = own.protocol;
-        format!("port {port}/{protocol}: {here} has it here, and {there} in {place}")
+    let port = local.ports.start().max(other.ports.start());
+    let ports_overlap = local.ports.contains(port) && other.ports.contains(port);
+    let [local_service, other_service] = [local, other]
+        .map(|range| format!("service `{}` of tenant `{}`", range.service, range.tenant));
+
+    (ports_overlap && local.protocol == other.protocol && local_service != other_service).then(|| {
+        let protocol = local.protocol;
+        format!("port {port}/{protocol}: {local_service} has it here, and {other_service} in {destination}")
     })
 }
 
-/// Reduces the services among a leaving host's `pairs` to those of its own backends, unless it `takes_all`. Returns the
-/// keys of the networks that have their addresses. No host stays drained: this one is all that its services have now.
+/// Reduces the services in a leaving host's `pairs` to those with backends on that host, unless
+/// `keep_all` is set. Returns the keys of the networks that hold the kept services' addresses.
+/// Removes all drain markers, because this host is now the only host of its services.
 pub(super) fn retain_services_of_leaving_host(
     pairs: &mut KeyValueMap,
-    takes_all: bool,
+    keep_all: bool,
 ) -> Result<Vec<Vec<u8>>> {
-    let backends = pairs.iter();
-    let backends =
-        backends.filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
-    let mut own = BTreeSet::new();
-    backends.for_each(|record| own.extend(record.service_ids()));
-    let is_kept = |id: &ServiceId| takes_all || own.contains(id);
-    let ports = pairs.get(&keys::fabric_ports_key());
-    let ports =
-        ports.and_then(|value| decode::<FabricPortsRecord>(&keys::fabric_ports_key(), value).ok());
-    let services = pairs.iter().filter_map(|(key, value)| {
-        let id = keys::parse_tenant_and_service_name(key).filter(is_kept)?;
-        Some((id, decode::<ServiceRecord>(key, value).ok()?))
-    });
-    let services = Vec::from_iter(services);
+    let local_service_ids: BTreeSet<_> = pairs
+        .iter()
+        .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value))
+        .flat_map(|record| Vec::from_iter(record.service_ids()))
+        .collect();
+    let is_kept = |id: &ServiceId| keep_all || local_service_ids.contains(id);
+    let ports = pairs
+        .get(&keys::fabric_ports_key())
+        .and_then(|value| decode::<FabricPortsRecord>(&keys::fabric_ports_key(), value).ok());
+    let services: Vec<_> = pairs
+        .iter()
+        .filter_map(|(key, value)| {
+            let id = keys::parse_tenant_and_service_name(key).filter(is_kept)?;
+            Some((id, decode::<ServiceRecord>(key, value).ok()?))
+        })
+        .collect();
+
     pairs.retain(|key, value| {
-        let held =
+        let address_record =
             keys::parse_network_and_ip(key).and_then(|_| decode::<AddressRecord>(key, value).ok());
         !key.starts_with(&keys::services_ports_and_drains_prefix())
-            && held.is_none_or(|it| it.service_name().is_none())
+            && address_record.is_none_or(|address_record| address_record.service_name().is_none())
     });
-    // The local copy of a store has the services, but not their reservations.
+
+    // Recreate each service's address reservations: the local copy of a store has the services, but
+    // not their reservations.
     for ((tenant, name), record) in &services {
         pairs.insert(keys::service_key(tenant, name), encode(record)?);
-        let held = encode(&AddressRecord::new_service_reservation(name))?;
+        let reservation = encode(&AddressRecord::new_service_reservation(name))?;
         for ip in &record.addresses {
             let entry = pairs.entry(keys::address_key(&record.network, *ip));
-            entry.or_insert_with(|| held.clone());
+            entry.or_insert_with(|| reservation.clone());
         }
     }
-    if let Some(mut all) = ports {
-        all.ports
-            .retain(|it| is_kept(&(it.tenant.clone(), it.service.clone())));
-        if !all.ports.is_empty() {
-            pairs.insert(keys::fabric_ports_key(), encode(&all)?);
+
+    if let Some(mut ports_record) = ports {
+        ports_record
+            .ports
+            .retain(|port| is_kept(&(port.tenant.clone(), port.service.clone())));
+        if !ports_record.ports.is_empty() {
+            pairs.insert(keys::fabric_ports_key(), encode(&ports_record)?);
         }
     }
+
     let networks = services
         .iter()
-        .map(|(_, it)| keys::network_key(&it.network));
+        .map(|(_, service)| keys::network_key(&service.network));
     Ok(networks.collect())
 }
 
@@ -127,9 +145,9 @@ pub(super) fn retain_services_of_leaving_host(
 mod tests {
     use super::*;
 
-    /// Each word is `SERVICE:FIRST:LAST`.
+    /// Encodes a fabric ports record from space-separated entries of the form `SERVICE:FIRST:LAST`.
     fn encode_fabric_ports(text: &str) -> Vec<u8> {
-        let port = |word: &str| {
+        let parse_port = |word: &str| {
             let parts = Vec::from_iter(word.split(':'));
             FabricServicePortRange {
                 tenant: "acme".parse().unwrap(),
@@ -138,7 +156,7 @@ mod tests {
                 ports: parts[1].parse().unwrap()..=parts[2].parse().unwrap(),
             }
         };
-        let ports = text.split(' ').map(port).collect();
+        let ports = text.split(' ').map(parse_port).collect();
         encode(&FabricPortsRecord { version: 1, ports }).unwrap()
     }
 
@@ -147,7 +165,7 @@ mod tests {
         let key = keys::fabric_ports_key();
         let stored = encode_fabric_ports("api:443:443 ftp:20:21");
         let mut conflicts = Vec::new();
-        let both = merge_service_or_ports_record(
+        let merged = merge_service_or_ports_record(
             &key,
             &encode_fabric_ports("api:443:443 web:80:80"),
             &stored,
@@ -155,10 +173,11 @@ mod tests {
             &mut conflicts,
         );
         assert_eq!(
-            both.unwrap(),
+            merged.unwrap(),
             encode_fabric_ports("api:443:443 ftp:20:21 web:80:80")
         );
         assert!(conflicts.is_empty());
+
         merge_service_or_ports_record(
             &key,
             &encode_fabric_ports("ssh:21:22"),

@@ -1,4 +1,5 @@
-//! The files of the sidecar that Compose projects extend, with this host's paths.
+//! Writes the sidecar service definition that Compose projects extend, and its hook script, with
+//! this host's paths.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,18 +9,20 @@ use super::{SetupFileChangeKind, SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 use netpipe_context::{Context, HostGlobalOptions};
 
-/// Hosts without a setup copy these two files.
+/// The example sidecar definition. On a host without `netpipe setup`, users copy this file and the
+/// hook script.
 const COMPOSE_YAML_TEMPLATE: &str =
     include_str!("../../../../examples/compose/provider/netpipe.yaml");
 const HOOK_SCRIPT: &str = include_str!("../../../../examples/compose/provider/netpipe-hook");
 
-/// Tells netpipe's files from an administrator's own of the same names.
+/// The comment that distinguishes netpipe's generated files from an administrator's files of the
+/// same names.
 const GENERATED_FILE_COMMENT: &str =
     "# `netpipe setup` writes this file, and overwrites any changes.\n";
 
 const SETTINGS_DIRECTORY: &str = "/etc/netpipe";
 
-/// The places on the host that hooks need.
+/// The host paths that the sidecar mounts for its hooks.
 struct SidecarPaths {
     program: PathBuf,
     settings: PathBuf,
@@ -80,7 +83,8 @@ fn host_paths_to_mount(
         .engine
         .as_deref()
         .map(|url| PathBuf::from(url.trim_start_matches("unix://")));
-    // An image's files will be at the root.
+
+    // When setting up a system image, its files will later be at the real root.
     let is_image = !paths.is_host && options.state_dir.is_none();
     SidecarPaths {
         program: program.to_owned(),
@@ -94,12 +98,12 @@ fn host_paths_to_mount(
     }
 }
 
-/// A path as a YAML string in which Compose expands no variable.
+/// Quotes a path as a YAML string in which Compose expands no variables.
 fn quote_path_for_compose_yaml(path: &Path) -> String {
     serde_json::Value::from(path.to_string_lossy().replace('$', "$$")).to_string()
 }
 
-/// The example's definition, up to its volumes, followed by those of this host.
+/// Renders the example's definition up to its volumes, followed by this host's volumes.
 fn render_compose_yaml(paths: &SidecarPaths) -> String {
     let common = COMPOSE_YAML_TEMPLATE
         .split("    volumes:\n")

@@ -1,4 +1,4 @@
-//! Adds netpipe's runtime to Docker's daemon.json, for versions without CDI devices.
+//! Adds netpipe's runtime to Docker's daemon.json, for Docker versions without CDI devices.
 
 use std::path::{Path, PathBuf};
 
@@ -7,15 +7,16 @@ use serde_json::{Map, Value, json};
 use super::runc_wrapper::HOOK_OPTION_PREFIX;
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// The runtime's name in Docker's settings.
+/// The name of netpipe's runtime in Docker's daemon.json.
 pub const RUNTIME_NAME: &str = "netpipe";
 
 const RUNTIMES_KEY: &str = "runtimes";
 
-/// The key of Docker's default runtime.
+/// The daemon.json key that names Docker's default runtime.
 const DEFAULT_RUNTIME_KEY: &str = "default-runtime";
 
-/// The path of `netpipe-runc`, and the options for its hook.
+/// netpipe's runtime entry in daemon.json: the path of `netpipe-runc`, and the options for its
+/// hook.
 pub struct DockerRuntimeEntry {
     path: PathBuf,
     arguments: Vec<String>,
@@ -25,7 +26,7 @@ impl DockerRuntimeEntry {
     pub fn new(program: &Path, options: &[String]) -> Self {
         let arguments = options
             .iter()
-            .map(|word| format!("{HOOK_OPTION_PREFIX}{word}"));
+            .map(|option| format!("{HOOK_OPTION_PREFIX}{option}"));
         Self {
             path: program.with_file_name("netpipe-runc"),
             arguments: arguments.collect(),
@@ -40,8 +41,8 @@ impl DockerRuntimeEntry {
         &self.path
     }
 
-    /// The settings with this runtime added. If they have it already, the text is returned
-    /// unchanged.
+    /// Returns the text of daemon.json with this runtime added. If the runtime is already there,
+    /// the text is returned unchanged.
     pub(super) fn render_daemon_json(&self, text: Option<String>) -> Result<String> {
         let text = text.unwrap_or_default();
         let mut settings = parse(&text)?;
@@ -51,42 +52,48 @@ impl DockerRuntimeEntry {
                 "`runtimes` in Docker's settings is not a JSON object",
             ));
         };
-        let mut own = json!({ "path": self.path });
+
+        let mut entry = json!({ "path": self.path });
         if !self.arguments.is_empty() {
-            own["runtimeArgs"] = json!(self.arguments);
+            entry["runtimeArgs"] = json!(self.arguments);
         }
-        if runtimes.get(RUNTIME_NAME) == Some(&own) {
+        if runtimes.get(RUNTIME_NAME) == Some(&entry) {
             return Ok(text);
         }
-        runtimes.insert(RUNTIME_NAME.to_owned(), own);
+
+        runtimes.insert(RUNTIME_NAME.to_owned(), entry);
         Ok(format!("{:#}\n", Value::Object(settings)))
     }
 }
 
 pub(super) fn has_netpipe_runtime(text: &str) -> bool {
-    parse(text).is_ok_and(|all| {
-        all.get(RUNTIMES_KEY)
-            .is_some_and(|it| it[RUNTIME_NAME].is_object())
+    parse(text).is_ok_and(|settings| {
+        settings
+            .get(RUNTIMES_KEY)
+            .is_some_and(|runtimes| runtimes[RUNTIME_NAME].is_object())
     })
 }
 
-/// The settings without netpipe's runtime.
+/// Returns the text of daemon.json without netpipe's runtime.
 pub(super) fn render_without_runtime(text: &str) -> Result<String> {
-    // Settings that do not mention netpipe need not be valid JSON.
+    // Do not parse a file that does not mention netpipe: it need not be valid JSON.
     if !text.contains(RUNTIME_NAME) {
         return Ok(text.to_owned());
     }
+
     let mut settings = parse(text)?;
     let runtimes = settings
         .get_mut(RUNTIMES_KEY)
         .and_then(Value::as_object_mut);
-    let Some(runtimes) = runtimes.filter(|all| all.contains_key(RUNTIME_NAME)) else {
+    let Some(runtimes) = runtimes.filter(|runtimes| runtimes.contains_key(RUNTIME_NAME)) else {
         return Ok(text.to_owned());
     };
+
     runtimes.remove(RUNTIME_NAME);
     if runtimes.is_empty() {
         settings.remove(RUNTIMES_KEY);
     }
+
     // Docker refuses to start with an unknown default runtime.
     if settings
         .get(DEFAULT_RUNTIME_KEY)

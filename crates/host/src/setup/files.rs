@@ -1,4 +1,4 @@
-//! The files that `setup` writes outside the state directory.
+//! Reads and writes the files that `setup` manages outside the state directory.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
@@ -15,19 +15,24 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>> {
     file::none_if_not_found(fs::read_to_string(path)).or_file_error("read", path)
 }
 
-/// Replaces a file atomically and durably. It keeps its permissions, but only its owner may write it,
-/// whatever the umask: these files name programs that root runs. A symbolic link is followed.
+/// Replaces a file atomically and durably, following a symbolic link. The file keeps its
+/// permissions, except that only its owner may write it whatever the umask, because these files
+/// name programs that root runs.
 pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     create_parent_dirs(path).or_file_error("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let before = fs::metadata(&path);
+
+    let old_metadata = fs::metadata(&path);
     let new_mode = if text.as_ref().starts_with(b"#!") {
         0o755
     } else {
         0o644
     };
-    let mode = FileMode::Exact(before.map_or(new_mode, |it| it.mode() & !GROUP_OTHER_WRITE_BITS));
-    // After a power cut, an empty file of devices would keep containers from starting.
+    let mode = FileMode::Exact(old_metadata.map_or(new_mode, |metadata| {
+        metadata.mode() & !GROUP_OTHER_WRITE_BITS
+    }));
+
+    // Sync the file: an empty CDI file after a power failure would keep containers from starting.
     file::write_atomically(&path, text.as_ref(), mode, Durability::Synced)
 }
 
@@ -40,21 +45,24 @@ pub(super) fn create_parent_dirs(path: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Makes a symbolic link, also in the place of one that leads nowhere.
-pub(super) fn replace_symlink(path: &Path, to: &Path) -> std::io::Result<()> {
+/// Creates a symbolic link at `path`, replacing any existing or dangling one.
+pub(super) fn replace_symlink(path: &Path, target: &Path) -> std::io::Result<()> {
     create_parent_dirs(path)?;
     let _ = fs::remove_file(path);
-    std::os::unix::fs::symlink(to, path)
+    std::os::unix::fs::symlink(target, path)
 }
 
-/// Whether only a file's owner can write it.
+/// Returns whether a file exists and only its owner can write it.
 pub fn is_writable_only_by_owner(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|about| about.permissions().mode() & GROUP_OTHER_WRITE_BITS == 0)
+    fs::metadata(path)
+        .is_ok_and(|metadata| metadata.permissions().mode() & GROUP_OTHER_WRITE_BITS == 0)
 }
 
-/// A file's missing ancestor directories, the deepest first.
+/// Lists a file's missing ancestor directories, the deepest first.
 pub(super) fn list_missing_parent_dirs(path: &Path) -> Vec<PathBuf> {
-    let above = path.ancestors().skip(1);
-    let missing = above.take_while(|path| !path.as_os_str().is_empty() && !path.exists());
-    missing.map(Path::to_owned).collect()
+    path.ancestors()
+        .skip(1)
+        .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
+        .map(Path::to_owned)
+        .collect()
 }

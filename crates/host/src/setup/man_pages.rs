@@ -1,4 +1,4 @@
-//! The manual pages and completions of a program that no package has brought.
+//! Installs the manual pages and shell completions when netpipe was not installed from a package.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,10 +10,10 @@ use netpipe_base::{Result, ResultExt as _};
 
 pub(super) const MAN_PAGES_DIR: &str = "usr/local/share/man/man1";
 
-/// The end of each page's title, which tells netpipe's pages from others.
+/// The end of each manual page's title, which distinguishes netpipe's pages from others.
 pub const MAN_PAGE_TITLE: &str = "\"netpipe manual\"";
 
-/// Each shell, and where it finds completions that an administrator has installed.
+/// Each supported shell, with the path at which it finds locally installed completions.
 pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
     (
         "bash",
@@ -26,38 +26,45 @@ pub const SHELL_COMPLETION_PATHS: [(&str, &str); 3] = [
     ),
 ];
 
-/// The variable by which each script asks netpipe, which tells it from a script of somebody else's.
+/// The environment variable with which each completion script calls netpipe. It distinguishes
+/// netpipe's scripts from others.
 pub const COMPLETION_ENV_VAR: &str = "NETPIPE_COMPLETE";
 
 #[derive(Debug, Default)]
 pub struct ManPagesAndCompletions {
-    /// File names and texts.
+    /// The manual pages, as file name and text.
     pub pages: Vec<(String, String)>,
-    /// The paths of [`SHELL_COMPLETION_PATHS`], and their scripts.
+    /// The completion scripts, as a path from [`SHELL_COMPLETION_PATHS`] and the script's text.
     pub scripts: Vec<(&'static str, String)>,
 }
 
-/// Whether a package has installed them. Copies would hide those of its next version.
+/// Returns whether a package has installed netpipe, and so its manual pages and completions. Local
+/// copies would hide those of the package's next version.
 pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
     paths.packaged_unit_file(units::AGENT_UNIT).exists()
 }
 
 impl ManPagesAndCompletions {
-    /// Writes these files, and removes all others of netpipe's. All pages together are one step. What is
-    /// neither there nor wanted has none.
+    /// Writes these pages and scripts, and removes netpipe's other ones. Returns one step for all
+    /// pages together, and one for each script that exists or is to be written.
     pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
         let directory = paths.root.join(MAN_PAGES_DIR);
-        let there = fs::read_dir(&directory).into_iter().flatten().flatten();
-        let there = there.filter_map(|entry| entry.file_name().into_string().ok());
-        let is_wanted = |name: &str| self.pages.iter().any(|(own, _)| own == name);
-        let stale = there.filter(|name| name.starts_with("netpipe") && !is_wanted(name));
-        let stale: Vec<_> = stale.map(|name| (name, None)).collect();
-        let wanted = self.pages.iter();
+        let is_desired = |name: &str| self.pages.iter().any(|(page_name, _)| page_name == name);
+        let stale_pages: Vec<_> = fs::read_dir(&directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| name.starts_with("netpipe") && !is_desired(name))
+            .map(|name| (name, None))
+            .collect();
+        let desired_pages = self
+            .pages
+            .iter()
+            .map(|(name, text)| (name.clone(), Some(text)));
+
         let mut changes = Vec::new();
-        for (name, text) in wanted
-            .map(|(name, text)| (name.clone(), Some(text)))
-            .chain(stale)
-        {
+        for (name, text) in desired_pages.chain(stale_pages) {
             changes.extend(write_or_remove_file(
                 &directory.join(name),
                 text,
@@ -65,15 +72,20 @@ impl ManPagesAndCompletions {
                 dry_run,
             )?);
         }
+
         let order = [
             SetupFileChangeKind::Written,
             SetupFileChangeKind::Removed,
             SetupFileChangeKind::Unchanged,
         ];
-        let change = order.into_iter().find(|one| changes.contains(one));
+        let change = order.into_iter().find(|kind| changes.contains(kind));
         let mut steps = Vec::from_iter(change.map(|change| SetupFileStep::new(directory, change)));
+
         for (_, path) in SHELL_COMPLETION_PATHS {
-            let script = self.scripts.iter().find(|(own, _)| *own == path);
+            let script = self
+                .scripts
+                .iter()
+                .find(|(script_path, _)| *script_path == path);
             let path = paths.root.join(path);
             let change = write_or_remove_file(
                 &path,
@@ -87,24 +99,32 @@ impl ManPagesAndCompletions {
     }
 }
 
-/// Makes a file have a text, or go. One without the mark is not netpipe's. Nothing is synced: these are
-/// many, and the next `setup` mends what a power cut has emptied.
+/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps a file without `mark`,
+/// which is not netpipe's. Nothing is synced: there are many such files, and the next `setup`
+/// rewrites any that a power failure has emptied.
 fn write_or_remove_file(
     path: &Path,
     text: Option<&String>,
     mark: &str,
     dry_run: bool,
 ) -> Result<Option<SetupFileChangeKind>> {
-    let is_foreign = |there: &String| !there.is_empty() && !there.contains(mark);
-    let there = match read_if_exists(path) {
-        Ok(there) if !path.is_symlink() && !there.as_ref().is_some_and(is_foreign) => there,
+    let is_foreign =
+        |current_text: &String| !current_text.is_empty() && !current_text.contains(mark);
+    let current_text = match read_if_exists(path) {
+        Ok(current_text)
+            if !path.is_symlink() && !current_text.as_ref().is_some_and(is_foreign) =>
+        {
+            current_text
+        }
         _ => return Ok(text.map(|_| SetupFileChangeKind::Kept)),
     };
-    match (there, text) {
+    match (current_text, text) {
         (None, None) => Ok(None),
         (Some(_), None) if dry_run => Ok(Some(SetupFileChangeKind::Removed)),
         (Some(_), None) => remove_if_exists(path).map(|()| Some(SetupFileChangeKind::Removed)),
-        (Some(there), Some(text)) if there == *text => Ok(Some(SetupFileChangeKind::Unchanged)),
+        (Some(current_text), Some(text)) if current_text == *text => {
+            Ok(Some(SetupFileChangeKind::Unchanged))
+        }
         (_, Some(_)) if dry_run => Ok(Some(SetupFileChangeKind::Written)),
         (_, Some(text)) => create_parent_dirs(path)
             .and_then(|()| fs::write(path, text).inspect_err(|_| drop(fs::remove_file(path))))

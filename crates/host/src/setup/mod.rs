@@ -1,4 +1,5 @@
-//! `netpipe setup`: the host's settings, and the files through which engines and systemd call netpipe.
+//! Implements `netpipe setup`: writes the host's settings, and the files through which container
+//! engines and systemd call netpipe.
 
 pub mod cdi_devices;
 mod compose_sidecar;
@@ -39,15 +40,16 @@ pub enum SetupFileChangeKind {
     Written,
     Unchanged,
     Removed,
-    /// The file is the administrator's.
+    /// The file belongs to the administrator, and is left as it is.
     Kept,
 }
 
-/// A file and the change to it.
+/// A planned change to one file.
 #[derive(Debug, Clone, Serialize)]
 pub struct SetupFileStep {
     pub path: PathBuf,
     pub change: SetupFileChangeKind,
+    /// The text to write. Empty if the file is not written.
     #[serde(skip)]
     text: String,
 }
@@ -59,9 +61,9 @@ impl SetupFileStep {
     }
 
     fn plan_write(path: PathBuf, text: String) -> Result<Self> {
-        let is_so = read_if_exists(&path)?.is_some_and(|before| before == text)
+        let is_up_to_date = read_if_exists(&path)?.is_some_and(|current_text| current_text == text)
             && is_writable_only_by_owner(&path);
-        let change = if is_so {
+        let change = if is_up_to_date {
             SetupFileChangeKind::Unchanged
         } else {
             SetupFileChangeKind::Written
@@ -84,7 +86,7 @@ impl SetupFileStep {
         )
     }
 
-    /// Describes what a step of an undo removes.
+    /// Describes what this step of `setup --undo` removes, or returns `None` if it removes nothing.
     pub fn describe_removal(&self) -> Option<String> {
         let path = self.path.display();
         match self.change {
@@ -105,7 +107,8 @@ impl SetupFileStep {
     }
 }
 
-/// Describes how an engine's containers can request links, with advice if setup is missing.
+/// Describes how an engine's containers can request links, and returns advice if more setup is
+/// needed.
 pub fn describe_engine_cdi_support(engine: &EngineInfo) -> (String, Option<&'static str>) {
     let name = engine.name_with_version();
     match engine.cdi_support() {

@@ -14,12 +14,12 @@ use netpipe_context::settings_file::CDI_SPEC_FILE;
 #[derive(Debug, Clone)]
 pub struct SetupPaths {
     pub root: PathBuf,
-    /// Whether the root is this host's.
+    /// Whether `root` is this host's own root directory, `/`.
     pub is_host: bool,
 }
 
 impl SetupPaths {
-    /// The paths below `root`, which may be another system's root.
+    /// Returns the paths under `root`, which may be another system's root directory.
     pub fn under_root(root: &Path) -> Self {
         let root = std::path::absolute(root).unwrap_or_else(|_| root.to_owned());
         let is_host = root == Path::new("/");
@@ -30,7 +30,7 @@ impl SetupPaths {
         Self::under_root("/".as_ref())
     }
 
-    /// The file in the CDI directory of Docker and Podman.
+    /// Returns the path of netpipe's file in the CDI directory of Docker and Podman.
     pub fn cdi_spec_file(&self) -> PathBuf {
         self.root.join(CDI_SPEC_FILE)
     }
@@ -39,18 +39,20 @@ impl SetupPaths {
         find_oci_hooks_dir(&self.root).join(OCI_HOOK_FILE)
     }
 
-    /// A drop-in for all of Quadlet's containers (podman-systemd.unit(5)).
+    /// Returns the path of the drop-in that applies to all Quadlet containers
+    /// (podman-systemd.unit(5)).
     pub(super) fn quadlet_drop_in(&self) -> PathBuf {
         self.root
             .join("etc/containers/systemd/container.d/netpipe.conf")
     }
 
-    /// A drop-in for all units whose names begin as Podman's scopes do (systemd.unit(5)).
+    /// Returns the path of the drop-in that applies to all of Podman's scope units, by their name
+    /// prefix (systemd.unit(5)).
     pub(super) fn podman_scopes_drop_in(&self) -> PathBuf {
         self.unit_file("libpod-.scope.d/netpipe.conf")
     }
 
-    /// The drop-in that chooses the format of the agent's log.
+    /// Returns the path of the drop-in that sets the agent's log format.
     pub(super) fn log_format_drop_in(&self) -> PathBuf {
         self.unit_file("netpipe-agent.service.d/netpipe.conf")
     }
@@ -59,7 +61,7 @@ impl SetupPaths {
         self.root.join("etc/docker/daemon.json")
     }
 
-    /// The path of a unit in the administrator's directory.
+    /// Returns the path of a unit in /etc/systemd/system.
     pub(super) fn unit_file(&self, name: &str) -> PathBuf {
         self.root.join("etc/systemd/system").join(name)
     }
@@ -68,35 +70,37 @@ impl SetupPaths {
         self.root.join("usr/lib/systemd/system").join(name)
     }
 
-    /// The file of a unit that systemd uses.
+    /// Returns the unit file that systemd uses: the local one, unless only the packaged one exists.
     pub fn effective_unit_file(&self, name: &str) -> PathBuf {
-        let own = self.unit_file(name);
+        let local = self.unit_file(name);
         let packaged = self.packaged_unit_file(name);
-        if !own.exists() && packaged.exists() {
+        if !local.exists() && packaged.exists() {
             packaged
         } else {
-            own
+            local
         }
     }
 }
 
-/// Podman reads hooks below /usr. If that is read-only, they go below /etc, and Podman's
-/// `hooks_dir` must name that directory.
+/// Returns the directory for OCI hooks. Podman reads hooks from /usr. If that is read-only, they go
+/// under /etc, and Podman's `hooks_dir` must name that directory.
 fn find_oci_hooks_dir(root: &Path) -> PathBuf {
-    let usual = root.join("usr/share/containers/oci/hooks.d");
-    let there = usual.ancestors().find(|path| path.exists());
-    match there.map(|path| access(path, AccessFlags::W_OK)) {
+    let default_dir = root.join("usr/share/containers/oci/hooks.d");
+    let existing_ancestor = default_dir.ancestors().find(|path| path.exists());
+    match existing_ancestor.map(|path| access(path, AccessFlags::W_OK)) {
         Some(Err(Errno::EROFS)) => root.join("etc/containers/oci/hooks.d"),
-        _ => usual,
+        _ => default_dir,
     }
 }
 
-/// The program that one of setup's files names; none if the file does not exist.
+/// Returns the program that a CDI file, hook file or systemd unit runs, or `None` if the file does
+/// not exist.
 pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf>> {
     let Some(text) = read_if_exists(path)? else {
         return Ok(None);
     };
-    let named = match serde_json::from_str::<Value>(&text) {
+
+    let program = match serde_json::from_str::<Value>(&text) {
         Ok(file) => {
             let device = &file["devices"][0]["containerEdits"]["hooks"][0];
             let path = file["hook"]["path"].as_str().or(device["path"].as_str());
@@ -111,8 +115,9 @@ pub fn read_program_path_from_hook_or_unit(path: &Path) -> Result<Option<PathBuf
             command.and_then(|line| Some(shlex::split(line)?.first()?.into()))
         }
     };
-    let unknown = || Error::failed(format!("`{}` names no program", path.display()));
-    named.map(Some).ok_or_else(unknown)
+
+    let no_program_error = || Error::failed(format!("`{}` names no program", path.display()));
+    program.map(Some).ok_or_else(no_program_error)
 }
 
 #[cfg(test)]
@@ -138,8 +143,12 @@ mod tests {
             ("", None),
         ] {
             std::fs::write(&path, text).unwrap();
-            let found = read_program_path_from_hook_or_unit(&path).ok().flatten();
-            assert_eq!(found.as_deref(), program.map(AsRef::as_ref), "{text}");
+            let parsed_program = read_program_path_from_hook_or_unit(&path).ok().flatten();
+            assert_eq!(
+                parsed_program.as_deref(),
+                program.map(AsRef::as_ref),
+                "{text}"
+            );
         }
     }
 }

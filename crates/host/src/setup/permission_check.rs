@@ -1,5 +1,5 @@
-//! Files that give others the power of root, or the store's keys. They are the administrator's, so
-//! netpipe only names them.
+//! Finds files whose permissions let other users become root or read the store's keys. These files
+//! belong to the administrator, so netpipe only reports them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,45 +13,59 @@ pub struct InsecureFileWarning {
     pub fix: String,
 }
 
-/// Whether users other than root have a right, given as its bit for "others".
-fn non_root_has_permission(path: &Path, right: u32) -> bool {
-    fs::metadata(path).is_ok_and(|about| {
-        let group = if about.gid() == 0 { 0 } else { right << 3 };
-        // Nobody can replace another's file in a sticky directory.
-        about.mode() & (right | group) != 0 && about.mode() & libc::S_ISVTX == 0
+/// Returns whether users other than root have a permission on a file. `other_bit` is that
+/// permission's mode bit for "others".
+fn non_root_has_permission(path: &Path, other_bit: u32) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| {
+        let group_bit = if metadata.gid() == 0 {
+            0
+        } else {
+            other_bit << 3
+        };
+        // A sticky directory is safe: nobody can replace another user's file in it.
+        metadata.mode() & (other_bit | group_bit) != 0 && metadata.mode() & libc::S_ISVTX == 0
     })
 }
 
-/// The keys that others can read, and the programs and directories that they can write.
+/// Finds the secrets that other users can read, and the programs and directories that they can
+/// write.
 pub fn find_readable_keys_and_writable_paths(
     file: &SettingsFile,
     paths: &SetupPaths,
     program: &Path,
 ) -> Vec<InsecureFileWarning> {
     let remote = &file.options.remote;
-    let member = file.member.iter().flatten();
-    let of_member = member.filter(|(key, _)| key.ends_with("key-file"));
-    let keys = remote.kv_key.iter().chain(&remote.kv_password_file);
-    let keys = keys
+    let member_key_files = file
+        .member
+        .iter()
+        .flatten()
+        .filter(|(key, _)| key.ends_with("key-file"))
+        .map(|(_, path)| Path::new(path));
+    let secret_paths = remote
+        .kv_key
+        .iter()
+        .chain(&remote.kv_password_file)
         .map(AsRef::as_ref)
-        .chain(of_member.map(|(_, it)| Path::new(it)));
-    let keys = keys
+        .chain(member_key_files);
+    let readable_secrets = secret_paths
         .filter(|path| non_root_has_permission(path, 0o4))
         .map(|path| InsecureFileWarning {
             what: format!("other users can read the secret `{}`", path.display()),
             fix: format!("chmod go-rwx {}", path.display()),
         });
+
     let files = [
         paths.cdi_spec_file(),
         paths.oci_hook_file(),
         paths.unit_file("any"),
         file.path.clone(),
     ];
-    let directories = files.iter().map(AsRef::as_ref).chain([program]);
-    let run = directories
+    let writable_paths = files
+        .iter()
+        .map(AsRef::as_ref)
+        .chain([program])
         .filter_map(Path::parent)
-        .chain([program, &file.path]);
-    let run = run
+        .chain([program, &file.path])
         .filter(|path| non_root_has_permission(path, 0o2))
         .map(|path| InsecureFileWarning {
             what: format!(
@@ -60,5 +74,6 @@ pub fn find_readable_keys_and_writable_paths(
             ),
             fix: format!("chmod go-w {}", path.display()),
         });
-    keys.chain(run).collect()
+
+    readable_secrets.chain(writable_paths).collect()
 }

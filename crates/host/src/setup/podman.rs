@@ -1,8 +1,8 @@
-//! A network of Podman's for each served one, under the same name.
+//! Mirrors each managed network as a Podman network of the same name.
 //!
-//! Podman has no daemon to ask, and reads its networks from files at each command
-//! (containers/common, libnetwork/netavark/network.go). These files name no subnet: Podman would keep
-//! its own networks out of it, and netpipe chooses the addresses anyway.
+//! Podman has no daemon to call, and reads its networks from files at each command
+//! (containers/common, libnetwork/netavark/network.go). These files name no subnet: Podman would
+//! keep its own networks out of that subnet, and netpipe chooses the addresses anyway.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,17 +16,18 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_spec::{NetworkName, NetworkSpec};
 
-/// The label of the networks that are kept here.
+/// The label on the Podman networks that netpipe generates.
 const NETWORK_LABEL: &str = "netpipe.network";
 
-/// The name of the plugin, and so of the driver.
+/// The name of netpipe's netavark plugin, which is also the networks' driver name.
 const DRIVER_NAME: &str = "netpipe";
 
 const PODMAN_BINARY_PATHS: [&str; 3] = ["usr/bin/podman", "usr/local/bin/podman", "bin/podman"];
 
-/// Podman's defaults (containers.conf(5)). netpipe puts its link into the first directory for plugins,
-/// and the manual has people use the second.
+/// Podman's default directory for network files (containers.conf(5)).
 const DEFAULT_NETWORK_CONFIG_DIR: &str = "/etc/containers/networks";
+/// Podman's default plugin directories. netpipe puts its symbolic link into the first; the manual
+/// tells users to use the second.
 const DEFAULT_PLUGIN_DIRS: [&str; 4] = [
     "/usr/local/lib/netavark",
     "/usr/local/libexec/netavark",
@@ -34,34 +35,52 @@ const DEFAULT_PLUGIN_DIRS: [&str; 4] = [
     "/usr/lib/netavark",
 ];
 
-/// The words that `podman run --network` does not take for a file's network.
+/// The names that `podman run --network` treats as network modes, so that no network can have them.
 const RESERVED_NETWORK_NAMES: &str =
     "bridge container default host none ns pasta podman private slirp4netns";
 
-/// The directories of a host's Podman.
+/// The directories in which a host's Podman looks for networks and netavark plugins.
 pub struct PodmanNetworkDirs {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
     is_installed: bool,
-    /// Below another root, only the state directory leads the plugin to the settings.
+    /// Whether the root is this host's. Under another root, the plugin needs the state directory to
+    /// find the settings.
     is_host: bool,
 }
 
-/// The files of root's settings, the last of which counts (containers-config(5) of Podman 6). Earlier versions
-/// read a part of these.
+/// Lists root's containers.conf files, in the order in which later ones override earlier ones
+/// (containers-config(5) of Podman 6). Earlier Podman versions read only some of them.
 fn list_containers_conf_files(root: &Path) -> Vec<PathBuf> {
-    let places = ["usr/share", "etc", "root/.config"].map(|it| root.join(it).join("containers"));
-    // Drop-in files are sorted by name, and one replaces that of the same name in an earlier directory.
+    let config_dirs =
+        ["usr/share", "etc", "root/.config"].map(|prefix| root.join(prefix).join("containers"));
+
+    // Drop-in files are sorted by name, and each replaces a file of the same name in an earlier
+    // directory.
     let mut drop_ins = BTreeMap::new();
-    for place in &places {
+    for config_dir in &config_dirs {
         for directory in ["containers.conf.d", "containers.rootful.conf.d"] {
-            let files = fs::read_dir(place.join(directory)).into_iter().flatten();
-            drop_ins.extend(files.flatten().map(|one| (one.file_name(), one.path())));
+            let files = fs::read_dir(config_dir.join(directory))
+                .into_iter()
+                .flatten();
+            drop_ins.extend(
+                files
+                    .flatten()
+                    .map(|entry| (entry.file_name(), entry.path())),
+            );
         }
     }
-    let is_conf = |path: &PathBuf| path.extension().is_some_and(|end| end == "conf");
-    let main = places.iter().map(|place| place.join("containers.conf"));
-    main.chain(drop_ins.into_values().filter(is_conf)).collect()
+
+    let is_conf = |path: &PathBuf| {
+        path.extension()
+            .is_some_and(|extension| extension == "conf")
+    };
+    let main_files = config_dirs
+        .iter()
+        .map(|config_dir| config_dir.join("containers.conf"));
+    main_files
+        .chain(drop_ins.into_values().filter(is_conf))
+        .collect()
 }
 
 fn read_json_file(path: &Path) -> Value {
@@ -72,50 +91,65 @@ fn derive_network_id(name: &str) -> String {
     format!("{:x}", Sha256::digest(format!("{NETWORK_LABEL}={name}")))
 }
 
-/// Anybody can give a network the label, but Podman chooses the ids of its own at random.
+/// Returns whether netpipe generated a network's file, judged by its ID. Anyone can give a network
+/// netpipe's label, but Podman's own IDs are random.
 fn is_network_generated_by_netpipe(network: &Value) -> bool {
     let name = network["name"].as_str();
     name.is_some_and(|name| network["id"] == derive_network_id(name))
 }
 
-/// Whether Podman takes a name (`NameRegex` in libnetwork/types).
+/// Returns whether Podman accepts a network name (`NameRegex` in libnetwork/types).
 fn is_valid_network_name(name: &NetworkName) -> bool {
     let name = name.as_str();
-    let is_plain = |c: char| c.is_ascii_alphanumeric();
-    name.starts_with(is_plain)
-        && name.chars().all(|c| is_plain(c) || "_-.".contains(c))
-        && RESERVED_NETWORK_NAMES.split(' ').all(|word| word != name)
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    name.starts_with(is_alphanumeric)
+        && name
+            .chars()
+            .all(|c| is_alphanumeric(c) || "_-.".contains(c))
+        && RESERVED_NETWORK_NAMES
+            .split(' ')
+            .all(|reserved| reserved != name)
 }
 
 impl PodmanNetworkDirs {
-    /// The directories that netpipe's first network would create.
+    /// Lists the directories that mirroring the first network would create.
     pub(super) fn missing_directories(&self) -> Vec<PathBuf> {
-        let all = self.plugins.iter().take(1).chain([&self.networks]);
-        all.flat_map(|directory| {
-            super::files::list_missing_parent_dirs(&directory.join(DRIVER_NAME))
-        })
-        .collect()
+        let directories = self.plugins.iter().take(1).chain([&self.networks]);
+        directories
+            .flat_map(|directory| {
+                super::files::list_missing_parent_dirs(&directory.join(DRIVER_NAME))
+            })
+            .collect()
     }
 
     pub fn detect_under_root(root: &Path) -> Self {
-        let below = |path: &str| root.join(path.trim_start_matches('/'));
+        let under_root = |path: &str| root.join(path.trim_start_matches('/'));
         let mut podman = Self {
-            networks: below(DEFAULT_NETWORK_CONFIG_DIR),
-            plugins: DEFAULT_PLUGIN_DIRS.map(below).into(),
-            is_installed: PODMAN_BINARY_PATHS.iter().any(|path| below(path).exists()),
+            networks: under_root(DEFAULT_NETWORK_CONFIG_DIR),
+            plugins: DEFAULT_PLUGIN_DIRS.map(under_root).into(),
+            is_installed: PODMAN_BINARY_PATHS
+                .iter()
+                .any(|path| under_root(path).exists()),
             is_host: root == Path::new("/"),
         };
+
         for path in list_containers_conf_files(root) {
             let text = fs::read_to_string(path).unwrap_or_default();
             let file: toml_edit::DocumentMut = text.parse().unwrap_or_default();
-            let get = |key: &str| file.get("network")?.get(key);
-            let networks = get("network_config_dir").and_then(toml_edit::Item::as_str);
-            if let Some(path) = networks.filter(|path| !path.is_empty()) {
-                podman.networks = below(path);
+            let network_setting = |key: &str| file.get("network")?.get(key);
+            let networks_dir =
+                network_setting("network_config_dir").and_then(toml_edit::Item::as_str);
+            if let Some(path) = networks_dir.filter(|path| !path.is_empty()) {
+                podman.networks = under_root(path);
             }
-            if let Some(all) = get("netavark_plugin_dirs").and_then(toml_edit::Item::as_array) {
-                let all = all.iter().filter_map(toml_edit::Value::as_str);
-                podman.plugins = all.map(below).collect();
+            if let Some(plugin_dirs) =
+                network_setting("netavark_plugin_dirs").and_then(toml_edit::Item::as_array)
+            {
+                podman.plugins = plugin_dirs
+                    .iter()
+                    .filter_map(toml_edit::Value::as_str)
+                    .map(under_root)
+                    .collect();
             }
         }
         podman
@@ -125,41 +159,49 @@ impl PodmanNetworkDirs {
         self.networks.join(format!("{name}.json"))
     }
 
-    /// The files of the networks that have netpipe as their driver, with their contents.
+    /// Reads the files of the networks whose driver is netpipe, by path.
     pub(super) fn read_netpipe_networks(&self) -> BTreeMap<PathBuf, Value> {
         self.read_networks(DRIVER_NAME)
     }
 
-    /// The bridges of Podman's own networks.
+    /// Lists the bridges of Podman's own networks.
     pub fn list_bridges(&self) -> Vec<String> {
-        let networks = self.read_networks("bridge").into_values();
-        // The bridge of such a network is the user's own.
-        let managed = networks.filter(|it| it["options"]["mode"] != "unmanaged");
-        managed
-            .filter_map(|it| Some(it["network_interface"].as_str()?.to_owned()))
+        // The bridge of an `unmanaged` network belongs to the user.
+        self.read_networks("bridge")
+            .into_values()
+            .filter(|network| network["options"]["mode"] != "unmanaged")
+            .filter_map(|network| Some(network["network_interface"].as_str()?.to_owned()))
             .collect()
     }
 
     fn read_networks(&self, driver: &str) -> BTreeMap<PathBuf, Value> {
-        let files = fs::read_dir(&self.networks).into_iter().flatten().flatten();
-        let files = files.map(|file| file.path());
-        let files = files.filter(|path| path.extension().is_some_and(|end| end == "json"));
-        let read = files.map(|path| (read_json_file(&path), path));
-        read.filter(|(network, _)| network["driver"] == driver)
+        fs::read_dir(&self.networks)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+            .filter(|path| {
+                path.extension()
+                    .is_some_and(|extension| extension == "json")
+            })
+            .map(|path| (read_json_file(&path), path))
+            .filter(|(network, _)| network["driver"] == driver)
             .map(|(network, path)| (path, network))
             .collect()
     }
 
-    /// The files that the served networks need, whoever has them now.
+    /// Returns the path and contents of the file that each managed network needs, even if another
+    /// network's file is at that path.
     pub fn desired_network_files(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
         if !self.is_installed {
             return Ok(BTreeMap::new());
         }
-        let all = ctx.registry()?.network_records()?.into_iter();
-        let served = all.filter(|(name, record)| {
+
+        let networks = ctx.registry()?.network_records()?.into_iter();
+        let mirrored = networks.filter(|(name, record)| {
             record.is_mirrored_to_engines() && is_valid_network_name(name)
         });
-        Ok(served
+        Ok(mirrored
             .map(|(name, record)| {
                 (
                     self.network_file_path(&name),
@@ -187,32 +229,39 @@ impl PodmanNetworkDirs {
         })
     }
 
-    /// The files to write, each with its contents, and those to remove.
+    /// Lists the network files to write, each with its contents, and the files to remove, with
+    /// `None`.
     pub(super) fn plan_network_file_changes(
         &self,
         ctx: &Context,
     ) -> Result<Vec<(PathBuf, Option<Value>)>> {
-        let mut kept = self.read_netpipe_networks();
-        kept.retain(|_, network| is_network_generated_by_netpipe(network));
+        let mut generated = self.read_netpipe_networks();
+        generated.retain(|_, network| is_network_generated_by_netpipe(network));
+
         let mut changes = Vec::new();
-        for (path, wanted) in self.desired_network_files(ctx)? {
-            let differs = match kept.remove(&path) {
-                Some(now) => now != wanted,
-                // Any other file of that name is someone else's.
+        for (path, desired) in self.desired_network_files(ctx)? {
+            let needs_write = match generated.remove(&path) {
+                Some(current) => current != desired,
+                // An existing file that netpipe did not generate belongs to someone else, and is
+                // not overwritten.
                 None => !path.exists(),
             };
-            changes.extend(differs.then_some((path, Some(wanted))));
+            if needs_write {
+                changes.push((path, Some(desired)));
+            }
         }
-        changes.extend(kept.into_keys().map(|path| (path, None)));
+
+        changes.extend(generated.into_keys().map(|path| (path, None)));
         Ok(changes)
     }
 
-    /// Where netpipe makes the link by which netavark finds it.
+    /// Returns the path of the symbolic link through which netavark finds netpipe's plugin.
     pub(super) fn plugin_symlink_path(&self) -> Option<PathBuf> {
         Some(self.plugins.first()?.join(DRIVER_NAME))
     }
 
-    /// Brings the files up to date. `program` is netpipe's.
+    /// Updates Podman's network files. `program` is the path of netpipe, for the plugin's symbolic
+    /// link.
     pub(super) fn sync_network_files(&self, ctx: &Context, program: &Path) -> Result<()> {
         for (path, network) in self.plan_network_file_changes(ctx)? {
             let Some(network) = network else {
@@ -226,17 +275,20 @@ impl PodmanNetworkDirs {
     }
 
     fn ensure_plugin_symlink(&self, program: &Path) -> Result<()> {
-        let is_there = self.plugins.iter().any(|it| it.join(DRIVER_NAME).exists());
-        let Some(link) = self.plugin_symlink_path().filter(|_| !is_there) else {
+        let is_installed = self
+            .plugins
+            .iter()
+            .any(|directory| directory.join(DRIVER_NAME).exists());
+        let Some(link) = self.plugin_symlink_path().filter(|_| !is_installed) else {
             return Ok(());
         };
         super::files::replace_symlink(&link, program).or_file_error("create", &link)
     }
 
-    /// Says why Podman has no network for a served one.
+    /// Warns if a managed network cannot be mirrored to Podman, and says why.
     pub fn warn_if_not_mirrored(&self, ctx: &Context, name: &NetworkName) {
         let file = self.network_file_path(name);
-        let why = if !self.is_installed {
+        let reason = if !self.is_installed {
             return;
         } else if !is_valid_network_name(name) {
             "Podman does not take that name for a network"
@@ -246,7 +298,7 @@ impl PodmanNetworkDirs {
             return;
         };
         ctx.warn(format!(
-            "network `{name}`: {why}; give it a second name there: podman network create -d netpipe \
+            "network `{name}`: {reason}; give it a second name there: podman network create -d netpipe \
              -o network={name} NAME"
         ));
     }
@@ -259,7 +311,7 @@ mod tests {
     #[test]
     fn each_further_file_of_settings_wins() {
         let root = tempfile::tempdir().unwrap();
-        for (nth, file) in [
+        for (index, file) in [
             "usr/share/containers/containers.conf",
             "etc/containers/containers.conf",
             "etc/containers/containers.conf.d/10.conf",
@@ -273,9 +325,9 @@ mod tests {
         {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, format!("[network]\nnetwork_config_dir = '/{nth}'")).unwrap();
-            let found = PodmanNetworkDirs::detect_under_root(root.path()).networks;
-            assert_eq!(found, root.path().join(nth.to_string()), "{file}");
+            fs::write(path, format!("[network]\nnetwork_config_dir = '/{index}'")).unwrap();
+            let networks_dir = PodmanNetworkDirs::detect_under_root(root.path()).networks;
+            assert_eq!(networks_dir, root.path().join(index.to_string()), "{file}");
         }
     }
 }

@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_containers::starting;
 use netpipe_sys::{process, syslog};
 
-/// The wrapped runtime, unless NETPIPE_RUNTIME names another.
+/// The runtime that the wrapper executes, unless `NETPIPE_RUNTIME` names another.
 const DEFAULT_RUNTIME: &str = "runc";
 
 /// How long the engine waits for the hook, in seconds.
@@ -21,26 +21,38 @@ pub const HOOK_TIMEOUT_SECS: u32 = 60;
 /// The prefix of runtime arguments that are passed to the hook.
 pub const HOOK_OPTION_PREFIX: &str = "--netpipe-hook=";
 
-/// The variable that tells the hook of a container without netpipe's labels not to fail. It has the
-/// container's id. The runtime also gets what is no container of Docker's, such as its plugins.
+/// The environment variable that tells the hook not to fail for a container without netpipe's
+/// labels. Its value is the container's ID. Docker also uses the runtime for things that are not
+/// containers, such as its plugins.
 pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
 pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
-    let option =
-        |word: &OsString| Some(word.to_str()?.strip_prefix(HOOK_OPTION_PREFIX)?.to_owned());
-    let options: Vec<String> = arguments.iter().filter_map(option).collect();
-    let arguments = arguments.iter().filter(|word| option(word).is_none());
-    let arguments: Vec<OsString> = arguments.cloned().collect();
+    let parse_hook_option = |argument: &OsString| {
+        Some(
+            argument
+                .to_str()?
+                .strip_prefix(HOOK_OPTION_PREFIX)?
+                .to_owned(),
+        )
+    };
+    let options: Vec<String> = arguments.iter().filter_map(parse_hook_option).collect();
+    let arguments: Vec<OsString> = arguments
+        .iter()
+        .filter(|argument| parse_hook_option(argument).is_none())
+        .cloned()
+        .collect();
+
     if let (Some(bundle), Some(id)) = (parse_bundle_dir(&arguments), arguments.last()) {
         let id = id.to_string_lossy();
-        let unasked = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
-        match add_hook_to_bundle(&bundle.join("config.json"), &options, unasked) {
-            Err(error) if unasked.is_none() => return error,
+        let unlabelled_id = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
+        match add_hook_to_bundle(&bundle.join("config.json"), &options, unlabelled_id) {
+            Err(error) if unlabelled_id.is_none() => return error,
             Err(error) => syslog::send_warning(&error.to_string()),
             Ok(()) => {}
         }
     }
+
     let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| DEFAULT_RUNTIME.into());
     let name = runtime.to_string_lossy().into_owned();
     let error = process::exec_program(&runtime, &arguments);
@@ -49,40 +61,48 @@ pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
         .with_hint("install runc, or name the runtime in NETPIPE_RUNTIME")
 }
 
-/// The bundle directory, if the runc command line creates a container.
+/// Returns the bundle directory if the runc command line creates a container.
 fn parse_bundle_dir(arguments: &[OsString]) -> Option<PathBuf> {
-    let creates = |word: &OsString| word == "create" || word == "run";
-    let at = arguments.iter().position(creates)?;
-    let mut words = arguments[at + 1..].iter();
-    while let Some(word) = words.next() {
-        if word == "--bundle" || word == "-b" {
-            return words.next().map(PathBuf::from);
+    let is_create_command = |argument: &OsString| argument == "create" || argument == "run";
+    let command_index = arguments.iter().position(is_create_command)?;
+
+    let mut remaining = arguments[command_index + 1..].iter();
+    while let Some(argument) = remaining.next() {
+        if argument == "--bundle" || argument == "-b" {
+            return remaining.next().map(PathBuf::from);
         }
-        let given = word
+        let inline_path = argument
             .to_str()
-            .and_then(|word| word.strip_prefix("--bundle="));
-        if let Some(path) = given {
+            .and_then(|argument| argument.strip_prefix("--bundle="));
+        if let Some(path) = inline_path {
             return Some(path.into());
         }
     }
     Some(PathBuf::from("."))
 }
 
-fn add_hook_to_bundle(config: &Path, options: &[String], unasked: Option<&str>) -> Result<()> {
-    let cannot = || format!("cannot add a hook to `{}`", config.display());
-    let text = fs::read(config).or_fail_with(cannot)?;
-    let mut bundle: Map<String, Value> = serde_json::from_slice(&text).or_fail_with(cannot)?;
-    let own = build_hook_json(&current_exe_path()?, options, unasked);
+fn add_hook_to_bundle(
+    config: &Path,
+    options: &[String],
+    unlabelled_id: Option<&str>,
+) -> Result<()> {
+    let error_message = || format!("cannot add a hook to `{}`", config.display());
+    let text = fs::read(config).or_fail_with(error_message)?;
+    let mut bundle: Map<String, Value> =
+        serde_json::from_slice(&text).or_fail_with(error_message)?;
+
+    let hook = build_hook_json(&current_exe_path()?, options, unlabelled_id);
     let stages = bundle.entry("hooks").or_insert(Value::Null);
     if !stages.is_object() {
         *stages = json!({});
     }
     match &mut stages["createRuntime"] {
-        Value::Array(hooks) => hooks.push(own),
-        hooks => *hooks = json!([own]),
+        Value::Array(hooks) => hooks.push(hook),
+        hooks => *hooks = json!([hook]),
     }
-    let mode = FileMode::Exact(fs::metadata(config).or_fail_with(cannot)?.mode());
-    let text = serde_json::to_vec(&bundle).or_fail_with(cannot)?;
+
+    let mode = FileMode::Exact(fs::metadata(config).or_fail_with(error_message)?.mode());
+    let text = serde_json::to_vec(&bundle).or_fail_with(error_message)?;
     file::write_atomically(config, &text, mode, Durability::Unsynced)
 }
 
@@ -91,18 +111,20 @@ pub fn current_exe_path() -> Result<PathBuf> {
     std::env::current_exe().or_fail_with(|| "cannot find this program".into())
 }
 
-/// An OCI hook entry, which inherits this process's PATH and NETPIPE_* variables.
-fn build_hook_json(program: &Path, options: &[String], unasked: Option<&str>) -> Value {
-    let own = |name: &OsStr| name.to_string_lossy().starts_with("NETPIPE_");
-    let variables = std::env::vars_os().filter(|(name, _)| own(name) || name == "PATH");
-    let variables = variables
-        .map(|(name, value)| format!("{}={}", name.to_string_lossy(), value.to_string_lossy()));
-    let variables = variables.chain(unasked.map(|id| format!("{HOOK_IGNORE_ERRORS_ENV_VAR}={id}")));
-    let words = ["netpipe", "hook"].into_iter();
-    let words = words.chain(options.iter().map(String::as_str));
+/// Builds an OCI hook entry that inherits this process's `PATH` and `NETPIPE_*` variables.
+fn build_hook_json(program: &Path, options: &[String], unlabelled_id: Option<&str>) -> Value {
+    let is_netpipe_variable = |name: &OsStr| name.to_string_lossy().starts_with("NETPIPE_");
+    let variables = std::env::vars_os()
+        .filter(|(name, _)| is_netpipe_variable(name) || name == "PATH")
+        .map(|(name, value)| format!("{}={}", name.to_string_lossy(), value.to_string_lossy()))
+        .chain(unlabelled_id.map(|id| format!("{HOOK_IGNORE_ERRORS_ENV_VAR}={id}")));
+    let arguments = ["netpipe", "hook"]
+        .into_iter()
+        .chain(options.iter().map(String::as_str));
+
     json!({
         "path": program,
-        "args": words.collect::<Vec<_>>(),
+        "args": arguments.collect::<Vec<_>>(),
         "env": variables.collect::<Vec<_>>(),
         "timeout": HOOK_TIMEOUT_SECS,
     })
@@ -114,7 +136,7 @@ mod tests {
 
     #[test]
     fn the_bundle_is_where_runc_looks_for_it() {
-        for (line, wanted) in [
+        for (line, expected) in [
             ("--root /r create --bundle /b --pid-file /p web", Some("/b")),
             ("--root /r run -b /b web", Some("/b")),
             ("create --bundle=/b web", Some("/b")),
@@ -122,10 +144,10 @@ mod tests {
             ("--root /r delete web", None),
             ("features", None),
         ] {
-            let words: Vec<_> = line.split(' ').map(Into::into).collect();
+            let arguments: Vec<_> = line.split(' ').map(Into::into).collect();
             assert_eq!(
-                parse_bundle_dir(&words).as_deref(),
-                wanted.map(AsRef::as_ref),
+                parse_bundle_dir(&arguments).as_deref(),
+                expected.map(AsRef::as_ref),
                 "{line}"
             );
         }

@@ -1,4 +1,4 @@
-//! Writes the file of settings. Comments and unchanged lines stay as the administrator wrote them.
+//! Renders the settings file. Comments and unchanged lines stay as the administrator wrote them.
 
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
@@ -12,34 +12,40 @@ const HEADER_COMMENT: &str = "\
 # before them. A running agent follows a change; `netpipe doctor` shows what counts.
 ";
 
-/// The file's text with these options, and with this member instead of the one that it has.
+/// Returns the settings file's text with `options` applied, and with its member table replaced by
+/// `member` if that is given.
 pub(super) fn render_settings_file(
     file: &SettingsFile,
     options: &HostGlobalOptions,
     member: Option<&KvServeSettings>,
 ) -> Result<String> {
-    let before = file.text.as_deref().unwrap_or(HEADER_COMMENT);
-    let member =
-        member.map(|given| with_default_compaction_retention(given.clone(), file.member.as_ref()));
+    let old_text = file.text.as_deref().unwrap_or(HEADER_COMMENT);
+    let member = member
+        .map(|member| with_default_compaction_retention(member.clone(), file.member.as_ref()));
     let member = member
         .as_ref()
         .filter(|member| file.member.as_ref() != Some(member));
-    let known = match file.text {
+
+    let old_pairs = match file.text {
         Some(_) => file.options.name_value_pairs(),
         None => HostGlobalOptions::default().name_value_pairs(),
     };
-    let pairs = options.name_value_pairs().into_iter().zip(known);
+    let pairs = options.name_value_pairs().into_iter().zip(old_pairs);
     let changes: Vec<_> = pairs.filter(|(new, old)| new != old).collect();
     if changes.is_empty() && member.is_none() {
-        return Ok(before.to_owned());
+        return Ok(old_text.to_owned());
     }
-    // The first comment is about the whole file, and must not go with the first setting.
-    let unix = before.replace("\r\n", "\n") + if before.ends_with('\n') { "" } else { "\n" };
-    let lines = unix.split_inclusive('\n');
-    let head = lines.take_while(|line| line.trim().is_empty() || line.starts_with('#'));
-    let (head, rest) = unix.split_at(head.map(str::len).sum());
-    let document = rest.parse::<DocumentMut>();
+
+    // Split off the leading comment: it is about the whole file, and must not be removed with the
+    // first setting.
+    let unix_text =
+        old_text.replace("\r\n", "\n") + if old_text.ends_with('\n') { "" } else { "\n" };
+    let lines = unix_text.split_inclusive('\n');
+    let header_lines = lines.take_while(|line| line.trim().is_empty() || line.starts_with('#'));
+    let (head, body) = unix_text.split_at(header_lines.map(str::len).sum());
+    let document = body.parse::<DocumentMut>();
     let mut document = document.or_fail_with(|| "cannot write the settings".into())?;
+
     for ((key, value), _) in changes {
         set_or_remove_toml_key(document.as_table_mut(), key, value.as_ref());
     }
@@ -52,16 +58,17 @@ pub(super) fn render_settings_file(
         }
         document.insert(MEMBER_TOML_TABLE, Item::Table(table));
     }
+
     let text = format!("{head}{document}");
-    Ok(if before.contains("\r\n") {
+    Ok(if old_text.contains("\r\n") {
         text.replace('\n', "\r\n")
     } else {
         text
     })
 }
 
-/// Gives a new member a retention, without which its history fills the store. An existing member keeps its history,
-/// which its clients may rely on.
+/// Gives a new member a default compaction retention, without which its history fills the store. An
+/// existing member without one keeps its history, which its clients may rely on.
 fn with_default_compaction_retention(
     mut member: KvServeSettings,
     former: Option<&KvServeSettings>,
@@ -71,19 +78,20 @@ fn with_default_compaction_retention(
 
     let counts_revisions = member
         .get("auto-compaction-mode")
-        .is_some_and(|it| it == "revision");
-    let is_chosen = counts_revisions
+        .is_some_and(|mode| mode == "revision");
+    let is_configured = counts_revisions
         || member.contains_key(RETENTION_KEY)
         || member.contains_key("config-file");
     let has_default = |former: &KvServeSettings| {
         former
             .get(RETENTION_KEY)
-            .is_some_and(|it| it == DEFAULT_RETENTION)
+            .is_some_and(|retention| retention == DEFAULT_RETENTION)
     };
     let has_data = member
         .get("data-dir")
-        .is_some_and(|it| std::path::Path::new(it).join("member.json").exists());
-    if !is_chosen && former.map_or(!has_data, has_default) {
+        .is_some_and(|data_dir| std::path::Path::new(data_dir).join("member.json").exists());
+
+    if !is_configured && former.map_or(!has_data, has_default) {
         member.insert(RETENTION_KEY, DEFAULT_RETENTION.into());
     }
     member
@@ -95,9 +103,9 @@ fn set_or_remove_toml_key(table: &mut dyn TableLike, key: &str, value: Option<&V
         return;
     };
     match table.get_mut(key).and_then(Item::as_value_mut) {
-        Some(before) => {
-            *value.decor_mut() = before.decor().clone();
-            *before = value;
+        Some(old_value) => {
+            *value.decor_mut() = old_value.decor().clone();
+            *old_value = value;
         }
         None => drop(table.insert(key, Item::Value(value))),
     }
@@ -105,14 +113,15 @@ fn set_or_remove_toml_key(table: &mut dyn TableLike, key: &str, value: Option<&V
 
 fn json_to_toml(value: &Value) -> toml_edit::Value {
     match value {
-        Value::Array(all) => all.iter().map(json_to_toml).collect(),
-        Value::Bool(is) => (*is).into(),
+        Value::Array(items) => items.iter().map(json_to_toml).collect(),
+        Value::Bool(flag) => (*flag).into(),
         Value::Number(number) => number.as_i64().unwrap_or_default().into(),
         other => other.as_str().unwrap_or_default().into(),
     }
 }
 
-/// Whether a file has nothing of the administrator's, so that it can go with the setup.
+/// Returns whether the settings file has only netpipe's header, so that `setup --undo` can remove
+/// it.
 pub(super) fn has_only_header(text: &str) -> bool {
     text == HEADER_COMMENT
 }
@@ -122,10 +131,10 @@ mod tests {
     use super::render_settings_file;
     use netpipe_context::settings_file::SettingsFile;
 
-    fn render_changed_settings(before: &str, wanted: &str) -> String {
+    fn render_changed_settings(before: &str, desired: &str) -> String {
         let parse = |text: &str| SettingsFile::parse("/e/n.toml".into(), text.into()).unwrap();
-        let wanted = parse(wanted);
-        render_settings_file(&parse(before), &wanted.options, wanted.member.as_ref()).unwrap()
+        let desired = parse(desired);
+        render_settings_file(&parse(before), &desired.options, desired.member.as_ref()).unwrap()
     }
 
     #[test]
@@ -147,10 +156,10 @@ mod tests {
 
     #[test]
     fn a_new_member_gets_a_retention_and_keeps_it() {
-        let wanted = "[member]\nname = 'a'";
-        let first = render_changed_settings("", wanted);
+        let desired = "[member]\nname = 'a'";
+        let first = render_changed_settings("", desired);
         assert!(first.contains("auto-compaction-retention = \"1h\""));
-        assert_eq!(render_changed_settings(&first, wanted), first);
+        assert_eq!(render_changed_settings(&first, desired), first);
         assert!(
             !render_changed_settings("", "[member]\nauto-compaction-retention = '0'")
                 .contains("1h")

@@ -1,4 +1,4 @@
-//! Saves all files and the states of all units that a setup may change, so that a setup that has succeeded can be
+//! Saves every file and unit state that a setup may change, so that a successful setup can be
 //! undone exactly.
 
 use std::fs;
@@ -15,7 +15,7 @@ use netpipe_context::settings_file;
 
 pub struct SetupRollbackSnapshot {
     places: SetupPaths,
-    /// Each file with its contents; none if it did not exist.
+    /// Each file's path and contents. The contents are `None` if the file did not exist.
     files: Vec<(PathBuf, Option<Vec<u8>>)>,
     /// The directories that did not exist, the deepest first.
     missing: Vec<PathBuf>,
@@ -23,82 +23,96 @@ pub struct SetupRollbackSnapshot {
 }
 
 impl SetupRollbackSnapshot {
-    pub fn capture(places: SetupPaths, state_dir: &Path) -> Result<Self> {
-        let pages = places.root.join(MAN_PAGES_DIR);
-        let mut paths = vec![
-            places.root.join(settings_file::SETTINGS_FILE),
-            places.cdi_spec_file(),
-            places.oci_hook_file(),
-            places.quadlet_drop_in(),
-            places.podman_scopes_drop_in(),
-            places.log_format_drop_in(),
-            places.docker_daemon_json(),
-            docker_plugin_stub::stub_file_path(&places),
+    pub fn capture(setup_paths: SetupPaths, state_dir: &Path) -> Result<Self> {
+        let man_pages_dir = setup_paths.root.join(MAN_PAGES_DIR);
+        let mut file_paths = vec![
+            setup_paths.root.join(settings_file::SETTINGS_FILE),
+            setup_paths.cdi_spec_file(),
+            setup_paths.oci_hook_file(),
+            setup_paths.quadlet_drop_in(),
+            setup_paths.podman_scopes_drop_in(),
+            setup_paths.log_format_drop_in(),
+            setup_paths.docker_daemon_json(),
+            docker_plugin_stub::stub_file_path(&setup_paths),
             cdi_devices::spec_symlink_path(state_dir),
-            pages.join("netpipe.1"),
+            man_pages_dir.join("netpipe.1"),
         ];
-        paths.extend(compose_sidecar::sidecar_file_paths(&places));
-        paths.extend(UNIT_TEMPLATES.map(|(name, _)| places.unit_file(name)));
-        paths.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| places.root.join(path)));
-        let entries = fs::read_dir(&pages).into_iter().flatten().flatten();
-        let own = entries.filter(|it| it.file_name().to_string_lossy().starts_with("netpipe-"));
-        paths.extend(own.map(|entry| entry.path()));
-        // A link is the administrator's, such as that of a masked unit.
-        paths.retain(|path| !path.is_symlink() || path.is_file());
-        let mut missing =
-            Vec::from_iter(paths.iter().flat_map(|path| list_missing_parent_dirs(path)));
-        missing.extend(PodmanNetworkDirs::detect_under_root(&places.root).missing_directories());
-        missing.sort_by(|one, other| other.cmp(one));
+        file_paths.extend(compose_sidecar::sidecar_file_paths(&setup_paths));
+        file_paths.extend(UNIT_TEMPLATES.map(|(name, _)| setup_paths.unit_file(name)));
+        file_paths.extend(SHELL_COMPLETION_PATHS.map(|(_, path)| setup_paths.root.join(path)));
+
+        let entries = fs::read_dir(&man_pages_dir).into_iter().flatten().flatten();
+        let netpipe_pages =
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("netpipe-"));
+        file_paths.extend(netpipe_pages.map(|entry| entry.path()));
+        // Skip symbolic links that do not lead to a regular file, such as a masked unit: they
+        // belong to the administrator.
+        file_paths.retain(|path| !path.is_symlink() || path.is_file());
+
+        let mut missing_dirs = Vec::from_iter(
+            file_paths
+                .iter()
+                .flat_map(|path| list_missing_parent_dirs(path)),
+        );
+        missing_dirs
+            .extend(PodmanNetworkDirs::detect_under_root(&setup_paths.root).missing_directories());
+        missing_dirs.sort_by(|a, b| b.cmp(a));
+
         let save = |path: PathBuf| {
             let contents = path.exists().then(|| fs::read(&path)).transpose();
             let contents = contents.or_file_error("read", &path)?;
             Ok((path, contents))
         };
-        let names = UNIT_TEMPLATES.iter().filter(|_| systemd::is_init_system());
+        let templates = UNIT_TEMPLATES.iter().filter(|_| systemd::is_init_system());
         Ok(Self {
-            files: paths.into_iter().map(save).collect::<Result<_>>()?,
-            units: names
+            files: file_paths.into_iter().map(save).collect::<Result<_>>()?,
+            units: templates
                 .map(|(name, _)| UnitStatus::query(name))
                 .collect::<Result<_>>()?,
-            missing,
-            places,
+            missing: missing_dirs,
+            places: setup_paths,
         })
     }
 
-    /// Stops the units that did not run, calls `restore_programs`, restores the files, and restarts the units whose
-    /// files or programs have changed. It runs every step even if one fails.
+    /// Stops the units that were not running, calls `restore_programs`, restores the files, and
+    /// restarts the units whose files or programs have changed. Runs every step even if one fails.
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
-        // systemctl refuses a whole list if one unit in it has no file.
-        self.units
-            .chunks(1)
-            .rev()
-            .for_each(systemd::undo_start_and_enable);
+        // Handle one unit at a time: systemctl rejects a whole list if one unit in it has no file.
+        for unit in self.units.chunks(1).rev() {
+            systemd::undo_start_and_enable(unit);
+        }
+
         let mut outcome = restore_programs();
         let _ = ManPagesAndCompletions::default().install(&self.places, false);
-        let mut changed = Vec::new();
+
+        let mut changed_paths = Vec::new();
         for (path, contents) in &self.files {
             if fs::read(path).ok() != *contents || contents.is_none() && path.is_symlink() {
-                changed.push(path);
+                changed_paths.push(path);
                 outcome = outcome.and(match contents {
                     Some(bytes) => write_atomically(path, bytes),
                     None => remove_if_exists(path),
                 });
             }
         }
+
         for directory in &self.missing {
             let _ = fs::remove_dir(directory);
         }
         if self.units.is_empty() {
             return outcome;
         }
-        let now = self
+
+        let current_units = self
             .units
             .iter()
             .filter_map(|unit| UnitStatus::query(unit.name).ok());
-        let outdated = Vec::from_iter(now.filter(|it| it.is_outdated || !it.is_active()));
-        let restarts = |name: &str| {
-            outdated.iter().any(|it| it.name == name) || changed.iter().any(|it| it.ends_with(name))
+        let outdated =
+            Vec::from_iter(current_units.filter(|unit| unit.is_outdated || !unit.is_active()));
+        let needs_restart = |name: &str| {
+            outdated.iter().any(|unit| unit.name == name)
+                || changed_paths.iter().any(|path| path.ends_with(name))
         };
-        outcome.and(systemd::restore_unit_states(&self.units, restarts))
+        outcome.and(systemd::restore_unit_states(&self.units, needs_restart))
     }
 }

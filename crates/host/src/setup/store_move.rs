@@ -1,7 +1,8 @@
-//! Brings the host's records along when `setup` names another store.
+//! Moves the host's records to the new store when `setup` changes the store.
 //!
-//! The records are written before the settings, so a crash leaves the host on a store that has them all. The former
-//! store keeps them, because its other hosts must not give out addresses that are still in use.
+//! The records are written before the settings, so a crash leaves the host on a store that has all
+//! its records. The former store keeps its copies, because its other hosts must not allocate
+//! addresses that are still in use.
 
 use std::collections::BTreeSet;
 
@@ -26,54 +27,57 @@ const NEW_STORE_LABEL: &str = "the new store";
 pub(super) struct StoreMove {
     former: Context,
     records: KeyValueMap,
-    /// What the host left in the new store when it moved out of it earlier.
+    /// The stale records that the host left in the new store when it moved out of that store
+    /// earlier.
     outdated: Vec<KeyValue>,
 }
 
-/// The host with the store of its saved settings, if `ctx` has another one.
+/// Returns a context for the store in the saved settings, if that differs from the store of `ctx`.
 pub(super) fn open_former_store(
     ctx: &Context,
     options: &HostGlobalOptions,
     file: &SettingsFile,
 ) -> Option<Context> {
-    // Another state directory is another registry, and a fabric moves its records itself.
+    // Nothing moves if the state directory changes, which means another registry, or in a fabric,
+    // which moves its records itself.
     if ctx.membership.is_some()
         || file.text.is_some()
             && options.state_dir_or_default() != file.options.state_dir_or_default()
     {
         return None;
     }
-    let saved = HostGlobalOptions {
+
+    let saved_options = HostGlobalOptions {
         remote: file.options.remote.clone(),
         host_name: file.options.host_name.clone().or(options.host_name.clone()),
         ..options.clone()
     };
-    let former = match saved
+    let former = match saved_options
         .to_settings_with_fabric()
         .and_then(|settings| settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone()))
     {
         Ok(former) => former,
         Err(error) => {
-            if !options.remote.is_same_store(&saved.remote) {
+            if !options.remote.is_same_store(&saved_options.remote) {
                 warn_of_unreadable_store(ctx, &error);
             }
             return None;
         }
     };
 
-    let is_same = match (
+    let is_same_store = match (
         former.records.shared_store_config(),
         ctx.records.shared_store_config(),
     ) {
         (Some(old), Some(new)) => old.is_same_store(new),
-        // Commands with --kv have used the store before the settings named it.
+        // Commands with `--kv` may have used the shared store before the settings named it.
         (None, Some(_)) => {
             ctx.records.open_local_copy().is_some()
                 && former.records.check_embedded_store_allowed().is_err()
         }
         (old, None) => old.is_none(),
     };
-    (!is_same && former.records.store_exists()).then_some(former)
+    (!is_same_store && former.records.store_exists()).then_some(former)
 }
 
 fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
@@ -95,7 +99,8 @@ fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Er
 }
 
 impl StoreMove {
-    /// Checks that the new store can take the records, and changes nothing. None if there is nothing to move.
+    /// Plans the move and checks that the new store can take the records, without changing
+    /// anything. Returns `None` if there is nothing to move.
     pub fn plan(
         ctx: &Context,
         former: Context,
@@ -112,7 +117,7 @@ impl StoreMove {
             .records
             .kv()
             .and_then(|kv| ctx.records.outage_error().map_or(Ok(kv), Err));
-        let (kv, position) = match opened
+        let (kv, last_write) = match opened
             .and_then(|kv| Ok((kv, kv.get(&keys::host_last_write_key(&former.host))?)))
         {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -123,14 +128,16 @@ impl StoreMove {
             }
             opened => opened?,
         };
-        let outdated = find_stale_records_from_when_host_left(ctx, kv)?;
+        let stale_records = find_stale_records_from_when_host_left(ctx, kv)?;
 
-        // A move that failed leaves a position too, but does not register the machine.
-        let knows_host = position.is_some()
+        // A failed move also leaves a last-write key, but does not register the machine ID.
+        let knows_host = last_write.is_some()
             && (boot::hashed_machine_id().is_none()
                 || kv.get(&keys::host_machine_id_key(&former.host))?.is_some());
-        // The store may only have another address. If it is from a backup, the journal gives it what it lacks.
-        let is_same_store = outdated.is_empty()
+
+        // The new store may be the same store at another address. If it was restored from a backup,
+        // the journal supplies what it lacks.
+        let is_same_store = stale_records.is_empty()
             && ctx.records.is_shared()
             && former.records.is_shared()
             && knows_host
@@ -139,24 +146,25 @@ impl StoreMove {
                     .records
                     .kv()?
                     .get(&keys::host_last_write_key(&former.host))?
-                    == position);
-        if is_same_store || records.is_empty() && outdated.is_empty() {
+                    == last_write);
+        if is_same_store || records.is_empty() && stale_records.is_empty() {
             return Ok(None);
         }
 
-        let planned = Self {
+        let store_move = Self {
             former,
             records,
-            outdated,
+            outdated: stale_records,
         };
-        planned
+        store_move
             .check_no_conflicts(ctx, kv)
             .map_err(|error| error.with_hint("nothing was changed"))?;
-        planned.warn_of_unmoved_records(ctx)?;
-        planned.warn_of_reappearing_records(ctx, kv)?;
-        // The new store was just found to lack the host's changes, which the move mends.
+        store_move.warn_of_unmoved_records(ctx)?;
+        store_move.warn_of_reappearing_records(ctx, kv)?;
+
+        // Discard the warning that the new store lacks the host's changes: the move fixes that.
         ctx.records.take_warnings();
-        Ok(Some(planned))
+        Ok(Some(store_move))
     }
 
     fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
@@ -172,7 +180,7 @@ impl StoreMove {
         }
 
         if let Some(remote) = ctx.records.shared_store_config() {
-            // This fails if another machine has the name.
+            // This fails if another machine has claimed the host name.
             StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
                 host: &ctx.host,
                 machine: boot::hashed_machine_id(),
@@ -196,21 +204,22 @@ impl StoreMove {
             ctx.warn("the former store does not answer, and its local copy lacks the addresses of `ip reserve`: reserve them again".into());
         }
 
-        let mut left = Vec::new();
+        let mut unmoved_networks = Vec::new();
         for (name, _) in self.former.registry()?.network_record_results()? {
             let key = keys::network_key(&name);
             if !self.records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
-                left.push(name);
+                unmoved_networks.push(name);
             }
         }
-        if !left.is_empty() {
-            ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", join_with_commas(&left)));
+        if !unmoved_networks.is_empty() {
+            ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", join_with_commas(&unmoved_networks)));
         }
         Ok(())
     }
 
-    /// Networks and reservations of a shared store belong to all of its users, so a host that returns finds those
-    /// again that it has deleted meanwhile.
+    /// Warns about networks and reservations that the new store still has from before this host
+    /// left it. They belong to all users of a shared store, so they reappear even if the host has
+    /// deleted them since.
     fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         let Some(departure) = self.outdated.last().filter(|_| ctx.records.is_shared()) else {
             return Ok(());
@@ -221,12 +230,12 @@ impl StoreMove {
             pair.create_revision < departure.mod_revision && !self.records.contains_key(&pair.key)
         });
 
-        let returning = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
-        if !returning.is_empty() {
+        let reappearing = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
+        if !reappearing.is_empty() {
             ctx.warn(format!(
                 "the new store still has these from before this host left it: {}; remove unwanted \
                  ones with `netpipe network del` and `netpipe ip release`",
-                join_with_commas(&returning)
+                join_with_commas(&reappearing)
             ));
         }
         Ok(())
@@ -239,7 +248,8 @@ impl StoreMove {
             .count()
     }
 
-    /// Turns the new store's networks into those that it has after the move.
+    /// Changes a list of the new store's networks into the list that the store will have after the
+    /// move.
     pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
         networks.retain(|name| {
             self.outdated
@@ -255,33 +265,35 @@ impl StoreMove {
         networks.dedup();
     }
 
-    /// Writes the records, and then lets `switch` change the settings. A failure takes the records out again.
-    pub fn run<T>(&self, ctx: &Context, switch: impl FnOnce() -> Result<T>) -> Result<T> {
+    /// Writes the records to the new store, then calls `switch_settings`. On failure, removes the
+    /// records again.
+    pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
         let kv = &*open_store_bypassing_journal(ctx)?;
         let mut log = ImportUndoLog::default();
-        let written = self.write_records(ctx, kv, &mut log);
+        let write_result = self.write_records(ctx, kv, &mut log);
 
-        let error = match written
+        let error = match write_result
             .map_err(|error| error.with_hint("the host keeps its former store"))
-            .and_then(|()| switch())
+            .and_then(|()| switch_settings())
         {
-            Ok(switched) => {
+            Ok(value) => {
                 if let Err(error) = self.leave_former_store(ctx, kv) {
                     ctx.warn(format!("the last changes in the former store may be missing: {error}; see `netpipe check`"));
                 }
-                return Ok(switched);
+                return Ok(value);
             }
             Err(error) => error,
         };
 
-        // An agent that was started meanwhile may have made a copy of the new store.
-        let undone = log
+        // Discard the local copy too: an agent that started meanwhile may have made a copy of the
+        // new store.
+        let undo_result = log
             .undo(kv)
             .and_then(|()| discard_journal_and_local_copy(&self.former));
-        Err(match undone {
+        Err(match undo_result {
             Ok(()) => error,
-            Err(why) => error.with_hint(format!(
-                "the new store keeps some of this host's records: {why}"
+            Err(undo_error) => error.with_hint(format!(
+                "the new store keeps some of this host's records: {undo_error}"
             )),
         })
     }
@@ -300,38 +312,42 @@ impl StoreMove {
 
     fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         // A member that has just started may have taken the embedded store over.
-        let is_taken = !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
-        if !is_taken && !self.former.records.is_offline() {
-            // A container may have started during the move. Its network gives it the tenant's new number.
-            let mut late = read_records_to_move(&self.former)?;
-            if late != self.records {
-                late.retain(|key, value| {
+        let is_taken_over =
+            !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
+        if !is_taken_over && !self.former.records.is_offline() {
+            // Import the records of containers that started during the move. Keep the networks in
+            // the set, so that those records get their tenant's new number.
+            let mut late_records = read_records_to_move(&self.former)?;
+            if late_records != self.records {
+                late_records.retain(|key, value| {
                     keys::parse_network_name(key).is_some() || self.records.get(key) != Some(value)
                 });
                 import_records(
                     kv,
                     &ctx.host,
-                    &late,
+                    &late_records,
                     NEW_STORE_LABEL,
                     &mut ImportUndoLog::default(),
                 )?;
             }
 
-            let moved = Op::put(
+            let put_moved_marker = Op::put(
                 keys::host_moved_to_other_store_key(&self.former.host),
                 ctx.store_id()?.to_string(),
             );
-            open_store_bypassing_journal(&self.former)?.txn(&Txn::unconditional([moved]))?;
+            open_store_bypassing_journal(&self.former)?
+                .txn(&Txn::unconditional([put_moved_marker]))?;
         }
         discard_journal_and_local_copy(ctx)
     }
 }
 
-/// Names a network or a reservation.
+/// Describes a record that is a network or a manual reservation. Returns `None` for other records.
 fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
     if let Some(name) = keys::parse_network_name(&pair.key) {
         return Some(format!("network {name}"));
     }
+
     let (network, ip) = keys::parse_network_and_ip(&pair.key)?;
     let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
     let is_reservation =
@@ -339,7 +355,8 @@ fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
     is_reservation.then(|| format!("{ip} in {network}"))
 }
 
-/// A shared store replaces the copy of another one by itself.
+/// Empties the journal and deletes the local copy of the store. A shared store replaces another
+/// store's local copy by itself, so that is kept.
 fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     ctx.records.truncate_journal();
     if !ctx.records.is_shared() {
@@ -348,7 +365,8 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Whether the host's own member has the records, or will take the embedded store over or else refuse to start.
+/// Returns whether this host's `kv serve` member already has the records, or will either take over
+/// the embedded store or refuse to start.
 fn local_kv_server_will_have_records(
     former: &Context,
     file: &SettingsFile,
@@ -362,7 +380,8 @@ fn local_kv_server_will_have_records(
         .is_some_and(|member| !member.contains_key("data-dir"))
 }
 
-/// Opens a store without the journal and the local copy, which belong to the store of the settings.
+/// Opens a store without the journal and the local copy, which belong to the store named in the
+/// settings.
 fn open_store_bypassing_journal(ctx: &Context) -> Result<Box<dyn Kv>> {
     match ctx.records.shared_store_config() {
         Some(remote) => remote.connect(&ctx.host, None),
@@ -378,7 +397,7 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
         return Ok(records);
     }
 
-    // The last host to leave takes the networks that nobody uses.
+    // The last host to leave a shared store also takes the networks that no host uses.
     let mut is_last = true;
     for name in host::list_host_names(kv)? {
         is_last &= name == former.host
@@ -390,30 +409,32 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     Ok(records)
 }
 
-/// The records that the host left behind in a store, and last the key that says so. Without that key its records
-/// there are valid, as after a loss of its settings.
+/// Finds the records that the host left behind when it moved out of this store, followed by the key
+/// that marks the move. Without that key, the host's records there are valid, as after losing its
+/// settings.
 fn find_stale_records_from_when_host_left(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
-    let own_id = ctx.store_id()?.to_string();
-    let Some(moved) = kv
+    let own_store_id = ctx.store_id()?.to_string();
+    let Some(moved_marker) = kv
         .get(&keys::host_moved_to_other_store_key(&ctx.host))?
-        .filter(|pair| pair.value == own_id.as_bytes())
+        .filter(|pair| pair.value == own_store_id.as_bytes())
     else {
         return Ok(Vec::new());
     };
 
-    let mut outdated = kv.get_prefix(&keys::all_addresses_prefix())?;
+    let mut stale_records = kv.get_prefix(&keys::all_addresses_prefix())?;
     if ctx.records.is_shared() {
-        let is_own =
-            |held: AddressRecord| held.owner_host() == Some(&ctx.host) && held.rival.is_none();
-        outdated.retain(|pair| decode(&pair.key, &pair.value).is_ok_and(is_own));
+        let is_owned_by_host = |address_record: AddressRecord| {
+            address_record.owner_host() == Some(&ctx.host) && address_record.rival.is_none()
+        };
+        stale_records.retain(|pair| decode(&pair.key, &pair.value).is_ok_and(is_owned_by_host));
     } else {
-        outdated.extend(kv.get_prefix(&keys::networks_prefix())?);
+        stale_records.extend(kv.get_prefix(&keys::networks_prefix())?);
     }
     for prefix in keys::host_record_prefixes(&ctx.host) {
-        outdated.extend(kv.get_prefix(&prefix)?);
+        stale_records.extend(kv.get_prefix(&prefix)?);
     }
 
-    outdated.retain(|pair| pair.mod_revision < moved.mod_revision);
-    outdated.push(moved);
-    Ok(outdated)
+    stale_records.retain(|pair| pair.mod_revision < moved_marker.mod_revision);
+    stale_records.push(moved_marker);
+    Ok(stale_records)
 }

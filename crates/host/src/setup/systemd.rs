@@ -1,4 +1,5 @@
-//! Asks and tells systemd, through `systemctl`: it needs no D-Bus daemon, and waits for jobs.
+//! Queries and controls systemd through `systemctl`, which needs no D-Bus daemon and waits for
+//! jobs.
 
 use std::fs;
 use std::path::Path;
@@ -7,45 +8,49 @@ use std::process::{Command, Stdio};
 use super::units::{AGENT_SOCKET_UNIT, AGENT_UNIT, DRAIN_UNIT};
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// The path at which Docker looks for the plugin.
+/// The socket path at which Docker looks for netpipe's plugin.
 pub const DOCKER_PLUGIN_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
 
-/// Whether systemd is this host's init (sd_booted(3)).
+/// Returns whether systemd is this host's init system (sd_booted(3)).
 pub fn is_init_system() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// What systemd knows of a unit, in the words of `systemctl show`.
+/// The state of a systemd unit, as `systemctl show` reports it.
 #[derive(Debug, Clone, Default)]
 pub struct UnitStatus {
     pub name: &'static str,
     pub load: String,
     pub active: String,
     pub file: String,
-    /// Whether its file has changed since systemd read it.
+    /// Whether the unit's file has changed since systemd read it.
     pub needs_reload: bool,
-    /// Whether its program has been replaced, or its socket's file deleted, since it started.
+    /// Whether the unit's program has been replaced, or its socket file deleted, since the unit
+    /// started.
     pub is_outdated: bool,
 }
 
 impl UnitStatus {
     pub fn query(name: &'static str) -> Result<Self> {
-        let asked = "--property=LoadState,ActiveState,UnitFileState,NeedDaemonReload,MainPID";
-        let text = run_systemctl(&["show", asked], &[name])?;
-        let value = |key: &str| {
+        let properties_option =
+            "--property=LoadState,ActiveState,UnitFileState,NeedDaemonReload,MainPID";
+        let text = run_systemctl(&["show", properties_option], &[name])?;
+        let property = |key: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
-            let found = pairs.find(|(name, _)| *name == key);
-            found.map(|(_, value)| value.to_owned()).unwrap_or_default()
+            let pair = pairs.find(|(name, _)| *name == key);
+            pair.map(|(_, property)| property.to_owned())
+                .unwrap_or_default()
         };
-        let program = fs::read_link(format!("/proc/{}/exe", value("MainPID")));
-        let is_replaced = program.is_ok_and(|it| it.to_string_lossy().ends_with(" (deleted)"));
-        let is_listening = name == AGENT_SOCKET_UNIT && value("ActiveState") == "active";
+
+        let program = fs::read_link(format!("/proc/{}/exe", property("MainPID")));
+        let is_replaced = program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"));
+        let is_listening = name == AGENT_SOCKET_UNIT && property("ActiveState") == "active";
         Ok(Self {
             name,
-            load: value("LoadState"),
-            active: value("ActiveState"),
-            file: value("UnitFileState"),
-            needs_reload: value("NeedDaemonReload") == "yes",
+            load: property("LoadState"),
+            active: property("ActiveState"),
+            file: property("UnitFileState"),
+            needs_reload: property("NeedDaemonReload") == "yes",
             is_outdated: is_replaced || is_listening && !Path::new(DOCKER_PLUGIN_SOCKET).exists(),
         })
     }
@@ -63,76 +68,94 @@ impl UnitStatus {
     }
 }
 
-/// Runs nothing for no units.
-pub fn run_systemctl(words: &[&str], units: &[&str]) -> Result<String> {
-    if units.is_empty() && words != ["daemon-reload"] {
+/// Runs `systemctl` with `arguments` and `units`, and returns its output. Does nothing if `units`
+/// is empty, except for `daemon-reload`.
+pub fn run_systemctl(arguments: &[&str], units: &[&str]) -> Result<String> {
+    if units.is_empty() && arguments != ["daemon-reload"] {
         return Ok(String::new());
     }
-    let mut command = Command::new("systemctl");
-    command.arg("--no-ask-password").args(words).args(units);
-    let ended = command
+
+    let output = Command::new("systemctl")
+        .arg("--no-ask-password")
+        .args(arguments)
+        .args(units)
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
-        .output();
-    let ended = ended.or_fail_with(|| "cannot run systemctl".into())?;
-    if ended.status.success() {
-        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+        .output()
+        .or_fail_with(|| "cannot run systemctl".into())?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&ended.stderr);
-    let line = [words, units].concat().join(" ");
-    let why = said.lines().next().unwrap_or("it has failed");
-    Err(Error::failed(format!("systemctl {line}: {why}")))
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let command_line = [arguments, units].concat().join(" ");
+    let reason = stderr.lines().next().unwrap_or("it has failed");
+    Err(Error::failed(format!("systemctl {command_line}: {reason}")))
 }
 
 fn filter_unit_names(
     units: &[UnitStatus],
-    which: impl Fn(&UnitStatus) -> bool,
+    predicate: impl Fn(&UnitStatus) -> bool,
 ) -> Vec<&'static str> {
-    let units = units.iter().filter(|unit| which(unit));
-    units.map(|unit| unit.name).collect()
+    units
+        .iter()
+        .filter(|unit| predicate(unit))
+        .map(|unit| unit.name)
+        .collect()
 }
 
-/// Enables and starts units, given in their order and as they were. Those that have `changed` start
-/// again.
+/// Enables and starts units. `units` has their earlier states, in start order. A unit for which
+/// `needs_restart` returns true is restarted.
 pub(super) fn enable_and_start_units(
     units: &[UnitStatus],
-    changed: impl Fn(&str) -> bool,
+    needs_restart: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    // A reload takes longer than all the rest.
-    let is_new = |it: &UnitStatus| !it.is_enabled() || it.needs_reload || changed(it.name);
-    if units.iter().any(is_new) {
-        // The links may still lead to a copy of the packaged unit.
-        let all = filter_unit_names(units, |_| true);
-        run_systemctl(&["enable", "--force", "--no-reload"], &all)?;
+    // Reload systemd only if needed: a reload takes longer than everything else here.
+    let needs_enable =
+        |unit: &UnitStatus| !unit.is_enabled() || unit.needs_reload || needs_restart(unit.name);
+    if units.iter().any(needs_enable) {
+        // Use `--force`, because the enablement symlinks may still point to a copy of the packaged
+        // unit.
+        let names = filter_unit_names(units, |_| true);
+        run_systemctl(&["enable", "--force", "--no-reload"], &names)?;
         daemon_reload()?;
     }
-    // It fails for a unit that is not loaded, which has no failures to forget.
+
+    // Ignore errors: `reset-failed` fails for a unit that is not loaded, which has no failures to
+    // reset.
     let _ = run_systemctl(
         &["reset-failed"],
-        &filter_unit_names(units, |it| !it.is_active()),
+        &filter_unit_names(units, |unit| !unit.is_active()),
     );
+
     for unit in units {
-        // systemd refuses a socket whose service runs.
+        // Stop the agent first: systemd refuses to start a socket whose service is running.
         if unit.name == AGENT_SOCKET_UNIT && !unit.is_active() {
             run_systemctl(
                 &["stop"],
-                &filter_unit_names(units, |it| it.name == AGENT_UNIT),
+                &filter_unit_names(units, |unit| unit.name == AGENT_UNIT),
             )?;
         }
-        // Docker's calls wait in the socket while the agent restarts.
-        let again = unit.is_outdated || unit.name != AGENT_SOCKET_UNIT && changed(unit.name);
-        let mut words = vec![if again { "restart" } else { "start" }];
-        // Its order only matters at the shutdown, and an engine may be waiting for the unit that runs this setup.
-        words.extend((unit.name == DRAIN_UNIT).then_some("--job-mode=ignore-dependencies"));
-        let started = run_systemctl(&words, &[unit.name]);
-        started.map_err(|_| start_failed_error(unit.name))?;
+
+        // Avoid restarting the agent's socket, so that Docker's calls wait in it while the agent
+        // restarts.
+        let should_restart =
+            unit.is_outdated || unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name);
+        let mut arguments = vec![if should_restart { "restart" } else { "start" }];
+        // Ignore the drain unit's ordering, which matters only at shutdown: an engine may be
+        // waiting for the unit that runs this setup.
+        if unit.name == DRAIN_UNIT {
+            arguments.push("--job-mode=ignore-dependencies");
+        }
+        run_systemctl(&arguments, &[unit.name]).map_err(|_| start_failed_error(unit.name))?;
     }
     Ok(())
 }
 
 pub fn restart(unit: &str) -> Result<()> {
-    let restarted = run_systemctl(&["restart"], &[unit]);
-    restarted.map(drop).map_err(|_| start_failed_error(unit))
+    run_systemctl(&["restart"], &[unit])
+        .map(drop)
+        .map_err(|_| start_failed_error(unit))
 }
 
 fn start_failed_error(unit: &str) -> Error {
@@ -144,7 +167,7 @@ fn start_failed_error(unit: &str) -> Error {
 pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     run_systemctl(
         &["stop"],
-        &filter_unit_names(units, |it| it.load == "loaded"),
+        &filter_unit_names(units, |unit| unit.load == "loaded"),
     )?;
     run_systemctl(
         &["disable"],
@@ -152,37 +175,39 @@ pub(super) fn stop_and_disable_units(units: &[UnitStatus]) -> Result<()> {
     )?;
     let _ = run_systemctl(
         &["reset-failed"],
-        &filter_unit_names(units, |it| it.active == "failed"),
+        &filter_unit_names(units, |unit| unit.active == "failed"),
     );
     Ok(())
 }
 
 /// Disables a unit that is enabled and has been stopped.
 pub(super) fn disable_if_stopped(name: &'static str) -> Result<()> {
-    let unit = [UnitStatus::query(name)?];
-    let is_stopped = |it: &UnitStatus| it.is_enabled() && it.active == "inactive";
-    run_systemctl(&["disable"], &filter_unit_names(&unit, is_stopped)).map(drop)
+    let status = [UnitStatus::query(name)?];
+    let is_stopped = |unit: &UnitStatus| unit.is_enabled() && unit.active == "inactive";
+    run_systemctl(&["disable"], &filter_unit_names(&status, is_stopped)).map(drop)
 }
 
 pub(super) fn daemon_reload() -> Result<()> {
     run_systemctl(&["daemon-reload"], &[]).map(drop)
 }
 
-/// Takes back what was started or enabled, while its files are still there.
+/// Stops and disables the units that were not active or enabled in `before`. Call this while their
+/// files still exist.
 pub(super) fn undo_start_and_enable(before: &[UnitStatus]) {
-    let new = filter_unit_names(before, |it| !it.is_active());
-    let _ = run_systemctl(&["stop"], &new);
-    let _ = run_systemctl(&["reset-failed"], &new);
+    let started_units = filter_unit_names(before, |unit| !unit.is_active());
+    let _ = run_systemctl(&["stop"], &started_units);
+    let _ = run_systemctl(&["reset-failed"], &started_units);
     let _ = run_systemctl(
         &["disable"],
-        &filter_unit_names(before, |it| !it.is_enabled()),
+        &filter_unit_names(before, |unit| !unit.is_enabled()),
     );
 }
 
-/// Brings back what ran or was enabled, once its files are as they were.
+/// Enables and starts the units that were enabled or active in `before`. Call this after their
+/// files have been restored.
 pub(super) fn restore_unit_states(
     before: &[UnitStatus],
-    changed: impl Fn(&str) -> bool,
+    needs_restart: impl Fn(&str) -> bool,
 ) -> Result<()> {
     daemon_reload()?;
     run_systemctl(
@@ -193,9 +218,11 @@ pub(super) fn restore_unit_states(
         &["reset-failed"],
         &filter_unit_names(before, UnitStatus::is_active),
     );
-    let again =
-        |it: &UnitStatus| it.is_active() && it.name != AGENT_SOCKET_UNIT && changed(it.name);
-    run_systemctl(&["restart"], &filter_unit_names(before, again))?;
+
+    let should_restart = |unit: &UnitStatus| {
+        unit.is_active() && unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name)
+    };
+    run_systemctl(&["restart"], &filter_unit_names(before, should_restart))?;
     run_systemctl(
         &["start"],
         &filter_unit_names(before, UnitStatus::is_active),

@@ -1,4 +1,4 @@
-//! The files of systemd's units.
+//! Plans writing and removing netpipe's systemd unit files.
 
 use std::fs;
 use std::path::Path;
@@ -13,11 +13,11 @@ pub const MEMBER_UNIT: &str = "netpipe-member.service";
 pub const BOOT_UNIT: &str = "netpipe-boot.service";
 pub const AGENT_SOCKET_UNIT: &str = "netpipe-agent.socket";
 pub const AGENT_UNIT: &str = "netpipe-agent.service";
-/// The agent starts this one, unless it has `--no-dns`.
+/// The unit of the DNS server. The agent starts it, unless the agent has `--no-dns`.
 pub const DNS_UNIT: &str = "netpipe-dns.service";
 pub const DRAIN_UNIT: &str = "netpipe-drain.service";
 
-/// In the order in which they start.
+/// The name and text of each unit, in start order.
 pub(super) const UNIT_TEMPLATES: [(&str, &str); 6] = [
     (MEMBER_UNIT, include_str!("netpipe-member.service")),
     (BOOT_UNIT, include_str!("netpipe-boot.service")),
@@ -27,50 +27,60 @@ pub(super) const UNIT_TEMPLATES: [(&str, &str); 6] = [
     (DRAIN_UNIT, include_str!("netpipe-drain.service")),
 ];
 
-/// Quadlet's units have names of their own, so netpipe's cannot name them. `Before=network-online.target`
-/// would be a cycle where /var is a network mount.
+/// The drop-in that orders Quadlet's container units relative to netpipe's, which cannot name them
+/// because their names vary. `Before=network-online.target` would form a cycle where /var is a
+/// network mount.
 const QUADLET_DROP_IN: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agent.service\nBefore=netpipe-drain.service\n";
 
-/// At a shutdown, systemd itself stops the scopes of Podman's other containers. It leaves Docker's to the daemon.
+/// The drop-in that makes systemd drain the host before it stops the scopes of Podman's other
+/// containers at shutdown. Docker's scopes need none, because systemd leaves them to the daemon.
 const PODMAN_SCOPES_DROP_IN: &str =
     "# Written by `netpipe setup`.\n[Unit]\nBefore=netpipe-drain.service\n";
 
-/// Only a host's first setup writes this. On an upgraded host, a collector may be reading JSON from the journal.
+/// The drop-in that makes the agent log text. Only a host's first setup writes it: on an upgraded
+/// host, a log collector may be reading JSON from the journal.
 const TEXT_LOG_DROP_IN: &str =
     "# Written by `netpipe setup`.\n[Service]\nEnvironment=NETPIPE_LOG_FORMAT=text\n";
 
-/// The start of a written unit's last line, which has the checksum of all before it.
+/// The start of a generated unit file's last line, which ends with the checksum of everything
+/// before it.
 const CHECKSUM_LINE_PREFIX: &str = "# `netpipe setup` leaves this file alone once it is edited. ";
 
 /// The program's path in the packaged units.
 const PACKAGED_PROGRAM_PATH: &str = "/usr/bin/netpipe";
 
-/// The steps to units that call this program with these options.
+/// Plans writing the units that run `program` with `options`, and the drop-ins.
 pub(super) fn plan_unit_file_writes(
     paths: &SetupPaths,
     program: &Path,
     options: &[String],
 ) -> Result<Vec<SetupFileStep>> {
     let program = program.display().to_string();
-    let words: Vec<_> = [program]
+    let command: Vec<_> = [program]
         .iter()
         .chain(options)
-        .map(|it| quote_unit_arg(it))
+        .map(|argument| quote_unit_arg(argument))
         .collect();
+
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
-        let text = template.replace(PACKAGED_PROGRAM_PATH, &words.join(" "));
-        let own = paths.unit_file(name);
-        let packaged = paths.packaged_unit_file(name);
-        if is_customized_by_admin(&own, template)? {
-            return Ok(SetupFileStep::new(own, SetupFileChangeKind::Kept));
+        let text = template.replace(PACKAGED_PROGRAM_PATH, &command.join(" "));
+        let local_path = paths.unit_file(name);
+        let packaged_path = paths.packaged_unit_file(name);
+        if is_customized_by_admin(&local_path, template)? {
+            return Ok(SetupFileStep::new(local_path, SetupFileChangeKind::Kept));
         }
-        // A copy of the packaged unit would hide the next package's.
-        match read_if_exists(&packaged)?.as_ref() == Some(&text) {
-            true if own.exists() => Ok(SetupFileStep::plan_remove(own)),
-            true => Ok(SetupFileStep::new(packaged, SetupFileChangeKind::Unchanged)),
-            false => SetupFileStep::plan_write(own, with_checksum_line(&text)),
+        // Use the packaged unit if it has the right text: a local copy would hide the next
+        // package's version.
+        match read_if_exists(&packaged_path)?.as_ref() == Some(&text) {
+            true if local_path.exists() => Ok(SetupFileStep::plan_remove(local_path)),
+            true => Ok(SetupFileStep::new(
+                packaged_path,
+                SetupFileChangeKind::Unchanged,
+            )),
+            false => SetupFileStep::plan_write(local_path, with_checksum_line(&text)),
         }
     });
+
     let quadlet = SetupFileStep::plan_write(paths.quadlet_drop_in(), QUADLET_DROP_IN.into());
     let scopes =
         SetupFileStep::plan_write(paths.podman_scopes_drop_in(), PODMAN_SCOPES_DROP_IN.into());
@@ -83,11 +93,11 @@ pub(super) fn plan_unit_file_writes(
 
 pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFileStep>> {
     let steps = UNIT_TEMPLATES.map(|(name, template)| {
-        let own = paths.unit_file(name);
-        Ok(if is_customized_by_admin(&own, template)? {
-            SetupFileStep::new(own, SetupFileChangeKind::Kept)
+        let local_path = paths.unit_file(name);
+        Ok(if is_customized_by_admin(&local_path, template)? {
+            SetupFileStep::new(local_path, SetupFileChangeKind::Kept)
         } else {
-            SetupFileStep::plan_remove(own)
+            SetupFileStep::plan_remove(local_path)
         })
     });
     let drop_ins = [
@@ -95,56 +105,64 @@ pub(super) fn plan_unit_file_removal(paths: &SetupPaths) -> Result<Vec<SetupFile
         paths.podman_scopes_drop_in(),
         paths.log_format_drop_in(),
     ];
-    let drop_ins = drop_ins.map(|it| Ok(SetupFileStep::plan_remove(it)));
+    let drop_ins = drop_ins.map(|path| Ok(SetupFileStep::plan_remove(path)));
     steps.into_iter().chain(drop_ins).collect()
 }
 
 fn with_checksum_line(text: &str) -> String {
     let digest = Sha256::digest(text);
-    let sum: String = digest[..4].iter().map(|it| format!("{it:02x}")).collect();
-    format!("{text}{CHECKSUM_LINE_PREFIX}{sum}\n")
+    let checksum: String = digest[..4]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    format!("{text}{CHECKSUM_LINE_PREFIX}{checksum}\n")
 }
 
-/// Whether a unit is masked, linked or edited.
+/// Returns whether the administrator has masked, linked or edited a unit file.
 fn is_customized_by_admin(path: &Path, template: &str) -> Result<bool> {
-    if fs::symlink_metadata(path).is_ok_and(|about| about.is_symlink()) {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_symlink()) {
         return Ok(true);
     }
     Ok(read_if_exists(path)?.is_some_and(|text| is_edited(&text, template)))
 }
 
-/// Whether a unit differs from what `setup` wrote. One of a release that wrote no checksum has other
-/// values and fewer directives, so only a new directive or another subcommand tells.
+/// Returns whether a unit file differs from what `setup` wrote. A file from a release without
+/// checksums has other values and fewer directives, so only an added directive or another
+/// subcommand shows an edit.
 fn is_edited(text: &str, template: &str) -> bool {
     fn parse_directives(text: &str) -> impl Iterator<Item = (&str, &str)> {
-        let lines = text.lines().map(str::trim);
-        let lines = lines.filter(|line| !line.starts_with(['#', ';']));
-        lines.filter_map(|line| line.split_once('='))
+        text.lines()
+            .map(str::trim)
+            .filter(|line| !line.starts_with(['#', ';']))
+            .filter_map(|line| line.split_once('='))
     }
+
     if let Some((body, _)) = text.split_once(CHECKSUM_LINE_PREFIX) {
         return with_checksum_line(body) != text;
     }
+
     parse_directives(text).any(|(name, value)| {
-        match parse_directives(template).find(|(own, _)| *own == name) {
-            Some(("ExecStart", own)) => {
-                !value.ends_with(own.trim_start_matches(PACKAGED_PROGRAM_PATH))
+        match parse_directives(template).find(|(template_name, _)| *template_name == name) {
+            Some(("ExecStart", template_command)) => {
+                !value.ends_with(template_command.trim_start_matches(PACKAGED_PROGRAM_PATH))
             }
-            own => own.is_none(),
+            template_directive => template_directive.is_none(),
         }
     })
 }
 
-/// Quotes a word for a unit file (systemd.service(5), "Command lines").
-fn quote_unit_arg(word: &str) -> String {
-    let mut text = String::with_capacity(word.len());
-    for c in word.chars() {
+/// Quotes an argument for a command line in a unit file (systemd.service(5), "Command lines").
+fn quote_unit_arg(argument: &str) -> String {
+    let mut text = String::with_capacity(argument.len());
+    for c in argument.chars() {
         match c {
             '%' | '$' => text.extend([c, c]),
             '"' | '\'' | '\\' => text.extend(['\\', c]),
             _ => text.push(c),
         }
     }
-    if word.is_empty() || word.contains(char::is_whitespace) {
+
+    if argument.is_empty() || argument.contains(char::is_whitespace) {
         format!("\"{text}\"")
     } else {
         text

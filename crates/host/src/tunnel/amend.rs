@@ -14,7 +14,7 @@ use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 
-/// The record with the request's further peers and VLANs.
+/// Returns a copy of the record with the request's additional peers and VLANs.
 pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut after = record.clone();
     for host in spec.remotes() {
@@ -22,7 +22,9 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
             after.peers.push(host);
         }
     }
-    // A port of Open vSwitch without a list carries every VLAN, tagged.
+
+    // An Open vSwitch port without a VLAN list already carries every VLAN tagged, so adding only
+    // tagged VLANs changes nothing.
     if !record.ovs
         || record.vlans.no_default
         || spec.vlans.no_default
@@ -33,11 +35,11 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
     after
 }
 
-/// A checked change of a tunnel.
+/// A validated change to the peers or VLANs of a tunnel.
 pub struct PeerAndVlanChange {
     before: TunnelRecord,
-    /// The peers and VLANs that the tunnel loses unless it keeps them: the recorded ones, and any that
-    /// the command names.
+    /// The old state against which removals are planned: the recorded peers and VLANs, plus any
+    /// unrecorded ones that the command removes.
     pub outdated: TunnelRecord,
     after: TunnelRecord,
     warnings: Vec<String>,
@@ -50,6 +52,7 @@ impl PeerAndVlanChange {
         warnings.extend(mtu::fit_record_to_path_mtu(
             ctx, netlink, before, &mut after,
         )?);
+
         Ok(Self {
             before: before.clone(),
             outdated: before.clone(),
@@ -59,21 +62,22 @@ impl PeerAndVlanChange {
     }
 
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let rest = reconcile::plan_converge_to_record(
+        let other_steps = reconcile::plan_converge_to_record(
             ctx,
             &mut ctx.open_host_netlink()?,
             &self.outdated,
             &self.after,
         )?;
-        Ok([self.plan_peer_removals(ctx), rest].concat())
+        Ok([self.plan_peer_removals(ctx), other_steps].concat())
     }
 
     fn plan_peer_removals(&self, ctx: &Context) -> Vec<Step> {
         let Self {
             outdated, after, ..
         } = self;
+
         if outdated.is_mesh() {
-            let gone = outdated
+            let removed_links = outdated
                 .per_link_records()
                 .into_iter()
                 .filter(|link| !after.has_link(link.name.as_str()));
@@ -84,19 +88,25 @@ impl PeerAndVlanChange {
                     plan::delete_link_step(&link)
                 }
             };
-            return gone.map(delete).collect();
+            return removed_links.map(delete).collect();
         }
-        let gone = outdated
+
+        outdated
             .peers
             .iter()
-            .filter(|host| !after.peers.contains(host));
-        let name = || after.name.clone();
-        gone.map(|&host| Step::Tunnel(TunnelStep::DelPeer { name: name(), host }))
+            .filter(|host| !after.peers.contains(host))
+            .map(|&host| {
+                Step::Tunnel(TunnelStep::DelPeer {
+                    name: after.name.clone(),
+                    host,
+                })
+            })
             .collect()
     }
 
-    /// Links go before the record changes, and come after it, so a crash leaves none without a record.
-    /// The caller holds the locks of the tunnel and its bridge.
+    /// Applies the change. Links are deleted before the record is updated and created afterwards,
+    /// so a crash leaves no link without a record. The caller holds the locks of the tunnel and its
+    /// bridge.
     pub(super) fn apply(
         self,
         ctx: &Context,
@@ -105,70 +115,84 @@ impl PeerAndVlanChange {
         let before = &self.before;
         let after = &self.after;
         let registry = ctx.registry()?;
+
         let steps = self.plan_steps(ctx)?;
-        let (removals, rest) = steps.split_at(self.plan_peer_removals(ctx).len());
-        let grows = after.remotes().any(|host| !before.has_remote(host))
+        let (removals, other_steps) = steps.split_at(self.plan_peer_removals(ctx).len());
+        let adds_peer_or_vlan = after.remotes().any(|host| !before.has_remote(host))
             || !after
                 .vlans
                 .added
                 .all_vlans()
                 .is_subset(&before.vlans.added.all_vlans());
+
         let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-        let mut is_written = false;
-        let done = executor.run_steps(removals).and_then(|()| {
+        let mut is_record_updated = false;
+        let result = executor.run_steps(removals).and_then(|()| {
             if before != after {
                 registry.update_record(before, after)?;
-                is_written = true;
+                is_record_updated = true;
                 fault_injection::inject_if_due("the record")?;
             }
             write_guards(ctx)?;
-            executor.run_steps(rest)?;
-            after
-                .bridge
-                .iter()
-                .filter(|_| grows)
-                .try_for_each(|bridge| loop_detection::send_probe_and_reject_loop(ctx, bridge))
+            executor.run_steps(other_steps)?;
+            if let Some(bridge) = &after.bridge
+                && adds_peer_or_vlan
+            {
+                loop_detection::send_probe_and_reject_loop(ctx, bridge)?;
+            }
+            Ok(())
         });
+
         let restore = || {
-            if is_written {
+            if is_record_updated {
                 registry.update_record(after, before)?;
             }
-            // A deletion has no inverse.
-            let deletes = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
-            if removals.is_empty() && !rest.iter().any(deletes) {
+
+            // The executor cannot roll back a deletion, so recreate deleted links and peers from
+            // the old record.
+            let is_deletion = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
+            if removals.is_empty() && !other_steps.iter().any(is_deletion) {
                 return Ok(());
             }
             let (ctx, netlink) = (&ctx.to_uninterruptible(), &mut ctx.open_host_netlink()?);
-            let deleted = reconcile::plan_converge_to_record(ctx, netlink, before, before)?;
-            run_steps_or_roll_back(ctx, netlink, &deleted)
+            let recreate_steps = reconcile::plan_converge_to_record(ctx, netlink, before, before)?;
+            run_steps_or_roll_back(ctx, netlink, &recreate_steps)
         };
-        keep_or_roll_back_steps(executor, done, restore)
+        keep_or_roll_back_steps(executor, result, restore)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, after, error))?;
-        let made = !steps.is_empty() || before.peers != after.peers;
-        self.warnings.into_iter().for_each(|text| ctx.warn(text));
+
+        let changed = !steps.is_empty() || before.peers != after.peers;
+        for warning in self.warnings {
+            ctx.warn(warning);
+        }
         Ok(TunnelAddOutcome {
             record: self.after,
-            made,
+            made: changed,
         })
     }
 }
 
-/// For a change that leaves the ends of a tunnel alone.
+/// A callback that writes no firewall guards, for a change that keeps the tunnel's endpoints.
 pub(crate) const NO_FIREWALL_GUARD_UPDATE: WriteFirewallGuardsFn = |_| Ok(());
 
-/// Locks a tunnel, and makes the change that `draft` derives from its record.
+/// Locks a tunnel and applies the change that `plan_change` derives from the tunnel's record.
 pub fn lock_and_change_peers_or_vlans(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
-    draft: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
+    plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
 ) -> Result<TunnelAddOutcome> {
-    if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
+    if let Some(bridge) = ctx
+        .registry()?
+        .tunnel(name)?
+        .and_then(|record| record.bridge)
+    {
         repair::recreate_if_missing(ctx, &bridge)?;
     }
-    let changed = {
-        let _lock = ctx.lock_tunnel(name)?;
+
+    let outcome = {
+        let _tunnel_lock = ctx.lock_tunnel(name)?;
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
         let record =
             reconcile::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
@@ -178,16 +202,19 @@ pub fn lock_and_change_peers_or_vlans(
                     .with_hint("`netpipe check --repair` finishes it"),
             );
         }
-        let _bridge = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
-        draft(&record)?.apply(ctx, write_guards)?
+
+        let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+        plan_change(&record)?.apply(ctx, write_guards)?
     };
-    if changed.record.asked_mtu.is_some() {
-        port_mtu::lower_attachment_mtus(ctx, &changed.record);
+
+    if outcome.record.asked_mtu.is_some() {
+        port_mtu::lower_attachment_mtus(ctx, &outcome.record);
     }
-    Ok(changed)
+    Ok(outcome)
 }
 
-/// Lowers the MTU for a tag if the port is a tunnel that has joined the bridge like any other link.
+/// If `port` is a recorded tunnel that was added to `bridge` as an ordinary port, lowers the
+/// tunnel's MTU to make room for a VLAN tag.
 pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
     ctx: &Context,
     bridge: &IfName,
@@ -197,22 +224,29 @@ pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
     let Some(before) = ctx.registry()?.tunnel(port)? else {
         return Ok(());
     };
-    let mut joined = TunnelRecord {
+
+    let mut as_bridge_port = TunnelRecord {
         bridge: Some(bridge.clone()),
         vlans,
         ..before.clone()
     };
-    if let Some(warning) = validate::shared_mac_learning_warning(&joined) {
+    if let Some(warning) = validate::shared_mac_learning_warning(&as_bridge_port) {
         ctx.warn(warning);
     }
-    mtu::fit_record_to_path_mtu(ctx, &mut ctx.open_host_netlink()?, &before, &mut joined)?;
-    if joined.mtu != before.mtu {
+
+    mtu::fit_record_to_path_mtu(
+        ctx,
+        &mut ctx.open_host_netlink()?,
+        &before,
+        &mut as_bridge_port,
+    )?;
+    if as_bridge_port.mtu != before.mtu {
         lock_and_change_peers_or_vlans(ctx, port, NO_FIREWALL_GUARD_UPDATE, |record| {
             let mut after = record.clone();
-            (after.mtu, after.asked_mtu) = (joined.mtu, joined.asked_mtu);
+            (after.mtu, after.asked_mtu) = (as_bridge_port.mtu, as_bridge_port.asked_mtu);
             PeerAndVlanChange::new(ctx, record, after)
         })?;
-        port_mtu::lower_attachment_mtus(ctx, &joined);
+        port_mtu::lower_attachment_mtus(ctx, &as_bridge_port);
     }
     Ok(())
 }

@@ -2,7 +2,9 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{amend, build_minimal_record, key_conflict, mtu, ovs_tunnel, validate};
+use super::{
+    ExistingTunnelPolicy, amend, build_minimal_record, key_conflict, mtu, ovs_tunnel, validate,
+};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::bridge::{linux_bridge, reject_differing_options};
 use netpipe_base::{Error, Result};
@@ -18,6 +20,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{forwarding, kernel_module, tunnel};
 
+/// The record of a tunnel that does not exist yet, and the steps that create the tunnel.
 #[derive(Debug)]
 pub struct TunnelDraft {
     pub record: TunnelRecord,
@@ -26,14 +29,16 @@ pub struct TunnelDraft {
 }
 
 fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
-    let other = links::find(netlink, &spec.name)?;
-    // The first tunnel loads its module, which takes the name then.
-    let is_coming =
+    let existing_link = links::find(netlink, &spec.name)?;
+
+    // The first GRE tunnel loads the kernel module, which then creates its fallback devices and
+    // takes their names.
+    let will_load_gre_module =
         || spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some();
     if tunnel::is_fallback_device(spec.name.as_str())
-        && other
+        && existing_link
             .as_ref()
-            .map_or_else(is_coming, |it| it.alias.is_none())
+            .map_or_else(will_load_gre_module, |link| link.alias.is_none())
     {
         return Err(Error::conflict(format!(
             "the kernel reserves the name `{}` for a link of its own",
@@ -41,44 +46,51 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
         ))
         .with_hint("specify another name, such as tun1"));
     }
-    if let Some(other) = other {
+
+    if let Some(existing_link) = existing_link {
         return Err(
-            if key_conflict::is_tunnel_mark_of_this_host(ctx, other.alias.as_deref())? {
+            if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
                 Error::conflict("it exists, but has lost its record")
                     .with_hint("`netpipe gc` removes it")
             } else {
-                underlay::foreign_link_error(&other)
+                underlay::foreign_link_error(&existing_link)
             },
         );
     }
     Ok(())
 }
 
-/// Drafts a tunnel. With `anew`, an existing link of that name is ignored.
+/// Builds the record and steps for a new tunnel, and frees stale claims on its IP addresses.
 ///
 /// # Errors
-/// As [`underlay::resolve_for_tunnel_spec`]; a conflict if name, key or VNI is taken.
+/// Fails like [`underlay::resolve_for_tunnel_spec`], or with a conflict if the name, key or VNI is
+/// in use.
 pub fn reclaim_ips_and_plan_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     spec: &TunnelSpec,
     ovs: bool,
-    anew: bool,
+    existing_policy: ExistingTunnelPolicy,
 ) -> Result<TunnelDraft> {
     super::reject_mesh_peer_link(ctx, &spec.name)?;
-    if !anew && !ovs {
+    if existing_policy == ExistingTunnelPolicy::Respect && !ovs {
         reject_name_in_use(ctx, netlink, spec)?;
     }
+
     let bridge = find_requested_bridge(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
-    let below = underlay::resolve_for_tunnel_spec(netlink, spec)?;
-    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, below.local);
+    let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
+    let seed = format!(
+        "tunnel {} {} {:?}",
+        ctx.host, spec.name, underlay_interface.local
+    );
     let mac = match spec.bridge {
         Some(_) => Mac::from_seed_for_bridge_port(seed.as_bytes()),
         None => Mac::from_seed(seed.as_bytes()),
     };
-    let single = TunnelRecord {
+
+    let base_record = TunnelRecord {
         state: RecordState::Pending,
-        chosen_local: below.local.filter(|_| spec.local.is_none()),
+        chosen_local: underlay_interface.local.filter(|_| spec.local.is_none()),
         dev: spec.dev.clone(),
         mac: (spec.kind.carries_ethernet() && !ovs).then_some(mac),
         ovs,
@@ -88,39 +100,43 @@ pub fn reclaim_ips_and_plan_tunnel(
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
         routes: spec.routes.clone(),
         topology: ctx.origin.topology_name().cloned(),
-        ..build_minimal_record(ctx, &spec.name, spec.encap(below.local))?
+        ..build_minimal_record(ctx, &spec.name, spec.encap(underlay_interface.local))?
     };
-    let mut record = amend::with_requested_peers_and_vlans(&single, spec);
+    let mut record = amend::with_requested_peers_and_vlans(&base_record, spec);
+
     let mut warnings = validate::check_peers_and_vlans(ctx, netlink, None, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(
         ctx,
         netlink,
         &mut record,
         spec.mtu,
-        below,
+        underlay_interface,
     )?);
     warnings.extend(forwarding_disabled_warning(spec));
     warnings.extend(routed_traffic_firewall_warnings(spec));
     record.bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
+
     host_link::free_stale_claims_and_check_link_ips(
         ctx,
         &record.host_addresses(),
         HostLinkIpAssignmentStage::Planned,
     )?;
-    let have = TunnelKernelState {
+
+    let kernel_state = TunnelKernelState {
         bridge,
         accept_ra: linux_bridge::read_default_accept_ra(),
         ..TunnelKernelState::default()
     };
     let steps = if ovs {
-        ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, anew)?
+        ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, existing_policy)?
     } else {
         plan::converge_all_links_steps(
             &record,
             &record,
-            &vec![have; record.per_link_records().len()],
+            &vec![kernel_state; record.per_link_records().len()],
         )
     };
+
     Ok(TunnelDraft {
         record,
         steps,
@@ -128,8 +144,8 @@ pub fn reclaim_ips_and_plan_tunnel(
     })
 }
 
-/// The named bridge; none if none is requested or it is to be created. As with `attach`, a missing
-/// bridge is created if its name starts with `br`.
+/// Looks up the requested bridge. Returns `None` if no bridge is requested, or if the bridge will
+/// be created: as with `attach`, a missing bridge is created if its name starts with `br`.
 fn find_requested_bridge(
     netlink: &mut NetlinkSocket,
     name: Option<&IfName>,
@@ -137,6 +153,7 @@ fn find_requested_bridge(
     let Some(name) = name else {
         return Ok(None);
     };
+
     match links::find(netlink, name)? {
         Some(link) if link.is_bridge() => Ok(Some(link)),
         Some(link) => Err(linux_bridge::wrong_link_kind_error(name, &link, "a bridge")
@@ -149,9 +166,9 @@ fn find_requested_bridge(
     }
 }
 
-/// Warns if the tunnel has routes but the host does not forward packets.
+/// Returns a warning if the tunnel has routes but the host does not forward packets.
 fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
-    let off: Vec<String> = [false, true]
+    let enable_commands: Vec<String> = [false, true]
         .into_iter()
         .filter(|ipv6| spec.routes.iter().any(|route| route.is_ipv6() == *ipv6))
         .filter_map(|ipv6| {
@@ -159,34 +176,41 @@ fn forwarding_disabled_warning(spec: &TunnelSpec) -> Option<String> {
         })
         .map(|key| format!("sysctl -w {key}=1"))
         .collect();
-    (!off.is_empty()).then(|| {
+
+    (!enable_commands.is_empty()).then(|| {
         format!(
             "this host forwards no packets, so containers do not reach the routes: {}",
-            off.join("; ")
+            enable_commands.join("; ")
         )
     })
 }
 
-/// Warns if the host's firewall may drop packets forwarded to the tunnel's routes.
+/// Returns a warning for each of the tunnel's routes whose forwarded packets the host's firewall
+/// may drop.
 fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
     let needs_rules = |route: &&IpNetwork| {
         let subnet = RuleSubnet::new(**route).ok();
-        // An unreadable setting does not prevent the tunnel.
+        // Ignore a failure to read the firewall's settings: it must not prevent creating the
+        // tunnel.
         let rules = subnet.and_then(|subnet| firewall::required_route_accept_rules(subnet).ok());
         rules.is_some_and(|rules| !rules.is_empty())
     };
-    let hindered = spec.routes.iter().filter(needs_rules);
-    let warnings = hindered.map(|route| {
-        format!(
-            "this host's firewall may drop what is forwarded to {route}: if so, leave --route \
+
+    spec.routes
+        .iter()
+        .filter(needs_rules)
+        .map(|route| {
+            format!(
+                "this host's firewall may drop what is forwarded to {route}: if so, leave --route \
              out, and let its packets through as well: netpipe direct-route add {route} via \
              ADDRESS-OF-THE-OTHER-END"
-        )
-    });
-    warnings.collect()
+            )
+        })
+        .collect()
 }
 
-/// Refuses a request that contradicts the record. Options that are not given keep their values.
+/// Fails if the request contradicts the tunnel's record. Omitted options keep their recorded
+/// values.
 pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     reject_differing_options(&describe_differing_tunnel_options(
         record,
@@ -207,17 +231,19 @@ pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result
 }
 
 fn format_current_and_requested_value<T: ToString>(
-    what: &'static str,
-    have: Option<T>,
-    asked: Option<T>,
+    setting: &'static str,
+    current: Option<T>,
+    requested: Option<T>,
 ) -> (&'static str, String, String) {
-    let shown = |value: Option<T>| value.map_or_else(|| "none".into(), |one| one.to_string());
-    (what, shown(have), shown(asked))
+    let format_value =
+        |value: Option<T>| value.map_or_else(|| "none".into(), |value| value.to_string());
+    (setting, format_value(current), format_value(requested))
 }
 
-/// The record with those values of a request that a plain repeat cannot add to it.
+/// Returns the record with the requested values of those options that repeating `tunnel add` cannot
+/// change, for comparison with the stored record.
 fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
-    let mut asked = TunnelRecord {
+    let mut requested = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),
         dev: spec.dev.clone().or_else(|| record.dev.clone()),
         mtu: spec
@@ -226,83 +252,107 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
             .map_or(record.mtu, |mtu| mtu.0),
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
-        addresses: spec.addresses.iter().map(|one| one.ip).collect(),
+        addresses: spec.addresses.iter().map(|address| address.ip).collect(),
         routes: spec.routes.clone(),
         ..record.clone()
     };
 
-    let is_known =
+    let is_recorded_remote =
         |host| Some(host) == record.encap.remote || record.is_mesh() && record.has_remote(host);
-    if spec.remotes().any(is_known) {
-        asked.encap.remote = record.encap.remote;
+    if spec.remotes().any(is_recorded_remote) {
+        requested.encap.remote = record.encap.remote;
     }
-    // A trunk can get more VLANs, but untagged frames stay in theirs.
+
+    // More VLANs can be added to a trunk, but the VLAN of untagged frames (PVID) cannot change.
     if spec.vlans.no_default
         && (!record.vlans.no_default || spec.vlans.added.pvid != record.vlans.added.pvid)
     {
-        asked.vlans = spec.vlans.clone();
+        requested.vlans = spec.vlans.clone();
     }
-    asked
+    requested
 }
 
-/// One sentence for each setting that differs, apart from the further peers.
+/// Returns one sentence for each setting that differs between the records. Additional peers are not
+/// compared.
 pub(super) fn describe_differing_tunnel_options(
     record: &TunnelRecord,
-    wanted: &TunnelRecord,
+    requested_record: &TunnelRecord,
 ) -> Vec<String> {
-    let list = |all: &[IpNetwork]| {
-        let mut all: Vec<String> = all.iter().map(ToString::to_string).collect();
-        all.sort();
-        Some(all.join(",")).filter(|text| !text.is_empty())
+    let format_list = |networks: &[IpNetwork]| {
+        let mut texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
+        texts.sort();
+        Some(texts.join(",")).filter(|text| !text.is_empty())
     };
-    let learning = |on: bool| Some(if on { "on" } else { "off" });
-    let have = &record.encap;
-    let asked = &wanted.encap;
-    let id = if have.kind.is_gre() { "key" } else { "VNI" };
+    let format_on_off = |enabled: bool| Some(if enabled { "on" } else { "off" });
+
+    let current_encap = &record.encap;
+    let requested_encap = &requested_record.encap;
+    let id_label = if current_encap.kind.is_gre() {
+        "key"
+    } else {
+        "VNI"
+    };
 
     let rows = [
         format_current_and_requested_value(
             "kind",
-            Some(have.to_kernel_form().kind),
-            Some(asked.to_kernel_form().kind),
+            Some(current_encap.to_kernel_form().kind),
+            Some(requested_encap.to_kernel_form().kind),
         ),
-        format_current_and_requested_value("local end", have.local, asked.local),
-        format_current_and_requested_value("remote end", have.remote, asked.remote),
-        format_current_and_requested_value(id, have.id, asked.id),
-        format_current_and_requested_value("UDP port", have.port, asked.port),
-        format_current_and_requested_value("TTL", Some(have.ttl), Some(asked.ttl)),
-        format_current_and_requested_value("type of service", Some(have.tos), Some(asked.tos)),
+        format_current_and_requested_value("local end", current_encap.local, requested_encap.local),
+        format_current_and_requested_value(
+            "remote end",
+            current_encap.remote,
+            requested_encap.remote,
+        ),
+        format_current_and_requested_value(id_label, current_encap.id, requested_encap.id),
+        format_current_and_requested_value("UDP port", current_encap.port, requested_encap.port),
+        format_current_and_requested_value(
+            "TTL",
+            Some(current_encap.ttl),
+            Some(requested_encap.ttl),
+        ),
+        format_current_and_requested_value(
+            "type of service",
+            Some(current_encap.tos),
+            Some(requested_encap.tos),
+        ),
         format_current_and_requested_value(
             "learning",
-            learning(have.learning),
-            learning(asked.learning),
+            format_on_off(current_encap.learning),
+            format_on_off(requested_encap.learning),
         ),
-        format_current_and_requested_value("device", record.dev.as_ref(), wanted.dev.as_ref()),
-        format_current_and_requested_value("MTU", Some(record.mtu), Some(wanted.mtu)),
+        format_current_and_requested_value(
+            "device",
+            record.dev.as_ref(),
+            requested_record.dev.as_ref(),
+        ),
+        format_current_and_requested_value("MTU", Some(record.mtu), Some(requested_record.mtu)),
         format_current_and_requested_value(
             "bridge",
             record.bridge.as_ref(),
-            wanted.bridge.as_ref(),
+            requested_record.bridge.as_ref(),
         ),
-        format_current_and_requested_value("VLAN", record.vlan, wanted.vlan),
+        format_current_and_requested_value("VLAN", record.vlan, requested_record.vlan),
         format_current_and_requested_value(
             "trunk",
             record.vlans.as_trunk(),
-            wanted.vlans.as_trunk(),
+            requested_record.vlans.as_trunk(),
         ),
         format_current_and_requested_value(
             "address list",
-            list(&record.addresses),
-            list(&wanted.addresses),
+            format_list(&record.addresses),
+            format_list(&requested_record.addresses),
         ),
         format_current_and_requested_value(
             "route list",
-            list(&record.routes),
-            list(&wanted.routes),
+            format_list(&record.routes),
+            format_list(&requested_record.routes),
         ),
     ];
+
     rows.into_iter()
-        .filter(|(_, have, asked)| have != asked)
-        .map(|(what, have, asked)| format!("its {what} is {have}, not {asked}"))
+        .filter(|(_, current, requested)| current != requested)
+        .map(|(setting, current, requested)| format!("its {setting} is {current}, not {requested}"))
         .collect()
 }

@@ -1,10 +1,10 @@
-//! Gives a tunnel exactly the requested options.
+//! Implements `tunnel add --exact`, which gives a tunnel exactly the requested options.
 
 use std::net::IpAddr;
 
 use super::{
-    TunnelAddOutcome, amend, draft, link_changes, mtu, port_mtu, reconcile, transition,
-    validate_spec_and_detect_ovs,
+    ExistingTunnelPolicy, TunnelAddOutcome, amend, draft, link_changes, mtu, port_mtu, reconcile,
+    transition, validate_spec_and_detect_ovs,
 };
 use crate::bridge::mtu::BridgeAndPortMtus;
 use crate::bridge::{self, repair};
@@ -15,16 +15,17 @@ use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{TunnelSpec, VlanEdits};
 
-/// A checked change of a tunnel.
+/// A validated change that gives an existing tunnel exactly the requested options.
 #[derive(Debug)]
 pub struct CheckedTunnelUpdate {
     after: TunnelRecord,
     warnings: Vec<String>,
-    /// How the tunnel differs from the request.
+    /// One sentence for each difference between the tunnel and the request.
     pub reasons: Vec<String>,
 }
 
-/// Creates a tunnel, or changes it so that it has only these options, all or nothing. The caller holds no lock.
+/// Creates a tunnel, or atomically changes it to have exactly the requested options. The caller
+/// must hold no lock.
 pub fn create_or_reconfigure_tunnel(
     ctx: &Context,
     request: &TunnelSpec,
@@ -34,48 +35,54 @@ pub fn create_or_reconfigure_tunnel(
     if !ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
         return super::add(ctx, request, write_guards);
     }
+
     if let Some(bridge) = &spec.bridge {
         repair::recreate_if_missing(ctx, bridge)?;
     }
 
     let mut warnings = Vec::new();
-    let mut narrows_bridge = false;
-    let draft = |before: &TunnelRecord| {
-        Ok(
-            build_new_record_if_options_differ(ctx, before, request)?.map(|change| {
-                warnings = change.warnings;
-                narrows_bridge =
-                    change.after.mtu < before.mtu || change.after.bridge != before.bridge;
-                change.after
-            }),
-        )
+    let mut may_lower_bridge_mtu = false;
+    let build_new_record = |before: &TunnelRecord| {
+        let Some(change) = build_new_record_if_options_differ(ctx, before, request)? else {
+            return Ok(None);
+        };
+        warnings = change.warnings;
+        may_lower_bridge_mtu =
+            change.after.mtu < before.mtu || change.after.bridge != before.bridge;
+        Ok(Some(change.after))
     };
-    let doing = format!("cannot change tunnel `{}`", spec.name);
-    let Some(record) = with_error_context(&doing, || {
-        transition::change_tunnel(ctx, &spec.name, write_guards, draft)
+
+    let error_prefix = format!("cannot change tunnel `{}`", spec.name);
+    let Some(record) = with_error_context(&error_prefix, || {
+        transition::change_tunnel(ctx, &spec.name, write_guards, build_new_record)
     })?
     else {
         return super::add(ctx, request, write_guards);
     };
 
-    if narrows_bridge {
+    if may_lower_bridge_mtu {
         port_mtu::lower_attachment_mtus(ctx, &record);
     }
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
-    warnings.into_iter().for_each(|text| ctx.warn(text));
+
+    for warning in warnings {
+        ctx.warn(warning);
+    }
     super::warn_of_firewall_and_networkd(ctx, spec, &record);
     Ok(TunnelAddOutcome { record, made: true })
 }
 
-/// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel; none if it has only these options.
+/// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel. Returns `None` if the tunnel
+/// already has exactly the requested options.
 pub fn build_new_record_if_options_differ(
     ctx: &Context,
     before: &TunnelRecord,
     request: &TunnelSpec,
 ) -> Result<Option<CheckedTunnelUpdate>> {
     let (mut spec, ovs) = validate_spec_and_detect_ovs(ctx, request)?;
-    let contradicts = draft::check_matches_request(before, &spec).is_err();
-    // A request that says nothing of VLANs leaves those of `vlan add` alone.
+    let contradicts_record = draft::check_matches_request(before, &spec).is_err();
+
+    // A request without VLAN options keeps the VLANs that `vlan add` gave the tunnel.
     if spec.vlans.is_empty()
         && spec.vlan.is_none()
         && !before.vlans.no_default
@@ -85,30 +92,33 @@ pub fn build_new_record_if_options_differ(
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    let fresh = match draft::reclaim_ips_and_plan_tunnel(
+    let tunnel_draft = match draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
         netlink,
         &spec,
         ovs,
-        true,
+        ExistingTunnelPolicy::Ignore,
     ) {
-        // An unchanged tunnel needs no route to its peers right now.
+        // Drafting needs a route to the peers. Ignore its failure if the tunnel would not change
+        // anyway.
         Err(_)
-            if !contradicts
+            if !contradicts_record
                 && amend::with_requested_peers_and_vlans(before, &spec) == *before
                 && list_omitted_options_that_stay(before, &spec).is_empty() =>
         {
             return Ok(None);
         }
-        fresh => fresh?,
+        tunnel_draft => tunnel_draft?,
     };
-    let mut after = merge_old_record_into_requested(before, fresh.record);
+
+    let mut after = merge_old_record_into_requested(before, tunnel_draft.record);
     let reasons = describe_changes(before, &after);
     if reasons.is_empty() {
         return Ok(None);
     }
 
-    if let Some(name) = after.bridge.as_ref().filter(|_| !after.ovs)
+    if let Some(name) = &after.bridge
+        && !after.ovs
         && transition::list_bridges_with_mtu_change(before, &after).contains(name)
     {
         bridge::mtu::check_mtu_allows_ipv6(
@@ -118,35 +128,38 @@ pub fn build_new_record_if_options_differ(
         )?;
     }
 
-    // A topology that replaces another's tunnel owns the new one.
-    if contradicts && let Some(topology) = ctx.origin.topology_name() {
+    // If a topology redefines a tunnel with contradicting options, that topology becomes the owner.
+    if contradicts_record && let Some(topology) = ctx.origin.topology_name() {
         after.topology = Some(topology.clone());
     }
+
     Ok(Some(CheckedTunnelUpdate {
         after: reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?,
-        warnings: fresh.warnings,
+        warnings: tunnel_draft.warnings,
         reasons,
     }))
 }
 
-/// The settings of a `fresh` tunnel, with the owners of the present one, and those of its choices that still hold.
-fn merge_old_record_into_requested(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
+/// Returns the requested record with the existing tunnel's owners, and with its earlier automatic
+/// choices (local address, MAC, peer order, MTU) where they still apply.
+fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
         topology: before.topology.clone(),
         sharing: before.sharing.clone(),
-        ..fresh
+        ..requested
     };
     if after.bridge == before.bridge {
         after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.mtu);
     }
 
-    // Peers that stay go on sending to the address that netpipe chose.
-    let shared_peers = before
+    // Keep the local address that netpipe chose earlier, because the remaining peers still send to
+    // it.
+    let kept_peer_count = before
         .remotes()
         .filter(|host| after.has_remote(*host))
         .count();
-    if shared_peers > 0
+    if kept_peer_count > 0
         && before.chosen_local.is_some()
         && after.chosen_local.is_some()
         && after.dev == before.dev
@@ -158,26 +171,28 @@ fn merge_old_record_into_requested(before: &TunnelRecord, fresh: TunnelRecord) -
         after.mac = before.mac.or(after.mac);
     }
 
-    // The order of peers is no reason for a change.
+    // Keep the recorded order of the peers, so that a different order alone does not count as a
+    // change.
     let has_same_peers =
-        shared_peers == before.remotes().count() && shared_peers == after.remotes().count();
+        kept_peer_count == before.remotes().count() && kept_peer_count == after.remotes().count();
     if has_same_peers && before.encap.remote.is_some() == after.encap.remote.is_some() {
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
     } else if after.is_mesh() && !link_changes::can_rename_links_while_up(&after) {
-        let first = choose_first_peer_avoiding_renames(
+        let first_peer = choose_first_peer_avoiding_renames(
             &Vec::from_iter(before.remotes()),
             &Vec::from_iter(after.remotes()),
         )
         .or(after.encap.remote);
         after.peers = after
             .remotes()
-            .filter(|host| Some(*host) != first)
+            .filter(|host| Some(*host) != first_peer)
             .collect();
-        after.encap.remote = first;
+        after.encap.remote = first_peer;
     }
 
-    // `vlan add` has made room for a tag.
+    // Keep an MTU that was lowered to make room for a VLAN tag, if nothing else affecting it
+    // changes.
     if before.asked_mtu == Some(after.mtu)
         && has_same_peers
         && after.vlans == before.vlans
@@ -191,74 +206,84 @@ fn merge_old_record_into_requested(before: &TunnelRecord, fresh: TunnelRecord) -
     after
 }
 
-/// The first peer of a mesh with which no link needs another name, if there is one.
+/// Chooses the first peer of a mesh so that no link has to be renamed. Returns `None` if there is
+/// no such peer.
 fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
-    let staying = before.first().filter(|host| after.contains(host));
-    let new = after.iter().find(|host| !before.contains(host));
-    staying.or(new).copied()
+    let kept_first_peer = before.first().filter(|host| after.contains(host));
+    let new_peer = after.iter().find(|host| !before.contains(host));
+    kept_first_peer.or(new_peer).copied()
 }
 
 fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> {
-    let gone = before.remotes().filter(|host| !after.has_remote(*host));
-    let mut reasons = Vec::from_iter(gone.map(|host| format!("it has the peer {host}")));
-    let new = after.remotes().filter(|host| !before.has_remote(*host));
-    reasons.extend(new.map(|host| format!("it has no peer {host}")));
+    let removed_peers = before.remotes().filter(|host| !after.has_remote(*host));
+    let mut reasons = Vec::from_iter(removed_peers.map(|host| format!("it has the peer {host}")));
+    let added_peers = after.remotes().filter(|host| !before.has_remote(*host));
+    reasons.extend(added_peers.map(|host| format!("it has no peer {host}")));
 
-    let mut rest = after.clone();
+    let mut comparable_record = after.clone();
     if !reasons.is_empty() {
-        rest.encap.remote = before.encap.remote;
+        comparable_record.encap.remote = before.encap.remote;
     }
-    reasons.extend(draft::describe_differing_tunnel_options(before, &rest));
+    reasons.extend(draft::describe_differing_tunnel_options(
+        before,
+        &comparable_record,
+    ));
+
     if before.vlans != after.vlans && before.vlans.as_trunk() == after.vlans.as_trunk() {
         reasons.push(format!("its VLANs are {}", before.vlans.added));
     }
+
     if before.encap.local == after.encap.local
         && before.chosen_local.is_some() != after.chosen_local.is_some()
     {
-        let how = if before.chosen_local.is_some() {
+        let local_end_mode = if before.chosen_local.is_some() {
             "follows the host's address"
         } else {
             "is fixed"
         };
-        reasons.push(format!("its local end {how}"));
+        reasons.push(format!("its local end {local_end_mode}"));
     }
     reasons
 }
 
 impl CheckedTunnelUpdate {
-    /// The change as commands.
+    /// Returns the shell commands that the change would run, and prints its warnings.
     pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
         let after = &self.after;
-        self.warnings
-            .iter()
-            .for_each(|text| ctx.warn_once(text.clone()));
-        let mut all = steps_to_shell_commands(
+        for warning in &self.warnings {
+            ctx.warn_once(warning.clone());
+        }
+
+        let mut commands = steps_to_shell_commands(
             &link_changes::plan_links_from_old_to_new_record(ctx, before, after)?,
             "",
         );
 
         for bridge in transition::list_bridges_with_mtu_change(before, after) {
-            let Some(mut limits) = BridgeAndPortMtus::read(ctx, bridge)? else {
+            let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
                 continue;
             };
-            limits.tunnels.retain(|tunnel| tunnel.name != after.name);
-            limits
+            bridge_mtus
                 .tunnels
-                .extend((after.bridge.as_ref() == Some(bridge)).then(|| after.clone()));
-            let mut more = limits.dry_run_commands(ctx, before.mtu)?;
-            more.retain(|command| !all.contains(command));
-            all.extend(more);
+                .retain(|tunnel| tunnel.name != after.name);
+            if after.bridge.as_ref() == Some(bridge) {
+                bridge_mtus.tunnels.push(after.clone());
+            }
+
+            let mut mtu_commands = bridge_mtus.dry_run_commands(ctx, before.mtu)?;
+            mtu_commands.retain(|command| !commands.contains(command));
+            commands.extend(mtu_commands);
         }
 
-        all.extend(steps_to_shell_commands(
+        commands.extend(steps_to_shell_commands(
             &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
             "",
         ));
-        Ok(all)
+        Ok(commands)
     }
 }
 
-/// Warns about the options that the tunnel has kept although a plain `tunnel add` did not name them.
+/// Warns about options that the tunnel kept because `tunnel add` without `--exact` omitted them.
 pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     let mut kept = list_omitted_options_that_stay(record, spec);
     if spec.mtu.is_none()
@@ -269,15 +294,16 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     {
         kept.push(format!("the MTU {}", record.mtu));
     }
+
     bridge::warn_that_omitted_settings_stay(ctx, &format!("tunnel `{}`", record.name), &kept);
     Ok(())
 }
 
 fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
-    let peers = record
-        .remotes()
-        .filter(|host| spec.group != Some(*host) && spec.remotes().all(|named| named != *host));
-    let mut kept = Vec::from_iter(peers.map(|host| format!("the peer {host}")));
+    let omitted_peers = record.remotes().filter(|host| {
+        spec.group != Some(*host) && spec.remotes().all(|requested| requested != *host)
+    });
+    let mut kept = Vec::from_iter(omitted_peers.map(|host| format!("the peer {host}")));
 
     let VlanEdits {
         mut added,
@@ -308,17 +334,17 @@ mod tests {
 
     #[test]
     fn a_peer_that_stays_keeps_its_link() {
-        let [one, two, new] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
+        let [first, second, added] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
         assert_eq!(
-            choose_first_peer_avoiding_renames(&[one, two], &[new, one]),
-            Some(one)
+            choose_first_peer_avoiding_renames(&[first, second], &[added, first]),
+            Some(first)
         );
         assert_eq!(
-            choose_first_peer_avoiding_renames(&[one, two], &[two, new]),
-            Some(new)
+            choose_first_peer_avoiding_renames(&[first, second], &[second, added]),
+            Some(added)
         );
         assert_eq!(
-            choose_first_peer_avoiding_renames(&[one, two], &[two]),
+            choose_first_peer_avoiding_renames(&[first, second], &[second]),
             None
         );
     }

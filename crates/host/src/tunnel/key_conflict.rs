@@ -13,27 +13,32 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 
-/// Refuses a key or VNI that another tunnel has, in the kernel or in a record that a repair would
-/// restore.
+/// Fails if another tunnel uses the key or VNI, either in the kernel or in a record that a repair
+/// would restore.
 pub fn reject_key_in_use(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    own: &TunnelRecord,
+    tunnel_record: &TunnelRecord,
     encap: &TunnelEncapParams,
 ) -> Result<()> {
-    let found = tunnel::list(netlink).or_fail_with(|| "cannot list tunnels".into())?;
+    let kernel_tunnels = tunnel::list(netlink).or_fail_with(|| "cannot list tunnels".into())?;
     let records = ctx.registry()?.tunnels()?;
-    // A tunnel that is being changed takes over its present links.
-    let present = records.iter().filter(|record| record.name == own.name);
+
+    // When a tunnel is being changed, its existing links are no conflict.
+    let stored_records = records
+        .iter()
+        .filter(|record| record.name == tunnel_record.name);
     let versions = Vec::from_iter(
-        present
+        stored_records
             .flat_map(TunnelRecord::current_and_replaced)
-            .chain([own]),
+            .chain([tunnel_record]),
     );
-    let is_own = |link: &str| versions.iter().any(|record| record.has_link(link));
-    let clash =
-        |other: &&KernelTunnel| !is_own(&other.link.name) && other.encap.conflicts_with(encap);
-    if let Some(other) = found.iter().find(clash) {
+    let is_link_of_tunnel = |link: &str| versions.iter().any(|record| record.has_link(link));
+
+    let link_conflicts = |other: &&KernelTunnel| {
+        !is_link_of_tunnel(&other.link.name) && other.encap.conflicts_with(encap)
+    };
+    if let Some(other) = kernel_tunnels.iter().find(link_conflicts) {
         let (whose, hint) = describe_tunnel_owner(ctx, other)?;
         return Err(Error::conflict(format!(
             "{} is taken by the link `{}`, which is {whose}",
@@ -42,15 +47,16 @@ pub fn reject_key_in_use(
         ))
         .with_hint(hint));
     }
-    let clash = |record: &&TunnelRecord| {
-        record.name != own.name
+
+    let record_conflicts = |record: &&TunnelRecord| {
+        record.name != tunnel_record.name
             && !record.ovs
             && record
                 .per_link_records()
                 .iter()
                 .any(|link| link.encap.conflicts_with(encap))
     };
-    match records.iter().find(clash) {
+    match records.iter().find(record_conflicts) {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
             "{} belongs to the tunnel `{}`, which is recorded but not there",
@@ -67,17 +73,18 @@ pub fn reject_key_in_use(
 fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'static str, String)> {
     let name = &other.link.name;
     let alias = other.link.alias.as_deref();
-    let own = ctx.store_id()?;
+    let own_store_id = ctx.store_id()?;
+
     Ok(match alias {
         Some(_) if is_tunnel_mark_of_this_host(ctx, alias)? => (
             "a tunnel of netpipe's",
             format!("specify another, or remove that one: netpipe tunnel del {name}"),
         ),
-        Some(text) if StoreId::from_owner_mark(text).is_some_and(|id| id != own) => (
+        Some(mark) if StoreId::from_owner_mark(mark).is_some_and(|id| id != own_store_id) => (
             "of another state directory of netpipe's",
             "specify another, or remove it with that --state-dir".into(),
         ),
-        Some(text) if text.starts_with(OWNER_MARK_PREFIX) => (
+        Some(mark) if mark.starts_with(OWNER_MARK_PREFIX) => (
             "of another host's name in this store",
             "specify another, or remove it with that --host-name".into(),
         ),
@@ -88,26 +95,28 @@ fn describe_tunnel_owner(ctx: &Context, other: &KernelTunnel) -> Result<(&'stati
     })
 }
 
-/// Whether an alias marks a tunnel of this host and store.
+/// Returns whether a link alias is the owner mark of a tunnel of this host and store.
 pub fn is_tunnel_mark_of_this_host(ctx: &Context, alias: Option<&str>) -> Result<bool> {
-    let own = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
-    let rest = alias.and_then(|alias| alias.strip_prefix(own.as_str()));
-    Ok(rest.and_then(parse_name_from_mark).is_some())
+    let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let mark_suffix = alias.and_then(|alias| alias.strip_prefix(mark_prefix.as_str()));
+    Ok(mark_suffix.and_then(parse_name_from_mark).is_some())
 }
 
-pub fn is_own_unrecorded_tunnel(ctx: &Context, found: &KernelTunnel) -> Result<bool> {
-    if !is_tunnel_mark_of_this_host(ctx, found.link.alias.as_deref())? {
+pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> Result<bool> {
+    if !is_tunnel_mark_of_this_host(ctx, kernel_tunnel.link.alias.as_deref())? {
         return Ok(false);
     }
+
     let records = ctx.registry()?.tunnels()?;
     Ok(!records
         .iter()
         .flat_map(TunnelRecord::current_and_replaced)
-        .any(|record| record.has_link(&found.link.name)))
+        .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
-/// Adds the owner to the kernel's "exists" error. A tunnel that was moved into another namespace
-/// still occupies its key or VNI in the one where it was created.
+/// Adds a hint to the kernel's "exists" error that names the conflicting tunnel in another
+/// namespace. A tunnel that was moved to another namespace still occupies its key or VNI in the
+/// namespace where it was created.
 pub fn add_key_used_in_other_netns_hint(
     ctx: &Context,
     record: &TunnelRecord,
@@ -119,33 +128,43 @@ pub fn add_key_used_in_other_netns_hint(
     {
         return error;
     }
+
     match find_in_other_netns(&record.encap) {
-        Some((place, name)) => error.with_hint(format!(
+        Some((netns_path, name)) => error.with_hint(format!(
             "it is `{}` in the namespace `{}`, which was made on this host and moved there",
             escape_and_truncate(&name),
-            escape_and_truncate(&place.to_string_lossy())
+            escape_and_truncate(&netns_path.to_string_lossy())
         )),
         None => error.with_hint("see `ip -d link` here and in the containers"),
     }
 }
 
 fn find_in_other_netns(encap: &TunnelEncapParams) -> Option<(PathBuf, String)> {
-    let here = Netns::current().ok()?;
-    let find = || {
+    let host_netns = Netns::current().ok()?;
+    let find_conflicting_tunnel = || {
         let mut netlink = NetlinkSocket::open().ok()?;
-        let mut all = tunnel::list(&mut netlink).ok()?.into_iter();
-        all.find(|one: &KernelTunnel| {
-            one.encap.conflicts_with(encap)
-                && other_netns::is_peer_or_parent_in_netns(&mut netlink, &one.link, here.as_fd())
+        let mut tunnels = tunnel::list(&mut netlink).ok()?.into_iter();
+        tunnels.find(|candidate: &KernelTunnel| {
+            candidate.encap.conflicts_with(encap)
+                && other_netns::is_peer_or_parent_in_netns(
+                    &mut netlink,
+                    &candidate.link,
+                    host_netns.as_fd(),
+                )
         })
     };
-    let visit = |path: PathBuf| {
-        let found = Netns::open(&path).ok()?.run_inside(find).ok()??;
-        Some((path, found.link.name))
+
+    let search_netns = |path: PathBuf| {
+        let conflicting = Netns::open(&path)
+            .ok()?
+            .run_inside(find_conflicting_tunnel)
+            .ok()??;
+        Some((path, conflicting.link.name))
     };
+
     other_netns::run_on_helper_thread(|| {
         other_netns::list_netns_paths_except_current()
             .into_iter()
-            .find_map(visit)
+            .find_map(search_netns)
     })
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{ovs_tunnel, reconcile};
+use super::{ExistingTunnelPolicy, ovs_tunnel, reconcile};
 use crate::bridge::addresses;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -13,7 +13,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind};
 use netpipe_sys::boot;
 
-/// A link that one of the two records names, with its state in the kernel.
+/// A link of the old or the new tunnel record, with its state in the kernel.
 struct TunnelLinkState {
     record: TunnelRecord,
     have: TunnelKernelState,
@@ -31,48 +31,60 @@ pub(super) fn plan_links_from_old_to_new_record(
     after: &TunnelRecord,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let mut is_moved = false;
-    let mut is_promoted = false;
+    // Set if the old ports or links are deleted and recreated under the same names.
+    let mut recreates_links = false;
+    // Set if the peer of a deleted Open vSwitch port becomes the tunnel's first peer.
+    let mut has_promoted_peer = false;
+
     if before.ovs {
         for port in ovs_tunnel::list_ports_of_tunnel(ctx, before)? {
-            let is_elsewhere =
+            let changes_bridge =
                 !after.ovs || after.bridge.as_ref().map(IfName::as_str) != Some(&port.bridge);
-            is_moved |= is_elsewhere;
-            if is_elsewhere || !after.has_link(&port.name) {
+            recreates_links |= changes_bridge;
+            if changes_bridge || !after.has_link(&port.name) {
                 let link = before
                     .per_link_records()
                     .into_iter()
                     .find(|link| link.name.as_str() == port.name);
-                is_promoted |= !is_elsewhere && port.encap.remote == after.encap.remote;
+                has_promoted_peer |= !changes_bridge && port.encap.remote == after.encap.remote;
                 steps.extend(link.map(|link| ovs_tunnel::plan_port_deletion(ctx, &link)));
             }
         }
     } else if after.ovs {
-        let found =
+        let link_states =
             underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, before)?;
-        is_moved = found.iter().any(|have| have.tunnel.is_some());
+        recreates_links = link_states
+            .iter()
+            .any(|kernel_state| kernel_state.tunnel.is_some());
         steps.extend(before.per_link_records().iter().map(plan::delete_link_step));
     }
 
     steps.extend(if after.ovs {
-        ovs_tunnel::plan_create_or_update_ports(ctx, before, after, is_moved)?
+        ovs_tunnel::plan_create_or_update_ports(
+            ctx,
+            before,
+            after,
+            ExistingTunnelPolicy::ignore_if(recreates_links),
+        )?
     } else {
-        let mut found = read_old_and_new_link_states(ctx, before, after)?;
+        let mut link_states = read_old_and_new_link_states(ctx, before, after)?;
         let mut handover = Vec::new();
         if !can_rename_links_while_up(after) {
             handover.extend(
-                plan_gre_link_taking_over_peer(before, after, &mut found)
+                plan_gre_link_taking_over_peer(before, after, &mut link_states)
                     .into_iter()
                     .flatten(),
             );
         }
         [
             handover,
-            plan_kernel_tunnel_link_changes(before, after, found),
+            plan_kernel_tunnel_link_changes(before, after, link_states),
         ]
         .concat()
     });
-    if let Some(remote) = after.encap.remote.filter(|_| is_promoted)
+
+    if has_promoted_peer
+        && let Some(remote) = after.encap.remote
         && before.chosen_local.is_some() == after.chosen_local.is_some()
         && let Ok(path) =
             underlay::resolve_for_tunnel_peer(&mut ctx.open_host_netlink()?, after, remote)
@@ -83,12 +95,13 @@ pub(super) fn plan_links_from_old_to_new_record(
     Ok(steps)
 }
 
-/// Lets the `first` port reach its new peer before that peer's port is deleted. Open vSwitch neither renames a port
-/// nor accepts two with the same ends (`tnl_port_add__` in ofproto/tunnel.c), so only one of them names the local end
-/// meanwhile. Doing both in one transaction loses packets.
-fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
+/// Prepends a step that points `first_port` at its new peer before that peer's old port is deleted.
+/// Open vSwitch cannot rename a port, and rejects two ports with the same endpoints
+/// (`tnl_port_add__` in ofproto/tunnel.c), so in the meantime only one of the two ports sets
+/// `local_ip`. Making both changes in one transaction would lose packets.
+fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, local: IpAddr) {
     let handover = steps.iter_mut().find_map(|step| match step {
-        Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first => {
+        Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first_port => {
             let mut interim = port.clone();
             interim.protected = true;
             if interim.options.remove("local_ip").is_none() {
@@ -102,12 +115,14 @@ fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first: &IfName, local: 
         }
         _ => None,
     });
+
     if let Some(handover) = handover {
         steps.insert(0, handover);
     }
 }
 
-/// The step that removes the tunnel's earlier bridge, if that was automatic and is unused now.
+/// Plans deleting the tunnel's previous bridge, if netpipe created that bridge automatically and it
+/// is now unused.
 pub(super) fn plan_unused_bridge_deletion(
     ctx: &Context,
     before: &TunnelRecord,
@@ -116,6 +131,7 @@ pub(super) fn plan_unused_bridge_deletion(
     if before.bridge == after.bridge {
         return Ok(Vec::new());
     }
+
     let mut steps = reconcile::plan_teardown(ctx, before)?;
     steps.retain(|step| {
         matches!(
@@ -126,71 +142,80 @@ pub(super) fn plan_unused_bridge_deletion(
     Ok(steps)
 }
 
-/// The links of `after` in their order, and then those that only `before` has.
+/// Reads the kernel state of the links of `after`, in order, followed by the links that only
+/// `before` has.
 fn read_old_and_new_link_states(
     ctx: &Context,
     before: &TunnelRecord,
     after: &TunnelRecord,
 ) -> Result<Vec<TunnelLinkState>> {
     let netlink = &mut ctx.open_host_netlink()?;
-    let outdated = before
+    let removed_links = before
         .per_link_records()
         .into_iter()
         .filter(|link| !after.has_link(link.name.as_str()));
 
-    let mut found = Vec::new();
-    for link in after.per_link_records().into_iter().chain(outdated) {
+    let mut link_states = Vec::new();
+    for link in after.per_link_records().into_iter().chain(removed_links) {
         let record = TunnelRecord {
             bridge: after.bridge.clone(),
             dev: after.dev.clone(),
             routes: [&before.routes[..], &after.routes].concat(),
             ..link
         };
-        let have = underlay::read_first_tunnel_link_state(netlink, &record)?;
-        found.push(TunnelLinkState { record, have });
+        let kernel_state = underlay::read_first_tunnel_link_state(netlink, &record)?;
+        link_states.push(TunnelLinkState {
+            record,
+            have: kernel_state,
+        });
     }
-    Ok(found)
+    Ok(link_states)
 }
 
-/// Whether a link differs from `after` only in what the kernel can change.
+/// Returns whether an existing link differs from `after` only in settings that the kernel can
+/// change in place.
 fn is_link_reusable(
     before: &TunnelRecord,
     after: &TunnelRecord,
     kernel_state: &TunnelKernelState,
 ) -> bool {
-    kernel_state.tunnel.as_ref().is_some_and(|found| {
+    kernel_state.tunnel.as_ref().is_some_and(|kernel_tunnel| {
         let encap = TunnelEncapParams {
             remote: after.encap.remote,
-            ..found.encap.clone()
+            ..kernel_tunnel.encap.clone()
         };
-        let is_in_bridge =
-            kernel_state.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
-        // A killed handover may have left a GRE link with another device.
+        let is_in_bridge = kernel_state.vlans.is_some()
+            || after.bridge.is_none() && kernel_tunnel.link.master.is_none();
+
+        // A GRE link must already have the right underlay device: a killed peer takeover may have
+        // left it with another one.
         encap.to_kernel_form() == after.encap.to_kernel_form()
-            && found.encap.is_over_ipv6() == after.encap.is_over_ipv6()
-            && found.fragments == after.fragments
-            && (found.dev == kernel_state.dev
+            && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
+            && kernel_tunnel.fragments == after.fragments
+            && (kernel_tunnel.dev == kernel_state.dev
                 || before.dev == after.dev && !after.encap.kind.is_gre())
             && (before.bridge == after.bridge || is_in_bridge)
     })
 }
 
-/// Whether the tunnel's links can be renamed while they carry traffic.
+/// Returns whether the tunnel's links can be renamed while they are up.
 pub(super) fn can_rename_links_while_up(record: &TunnelRecord) -> bool {
     !record.ovs && boot::can_rename_up_links(&boot::kernel_release())
 }
 
-/// Gives the first link of a GRE mesh, whose peer leaves, the peer of another link. Enters the effect in `found`.
+/// If the peer of a GRE mesh's first link is removed, plans pointing that link at the peer of
+/// another link, which is then deleted. Updates `link_states` to the state after these steps.
 fn plan_gre_link_taking_over_peer(
     before: &TunnelRecord,
     after: &TunnelRecord,
-    found: &mut [TunnelLinkState],
+    link_states: &mut [TunnelLinkState],
 ) -> Option<[Step; 2]> {
     let remote = after.encap.remote?;
-    let (first, others) = found.split_first_mut()?;
+    let (first, others) = link_states.split_first_mut()?;
     let promoted = others
         .iter_mut()
         .find(|link| link.remote() == Some(remote))?;
+
     let is_usable = |link: &TunnelLinkState| {
         link.have.vlans.is_some() && is_link_reusable(before, after, &link.have)
     };
@@ -217,56 +242,58 @@ fn plan_gre_link_taking_over_peer(
     ])
 }
 
-/// A link stays with its peer, even if it gets another name, so that peer loses no packet.
+/// Plans the changes to a kernel tunnel's links. A link keeps its peer, even if the link must be
+/// renamed, so that the peer loses no packets.
 fn plan_kernel_tunnel_link_changes(
     before: &TunnelRecord,
     after: &TunnelRecord,
-    mut found: Vec<TunnelLinkState>,
+    mut existing_links: Vec<TunnelLinkState>,
 ) -> Vec<Step> {
-    let wanted = after.per_link_records();
-    // The state of each wanted link after the steps so far.
-    let mut states =
-        Vec::from_iter(
-            found
-                .iter()
-                .take(wanted.len())
-                .map(|link| TunnelKernelState {
-                    tunnel: None,
-                    ..link.have.clone()
-                }),
-        );
-    found.retain(|link| link.have.tunnel.is_some());
-    let has_first_remote = found.iter().any(|link| link.remote() == after.encap.remote);
+    let desired_links = after.per_link_records();
+    // The state that each desired link will have after the steps planned so far.
+    let mut states = Vec::from_iter(existing_links.iter().take(desired_links.len()).map(|link| {
+        TunnelKernelState {
+            tunnel: None,
+            ..link.have.clone()
+        }
+    }));
+
+    existing_links.retain(|link| link.have.tunnel.is_some());
+    let has_first_remote = existing_links
+        .iter()
+        .any(|link| link.remote() == after.encap.remote);
 
     let mut steps = Vec::new();
     let mut edits = Vec::new();
-    for mut link in found {
+    for mut link in existing_links {
         let is_reusable = is_link_reusable(before, after, &link.have);
-        let find_place = |link: &TunnelLinkState| {
-            wanted
+        let find_desired_index = |link: &TunnelLinkState| {
+            desired_links
                 .iter()
-                .position(|one| one.encap.remote == link.remote())
+                .position(|desired| desired.encap.remote == link.remote())
         };
         if is_reusable
             && !has_first_remote
             && link.record.name == after.name
-            && find_place(&link).is_none()
+            && find_desired_index(&link).is_none()
         {
             edits.extend(plan_remote_address_change(&mut link.have, after));
         }
-        match find_place(&link).filter(|_| is_reusable) {
-            Some(place) => {
-                edits.extend(plan_mesh_link_rename(&mut link, &wanted[place]));
-                states[place] = link.have;
+
+        match find_desired_index(&link).filter(|_| is_reusable) {
+            Some(index) => {
+                edits.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
+                states[index] = link.have;
             }
             None => steps.push(plan::delete_link_step(&link.record)),
         }
     }
     steps.extend(edits);
 
-    // After a kill, the former first peer may have only its spare flood entry, which looks like the usual one.
-    if has_first_remote && let Some(first) = states.first_mut() {
-        first
+    // After a killed change, the former first peer may be left with only a spare flood entry, which
+    // looks like a regular one. Treat the entry as missing, so that it is added again.
+    if has_first_remote && let Some(first_link_state) = states.first_mut() {
+        first_link_state
             .peers
             .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
     }
@@ -274,13 +301,17 @@ fn plan_kernel_tunnel_link_changes(
     let additions = plan::converge_all_links_steps(before, after, &states);
     match states
         .first()
-        .filter(|have| plan::link_matches_record(after, have))
+        .filter(|kernel_state| plan::link_matches_record(after, kernel_state))
     {
-        Some(first) => {
-            steps.extend(plan_peer_and_route_removals(before, after, first));
+        Some(first_link_state) => {
+            steps.extend(plan_peer_and_route_removals(
+                before,
+                after,
+                first_link_state,
+            ));
             steps.extend(addresses::plan_replacement(
                 &after.name,
-                &first.addresses,
+                &first_link_state.addresses,
                 &before.addresses,
                 &after.addresses,
                 additions,
@@ -291,27 +322,28 @@ fn plan_kernel_tunnel_link_changes(
     steps
 }
 
-/// Removes the peers and routes that only `before` has from the tunnel's first link.
+/// Plans removing, from the tunnel's first link, the peers and routes that only `before` has.
 fn plan_peer_and_route_removals(
     before: &TunnelRecord,
     after: &TunnelRecord,
-    first: &TunnelKernelState,
+    first_link_state: &TunnelKernelState,
 ) -> Vec<Step> {
     let name = &after.name;
     let mut steps = Vec::new();
     for host in before
         .remotes()
-        .filter(|host| first.peers.contains(host) && !after.has_remote(*host))
+        .filter(|host| first_link_state.peers.contains(host) && !after.has_remote(*host))
     {
         steps.push(Step::Tunnel(TunnelStep::DelPeer {
             name: name.clone(),
             host,
         }));
     }
+
     for &to in before
         .routes
         .iter()
-        .filter(|to| first.routes.contains(to) && !after.routes.contains(to))
+        .filter(|to| first_link_state.routes.contains(to) && !after.routes.contains(to))
     {
         steps.push(Step::Tunnel(TunnelStep::DelRoute {
             name: name.clone(),
@@ -321,7 +353,8 @@ fn plan_peer_and_route_removals(
     steps
 }
 
-/// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
+/// Plans changing a link's remote address in place, and updates `kernel_state` to match. Returns
+/// `None` if the link must be recreated instead, as for a multicast group.
 fn plan_remote_address_change(
     kernel_state: &mut TunnelKernelState,
     after: &TunnelRecord,
@@ -331,40 +364,43 @@ fn plan_remote_address_change(
     if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
         return None;
     }
-    let found = kernel_state.tunnel.as_mut()?;
-    let before = found.encap.remote.filter(|ip| !ip.is_multicast())?;
+
+    let kernel_tunnel = kernel_state.tunnel.as_mut()?;
+    let old_remote = kernel_tunnel.encap.remote.filter(|ip| !ip.is_multicast())?;
     let remote = after.encap.remote.filter(|ip| !ip.is_multicast())?;
 
-    found.encap.remote = Some(remote);
+    kernel_tunnel.encap.remote = Some(remote);
     if after.encap.kind == TunnelKind::Vxlan {
-        kernel_state.peers.extend([before, remote]);
+        kernel_state.peers.extend([old_remote, remote]);
     }
     Some(Step::Tunnel(TunnelStep::SetRemote {
         name: after.name.clone(),
         kind: after.encap.link_kind(),
         remote,
-        before,
+        before: old_remote,
     }))
 }
 
-/// Plans the step, and enters its effect in `link`.
-fn plan_mesh_link_rename(link: &mut TunnelLinkState, wanted: &TunnelRecord) -> Option<Step> {
-    let found = &mut link.have.tunnel.as_mut()?.link;
-    if link.record.name == wanted.name {
+/// Plans giving a mesh link the name, alias and MAC of `desired`, and updates the alias and MAC in
+/// `link` to match.
+fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
+    let kernel_link = &mut link.have.tunnel.as_mut()?.link;
+    if link.record.name == desired.name {
         return None;
     }
 
     let before = MeshLinkNameAliasMac {
         name: link.record.name.clone(),
         alias: link.record.owner_mark(),
-        mac: found.mac,
+        mac: kernel_link.mac,
     };
-    found.alias = Some(wanted.owner_mark());
-    found.mac = wanted.mac;
+    kernel_link.alias = Some(desired.owner_mark());
+    kernel_link.mac = desired.mac;
+
     let wanted = MeshLinkNameAliasMac {
-        name: wanted.name.clone(),
-        alias: wanted.owner_mark(),
-        mac: wanted.mac,
+        name: desired.name.clone(),
+        alias: desired.owner_mark(),
+        mac: desired.mac,
     };
     Some(Step::Tunnel(TunnelStep::Rename { wanted, before }))
 }
@@ -397,7 +433,7 @@ mod tests {
                 up: true,
                 ..Link::default()
             };
-            let have = TunnelKernelState {
+            let kernel_state = TunnelKernelState {
                 tunnel: Some(KernelTunnel {
                     link,
                     encap: record.encap.clone(),
@@ -408,8 +444,12 @@ mod tests {
                 vlans: Some(PortVlans::from_default_pvid(Some(VlanId::DEFAULT))),
                 ..TunnelKernelState::default()
             };
-            TunnelLinkState { record, have }
+            TunnelLinkState {
+                record,
+                have: kernel_state,
+            }
         };
+
         record
             .per_link_records()
             .into_iter()
@@ -417,7 +457,8 @@ mod tests {
             .collect()
     }
 
-    /// The names of the tunnel's steps while the kernel has the peers `present`.
+    /// Returns the names of the planned tunnel steps, given that the kernel currently has the peers
+    /// in `present`.
     fn list_steps(kind: &str, before: &[u8], present: &[u8], after: &[u8]) -> Vec<String> {
         let [before, present, after] =
             [before, present, after].map(|hosts| build_record(kind, hosts));

@@ -34,17 +34,42 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use ovs_tunnel::OvsTunnelPort;
 
+/// How planning treats a tunnel or link that already has the requested name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExistingTunnelPolicy {
+    /// Plan only what the existing tunnel lacks, and fail if the name is in use otherwise.
+    Respect,
+    /// Plan as if the name were unused, because the existing tunnel is being replaced.
+    Ignore,
+}
+
+impl ExistingTunnelPolicy {
+    pub fn ignore_if(is_replaced: bool) -> Self {
+        if is_replaced {
+            Self::Ignore
+        } else {
+            Self::Respect
+        }
+    }
+}
+
+/// The result of creating or changing a tunnel.
 #[derive(Debug)]
 pub struct TunnelAddOutcome {
     pub record: TunnelRecord,
+    /// Whether the tunnel was created or changed. False if it already matched the request.
     pub made: bool,
 }
 
+/// One row of `tunnel list`: a tunnel's record, its live state, or both.
 #[derive(Debug, Default)]
 pub struct TunnelListEntry {
+    /// `None` for a tunnel that netpipe has no record of.
     pub record: Option<TunnelRecord>,
+    /// The tunnel's kernel link. `None` for Open vSwitch, or if one of the recorded links is
+    /// missing.
     pub found: Option<KernelTunnel>,
-    /// Set for an Open vSwitch tunnel, which has no kernel link.
+    /// The port of an Open vSwitch tunnel, which has no kernel link. `None` for a kernel tunnel.
     pub port: Option<OvsTunnelPort>,
 }
 
@@ -52,34 +77,38 @@ impl TunnelListEntry {
     pub fn name(&self) -> &str {
         match (&self.record, &self.found, &self.port) {
             (Some(record), ..) => record.name.as_str(),
-            (None, Some(found), _) => &found.link.name,
+            (None, Some(kernel_tunnel), _) => &kernel_tunnel.link.name,
             (None, None, Some(port)) => &port.name,
             (None, None, None) => "",
         }
     }
 }
 
-/// The validated request, and whether it is for Open vSwitch.
+/// Returns the validated request, and whether its bridge is an Open vSwitch bridge.
 fn validate_spec_and_detect_ovs(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
     let mut spec = spec.clone();
     spec.bridge = spec
         .bridge
         .map(|name| ctx.canonical_link_name(&name))
         .transpose()?;
+
     let ovs = match &spec.bridge {
         Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
         None => false,
     };
-    // Open vSwitch's gre carries Ethernet frames.
+
+    // The `gre` port type of Open vSwitch carries Ethernet frames, like the kernel's `gretap`.
     if ovs && spec.kind == TunnelKind::Gre {
         spec.kind = TunnelKind::Gretap;
     }
+
     let spec = spec.validated()?;
     if ovs {
         with_error_context(&cannot_add_tunnel_error_prefix(&spec), || {
             ovs_tunnel::reject_unsupported_options(&spec)
         })?;
     }
+
     Ok((spec, ovs))
 }
 
@@ -87,11 +116,11 @@ fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
     format!("cannot add tunnel `{}`", spec.name)
 }
 
-/// Creates a tunnel, or gives an existing one the parts, peers and VLANs that it lacks.
+/// Creates a tunnel. If the tunnel exists, adds the links, peers and VLANs that it lacks.
 ///
 /// # Errors
-/// A conflict if the name, key or VNI is taken, or if the existing tunnel differs. After any other
-/// error nothing is changed.
+/// Returns a conflict if the name, key or VNI is in use, or if the existing tunnel has other
+/// options. After any other error nothing has changed.
 pub fn add(
     ctx: &Context,
     spec: &TunnelSpec,
@@ -99,39 +128,45 @@ pub fn add(
 ) -> Result<TunnelAddOutcome> {
     let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
     transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
-    if let Some(name) = &spec.bridge {
-        bridge::repair::recreate_if_missing(ctx, name)?;
+    if let Some(bridge_name) = &spec.bridge {
+        bridge::repair::recreate_if_missing(ctx, bridge_name)?;
     }
-    let added = with_error_context(&cannot_add_tunnel_error_prefix(spec), || {
+
+    let outcome = with_error_context(&cannot_add_tunnel_error_prefix(spec), || {
         lock_and_add(ctx, spec, *ovs, write_guards)
     })?;
-    port_mtu::lower_attachment_mtus(ctx, &added.record);
+
+    port_mtu::lower_attachment_mtus(ctx, &outcome.record);
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
-    warn_of_firewall_and_networkd(ctx, spec, &added.record);
-    Ok(added)
+    warn_of_firewall_and_networkd(ctx, spec, &outcome.record);
+    Ok(outcome)
 }
 
-/// Warns about the firewalls and network managers that would hinder the tunnel.
+/// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.
 fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     if !spec.routes.is_empty() {
         crate::firewall_check::warn_nat_networks_unreachable_by_route(ctx);
     }
-    let own = [(spec.name.as_str(), record.encap.link_kind())];
-    if let Some(advice) =
-        crate::network_manager::advice_for_catch_all_network_file(&own).filter(|_| !record.ovs)
+
+    let tunnel_links = [(spec.name.as_str(), record.encap.link_kind())];
+    if let Some(advice) = crate::network_manager::advice_for_catch_all_network_file(&tunnel_links)
+        && !record.ovs
     {
         ctx.warn(advice.to_string());
     }
-    crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
+
+    crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
         let name = spec.name.as_str();
-        survey.check_tunnel(name, &record.encap, &record.peers)?;
-        spec.routes
-            .iter()
-            .try_for_each(|subnet| survey.check_routed_subnet(name, *subnet))?;
-        spec.bridge
-            .iter()
-            .filter(|_| !record.ovs)
-            .try_for_each(|bridge| survey.check_bridge(bridge.as_str(), &[]))
+        collector.check_tunnel(name, &record.encap, &record.peers)?;
+        for subnet in &spec.routes {
+            collector.check_routed_subnet(name, *subnet)?;
+        }
+        if let Some(bridge) = &spec.bridge
+            && !record.ovs
+        {
+            collector.check_bridge(bridge.as_str(), &[])?;
+        }
+        Ok(())
     });
 }
 
@@ -141,14 +176,15 @@ fn lock_and_add(
     ovs: bool,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let _lock = ctx.lock_tunnel(&spec.name)?;
+    let _tunnel_lock = ctx.lock_tunnel(&spec.name)?;
     if ovs {
         ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
     }
-    let known = reconcile::load_and_recover(ctx, &spec.name)?;
-    let _bridge = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
+    let existing_record = reconcile::load_and_recover(ctx, &spec.name)?;
+    let _bridge_lock = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
     let mut netlink = ctx.open_host_netlink()?;
-    if let Some(record) = known {
+
+    if let Some(record) = existing_record {
         draft::check_matches_request(&record, spec)?;
         let amendment = amend::PeerAndVlanChange::new(
             ctx,
@@ -157,33 +193,53 @@ fn lock_and_add(
         )?;
         return amendment.apply(ctx, write_guards);
     }
-    let drafted = draft::reclaim_ips_and_plan_tunnel(ctx, &mut netlink, spec, ovs, false)?;
+
+    let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
+        ctx,
+        &mut netlink,
+        spec,
+        ovs,
+        ExistingTunnelPolicy::Respect,
+    )?;
     let record = lifecycle::install_with_firewall_guards(
         ctx,
         &mut netlink,
         None,
-        &drafted.record,
-        &drafted.steps,
+        &tunnel_draft.record,
+        &tunnel_draft.steps,
         write_guards,
     )
-    .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &drafted.record, error))?;
-    if let Some(name) = &record.bridge {
-        bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, name, &record.name)?;
+    .map_err(|error| {
+        key_conflict::add_key_used_in_other_netns_hint(ctx, &tunnel_draft.record, error)
+    })?;
+
+    if let Some(bridge_name) = &record.bridge {
+        bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge_name, &record.name)?;
     }
-    drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
+
+    for warning in tunnel_draft.warnings {
+        ctx.warn(warning);
+    }
     Ok(TunnelAddOutcome { record, made: true })
 }
 
-/// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
-pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
+/// Returns the shell commands that [`add`] would run.
+pub fn dry_run_add(
+    ctx: &Context,
+    spec: &TunnelSpec,
+    existing_policy: ExistingTunnelPolicy,
+) -> Result<Vec<String>> {
     let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+
     plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
-        let known = if ovs {
+        let existing_record = if *ovs {
             find(ctx, &spec.name)?
         } else {
             ctx.registry()?.tunnel(&spec.name)?
         };
-        if let Some(record) = known.filter(|_| !anew) {
+        if let Some(record) = existing_record
+            && existing_policy == ExistingTunnelPolicy::Respect
+        {
             draft::check_matches_request(&record, spec)?;
             return amend::PeerAndVlanChange::new(
                 ctx,
@@ -192,41 +248,46 @@ pub fn dry_run_add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<S
             )?
             .plan_steps(ctx);
         }
-        let drafted = draft::reclaim_ips_and_plan_tunnel(
+
+        let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
             ctx,
             &mut ctx.open_host_netlink()?,
             spec,
             *ovs,
-            anew,
+            existing_policy,
         )?;
-        drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
-        Ok(drafted.steps)
+        for warning in tunnel_draft.warnings {
+            ctx.warn(warning);
+        }
+        Ok(tunnel_draft.steps)
     })
 }
 
-/// netpipe's tunnels on this host, with those of [`ovs_tunnel::list_unrecorded`] if Open vSwitch answers.
+/// Lists this host's recorded tunnels, plus the tunnels from [`ovs_tunnel::list_unrecorded`] if
+/// Open vSwitch is reachable.
 pub fn list_recorded_and_unrecorded_ovs(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     let unrecorded = ovs_tunnel::list_unrecorded(ctx).unwrap_or_default();
     Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
 }
 
-/// One of [`list_recorded_and_unrecorded_ovs`].
+/// Finds a tunnel by name among this host's recorded tunnels and unrecorded Open vSwitch tunnels.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     match ctx.registry()?.tunnel(name)? {
         None => Ok(ovs_tunnel::list_unrecorded(ctx)?
             .into_iter()
-            .find(|one| one.name == *name)),
-        found => Ok(found),
+            .find(|record| record.name == *name)),
+        recorded => Ok(recorded),
     }
 }
 
-/// Refuses the tunnel of a network without a VLAN if it exists as a trunk that drops such frames.
+/// Fails if a request without VLANs names an existing trunk tunnel that drops untagged frames.
 pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
     let trunk = ctx
         .registry()?
         .tunnel(&spec.name)?
-        .and_then(|it| it.vlans.as_trunk());
-    match trunk.filter(|it| it.native().is_none() && spec.vlans.is_empty()) {
+        .and_then(|record| record.vlans.as_trunk());
+
+    match trunk.filter(|trunk| trunk.native().is_none() && spec.vlans.is_empty()) {
         None => Ok(()),
         Some(trunk) => Err(Error::conflict(format!(
             "the tunnel `{}` carries only the VLANs {trunk}",
@@ -236,20 +297,26 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
     }
 }
 
-/// Refuses the name of a mesh's link, which only commands about the whole tunnel may change.
+/// Fails if `name` is a per-peer link of a mesh tunnel. Only commands on the whole tunnel may
+/// change such links.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
-    let mut all = ctx.registry()?.tunnels()?.into_iter();
-    let mesh = all.find(|one| one.name != *name && one.has_link(name.as_str()));
-    mesh.map_or(Ok(()), |TunnelRecord { name: mesh, .. }| {
-        Err(
-            Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(
-                format!("specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"),
-            ),
-        )
-    })
+    let tunnels = ctx.registry()?.tunnels()?;
+    let mesh_record = tunnels
+        .into_iter()
+        .find(|record| record.name != *name && record.has_link(name.as_str()));
+    let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {
+        return Ok(());
+    };
+
+    Err(
+        Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
+            "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
+        )),
+    )
 }
 
-/// Finishes the part of a killed change or removal that concerns attachments, before a repair takes the tunnel's lock.
+/// Finishes the part of a killed tunnel change or removal that affects attachments. A repair calls
+/// this before it locks the tunnel, because target locks must be taken first.
 pub fn resume_interrupted_command(
     ctx: &Context,
     record: &TunnelRecord,
@@ -272,17 +339,18 @@ pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option
 /// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if the tunnel is not netpipe's, or the step that failed.
+/// Returns a conflict if netpipe did not create the tunnel, or else the error of the step that
+/// failed.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     with_error_context(&format!("cannot remove tunnel `{name}`"), || {
-        let _change = ctx.lock_link_changes()?;
+        let _link_changes_lock = ctx.lock_link_changes()?;
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };
         port_mtu::raise_attachment_mtus(ctx, &record);
 
         let netlink = &mut ctx.open_host_netlink()?;
-        let _lock = ctx.lock_tunnel(name)?;
+        let _tunnel_lock = ctx.lock_tunnel(name)?;
         // A repair may have finished the removal meanwhile.
         if let Some(record) = ctx
             .registry()?
@@ -301,25 +369,27 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
             bridge::mtu::disable_accept_ra_again(ctx, bridge, record.mtu)?;
             bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
         }
+
         Ok(true)
     })
 }
 
 fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
-    let _lock = ctx.lock_tunnel(name)?;
+    let _tunnel_lock = ctx.lock_tunnel(name)?;
     if ctx.registry()?.tunnel(name)?.is_none() {
         reject_foreign_tunnel(ctx, name)?;
         ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
     }
+
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
     };
     lifecycle::reject_record_of_other_netns(ctx, &record)?;
 
-    let _bridge = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
-    let leaving = record.with_lifecycle(record.lifecycle().to_leaving());
-    ctx.registry()?.update_record(&record, &leaving)?;
-    Ok(Some(leaving))
+    let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+    let marked_record = record.with_lifecycle(record.lifecycle().to_leaving());
+    ctx.registry()?.update_record(&record, &marked_record)?;
+    Ok(Some(marked_record))
 }
 
 pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
@@ -332,10 +402,11 @@ pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
 
 fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     reject_mesh_peer_link(ctx, name)?;
-    let found = tunnel::find(&mut ctx.open_host_netlink()?, name.as_str());
-    match found.or_fail_with(|| format!("cannot look up the link `{name}`"))? {
+
+    let lookup = tunnel::find(&mut ctx.open_host_netlink()?, name.as_str());
+    match lookup.or_fail_with(|| format!("cannot look up the link `{name}`"))? {
         None => ovs_tunnel::reject_foreign_port(ctx, name),
-        Some(found) if key_conflict::is_own_unrecorded_tunnel(ctx, &found)? => {
+        Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
             Err(Error::conflict("it has lost its record").with_hint("`netpipe gc` removes it"))
         }
         Some(_) if tunnel::is_fallback_device(name.as_str()) => Err(Error::conflict(
@@ -346,61 +417,71 @@ fn reject_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<()> {
     }
 }
 
-/// All tunnels of the host, with a warning for each unreadable record.
+/// Lists all tunnels of the host, whoever created them. Warns about each unreadable record.
 pub fn list_recorded_and_foreign(ctx: &Context) -> Result<Vec<TunnelListEntry>> {
-    let found = tunnel::list(&mut ctx.open_host_netlink()?);
-    let mut found = found.or_fail_with(|| "cannot list tunnels".into())?;
-    // The kernel's tunnels are listed even if Open vSwitch does not answer.
+    let mut kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?)
+        .or_fail_with(|| "cannot list tunnels".into())?;
+    // Only warn if Open vSwitch is unreachable, so that the kernel's tunnels are still listed.
     let mut ports = ovs_tunnel::list(ctx).unwrap_or_else(|error| {
         ctx.warn(format!("without those of Open vSwitch: {error}"));
         Vec::new()
     });
-    let mut all = Vec::new();
+
+    let mut entries = Vec::new();
     for record in ctx.registry()?.tunnel_record_results()? {
         match record {
             Ok(record) => {
                 let links = record.per_link_records();
-                let is_link = |one: &mut KernelTunnel| {
+                let is_link = |kernel_tunnel: &mut KernelTunnel| {
                     links
                         .iter()
-                        .any(|link| one.link.alias == Some(link.owner_mark()))
+                        .any(|link| kernel_tunnel.link.alias == Some(link.owner_mark()))
                 };
-                let is_port = |one: &mut OvsTunnelPort| one.owned && record.has_link(&one.name);
-                let own = Vec::from_iter(found.extract_if(.., is_link));
-                let own_ports = Vec::from_iter(ports.extract_if(.., is_port));
-                let is_whole = own.len() + own_ports.len() == links.len();
-                all.push(TunnelListEntry {
-                    found: own
+                let is_port = |port: &mut OvsTunnelPort| port.owned && record.has_link(&port.name);
+                let matching_tunnels = Vec::from_iter(kernel_tunnels.extract_if(.., is_link));
+                let matching_ports = Vec::from_iter(ports.extract_if(.., is_port));
+
+                let has_all_links = matching_tunnels.len() + matching_ports.len() == links.len();
+                entries.push(TunnelListEntry {
+                    found: matching_tunnels.into_iter().find(|kernel_tunnel| {
+                        has_all_links && kernel_tunnel.link.alias == Some(record.owner_mark())
+                    }),
+                    port: matching_ports
                         .into_iter()
-                        .find(|one| is_whole && one.link.alias == Some(record.owner_mark())),
-                    port: own_ports
-                        .into_iter()
-                        .find(|one| is_whole && one.name == record.name.as_str()),
+                        .find(|port| has_all_links && port.name == record.name.as_str()),
                     record: Some(record),
                 });
             }
             Err((_, error)) => ctx.warn(error.to_string()),
         }
     }
-    all.extend(found.into_iter().map(|found| TunnelListEntry {
-        found: Some(found),
-        ..TunnelListEntry::default()
-    }));
-    all.extend(ports.into_iter().map(|port| TunnelListEntry {
+
+    // The remaining links and ports have no record.
+    entries.extend(
+        kernel_tunnels
+            .into_iter()
+            .map(|kernel_tunnel| TunnelListEntry {
+                found: Some(kernel_tunnel),
+                ..TunnelListEntry::default()
+            }),
+    );
+    entries.extend(ports.into_iter().map(|port| TunnelListEntry {
         port: Some(port),
         ..TunnelListEntry::default()
     }));
-    all.sort_by(|one, other| one.name().cmp(other.name()));
-    Ok(all)
+
+    entries.sort_by(|a, b| a.name().cmp(b.name()));
+    Ok(entries)
 }
 
 pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
-    // Here an unreadable record is an error, not a warning.
+    // Read the record first, so that an unreadable one is an error. The listing would only warn.
     ctx.registry()?.tunnel(name)?;
-    let found = list_recorded_and_foreign(ctx)?
+
+    let entry = list_recorded_and_foreign(ctx)?
         .into_iter()
-        .find(|one| one.name() == name.as_str());
-    found.ok_or_else(|| {
+        .find(|entry| entry.name() == name.as_str());
+    entry.ok_or_else(|| {
         Error::not_found(format!("there is no tunnel `{name}`"))
             .with_hint("see `netpipe tunnel list`")
     })
@@ -410,7 +491,7 @@ fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<F
     bridge.map(|bridge| ctx.lock_bridge(bridge)).transpose()
 }
 
-/// The record of an active tunnel that has only its ends.
+/// Builds the record of an active tunnel that has only its encapsulation parameters set.
 fn build_minimal_record(
     ctx: &Context,
     name: &IfName,
@@ -447,9 +528,9 @@ fn build_minimal_record(
     })
 }
 
-/// The context with the tunnel's own switch.
+/// Returns a copy of the context that uses the Open vSwitch database recorded for the tunnel.
 fn context_with_tunnel_ovs_db(ctx: &Context, record: &TunnelRecord) -> Context {
-    let mut own = ctx.clone();
-    own.ovs_db = record.ovs_db.clone().or(own.ovs_db);
-    own
+    let mut tunnel_ctx = ctx.clone();
+    tunnel_ctx.ovs_db = record.ovs_db.clone().or(tunnel_ctx.ovs_db);
+    tunnel_ctx
 }

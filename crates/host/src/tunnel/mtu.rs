@@ -27,151 +27,189 @@ pub(super) fn find_lowest_mtu_path(
     paths.min_by_key(|path| path.mtu)
 }
 
-/// The largest packet that passes in one piece. Any tunnel of Open vSwitch may carry tags.
-pub(super) fn max_unfragmented_mtu(record: &TunnelRecord, below: &UnderlayInterface) -> u32 {
+/// Returns the largest MTU at which the tunnel's packets are not fragmented. Always reserves room
+/// for a VLAN tag on Open vSwitch, where any tunnel may carry tags.
+pub(super) fn max_unfragmented_mtu(
+    record: &TunnelRecord,
+    underlay_interface: &UnderlayInterface,
+) -> u32 {
     let has_tags = record.ovs || !record.vlans.added.tagged.is_empty();
-    let tag = if has_tags { VLAN_TAG_BYTES } else { 0 };
+    let tag_bytes = if has_tags { VLAN_TAG_BYTES } else { 0 };
     record
         .encap
-        .mtu_over_underlay(below.mtu)
-        .saturating_sub(tag)
+        .mtu_over_underlay(underlay_interface.mtu)
+        .saturating_sub(tag_bytes)
         .min(65535)
 }
 
-/// The kernel never fragments Ethernet frames in GRE over IPv6 (`ip6_tnl_xmit` in net/ipv6/ip6_tunnel.c).
+/// Returns whether the tunnel is Ethernet in GRE over IPv6, which the kernel never fragments
+/// (`ip6_tnl_xmit` in net/ipv6/ip6_tunnel.c).
 fn is_unfragmentable_ip6gretap(record: &TunnelRecord) -> bool {
     record.encap.to_kernel_form().kind == TunnelKind::Ip6gretap
 }
 
-/// Sets the MTU of a new tunnel, and returns warnings. `first` is the path to its first end.
+/// Sets the MTU in the record of a new tunnel, and returns warnings. `first_path` is the underlay
+/// interface towards the first remote.
 pub(super) fn choose_for_new_tunnel(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &mut TunnelRecord,
-    asked: Option<Mtu>,
-    first: UnderlayInterface,
+    requested_mtu: Option<Mtu>,
+    first_path: UnderlayInterface,
 ) -> Result<Vec<String>> {
-    let below = find_lowest_mtu_path(netlink, record)
-        .filter(|path| path.mtu < first.mtu)
-        .unwrap_or(first);
-    let room = max_unfragmented_mtu(record, &below);
-    let mtu = asked.map_or(room, |mtu| mtu.0);
+    let underlay_interface = find_lowest_mtu_path(netlink, record)
+        .filter(|path| path.mtu < first_path.mtu)
+        .unwrap_or(first_path);
+    let max_mtu = max_unfragmented_mtu(record, &underlay_interface);
+    let mtu = requested_mtu.map_or(max_mtu, |mtu| mtu.0);
     record.mtu = mtu;
+
     let mut warnings = Vec::new();
-    if mtu > room && is_unfragmentable_ip6gretap(record) {
-        (record.mtu, record.asked_mtu) = (room, Some(mtu));
+    if mtu > max_mtu && is_unfragmentable_ip6gretap(record) {
+        (record.mtu, record.asked_mtu) = (max_mtu, Some(mtu));
         warnings.push(format!(
-            "the MTU is {room} instead of {mtu}, because GRE over IPv6 drops larger packets"
+            "the MTU is {max_mtu} instead of {mtu}, because GRE over IPv6 drops larger packets"
         ));
     }
-    require_minimum_mtu(record, &below)?;
-    if record.mtu > room {
+    require_minimum_mtu(record, &underlay_interface)?;
+
+    if record.mtu > max_mtu {
         if record.encap.kind == TunnelKind::Vxlan && record.dev.is_some() {
-            // `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would lower it silently.
+            // Reject the MTU, because `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would
+            // lower it silently.
             return Err(Error::usage(format!(
-                "the MTU of a VXLAN tunnel with --dev can be {room} at most"
+                "the MTU of a VXLAN tunnel with --dev can be {max_mtu} at most"
             ))
             .with_hint("leave --mtu out, or --dev"));
         }
         record.fragments = record.encap.kind.is_gre() && !record.encap.is_over_ipv6();
-        warnings.push(fragmentation_warning(record, &below));
+        warnings.push(fragmentation_warning(record, &underlay_interface));
     }
-    warnings.extend(larger_port_mtu_warning(ctx, netlink, record, &below)?);
+
+    warnings.extend(larger_port_mtu_warning(
+        ctx,
+        netlink,
+        record,
+        &underlay_interface,
+    )?);
     Ok(warnings)
 }
 
-/// Makes room for a new VLAN tag, and returns a warning. For a path that is too narrow anyway, the
-/// tunnel sends fragments if it can, because the other hosts keep their MTU.
+/// Lowers the record's MTU if a new VLAN tag needs the room, and returns a warning if one applies.
+/// If the path's MTU was too small even before the change, the tunnel keeps its MTU and fragments
+/// where it can, because the other hosts keep theirs.
 pub(super) fn fit_record_to_path_mtu(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     before: &TunnelRecord,
     record: &mut TunnelRecord,
 ) -> Result<Option<String>> {
-    let below =
+    let underlay_interface =
         find_lowest_mtu_path(netlink, record).filter(|_| record.encap.kind.carries_ethernet());
-    let Some(below) = below.filter(|below| record.mtu > max_unfragmented_mtu(record, below)) else {
+    let Some(underlay_interface) = underlay_interface
+        .filter(|underlay_interface| record.mtu > max_unfragmented_mtu(record, underlay_interface))
+    else {
         return Ok(None);
     };
-    if before.mtu > max_unfragmented_mtu(before, &below)
+
+    if before.mtu > max_unfragmented_mtu(before, &underlay_interface)
         && !record.ovs
         && !is_unfragmentable_ip6gretap(record)
     {
         record.fragments = record.encap.kind.is_gre();
-        return Ok((record != before).then(|| fragmentation_warning(record, &below)));
+        return Ok((record != before).then(|| fragmentation_warning(record, &underlay_interface)));
     }
+
     record.asked_mtu.get_or_insert(before.mtu);
-    record.mtu = max_unfragmented_mtu(record, &below);
-    require_minimum_mtu(record, &below)?;
-    larger_port_mtu_warning(ctx, netlink, record, &below)
+    record.mtu = max_unfragmented_mtu(record, &underlay_interface);
+    require_minimum_mtu(record, &underlay_interface)?;
+    larger_port_mtu_warning(ctx, netlink, record, &underlay_interface)
 }
 
-fn fragmentation_warning(record: &TunnelRecord, below: &UnderlayInterface) -> String {
+fn fragmentation_warning(record: &TunnelRecord, underlay_interface: &UnderlayInterface) -> String {
     let mtu = record.mtu;
-    let room = max_unfragmented_mtu(record, below);
+    let max_mtu = max_unfragmented_mtu(record, underlay_interface);
     format!(
-        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {room} for the tunnel",
-        below.link, below.mtu
+        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {max_mtu} for the tunnel",
+        underlay_interface.link, underlay_interface.mtu
     )
 }
 
-fn require_minimum_mtu(record: &TunnelRecord, below: &UnderlayInterface) -> Result<()> {
-    let ipv6 = record
+fn require_minimum_mtu(
+    record: &TunnelRecord,
+    underlay_interface: &UnderlayInterface,
+) -> Result<()> {
+    let carries_ipv6 = record
         .addresses
         .iter()
         .chain(&record.routes)
         .any(IpNetwork::is_ipv6);
-    let least = if ipv6 { IPV6_MIN_MTU } else { ETH_MIN_MTU };
-    if record.mtu >= least {
+    let min_mtu = if carries_ipv6 {
+        IPV6_MIN_MTU
+    } else {
+        ETH_MIN_MTU
+    };
+    if record.mtu >= min_mtu {
         return Ok(());
     }
+
     Err(Error::failed(format!(
         "`{}` has an MTU of {}, which leaves the tunnel {}",
-        below.link, below.mtu, record.mtu
+        underlay_interface.link, underlay_interface.mtu, record.mtu
     ))
-    .with_hint(format!("the tunnel needs at least {least}")))
+    .with_hint(format!("the tunnel needs at least {min_mtu}")))
 }
 
-/// Warns if the bridge or its foreign ports have a larger MTU than the tunnel. netpipe's own ports
-/// are adjusted.
+/// Returns a warning if the bridge, or a port that netpipe does not manage, has a larger MTU than
+/// the tunnel. netpipe adjusts its own ports, so they are not reported.
 fn larger_port_mtu_warning(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-    below: &UnderlayInterface,
+    underlay_interface: &UnderlayInterface,
 ) -> Result<Option<String>> {
     let (Some(name), mtu) = (&record.bridge, record.mtu) else {
         return Ok(None);
     };
-    let all = links::list(netlink)?;
-    let Some(bridge) = all.iter().find(|link| link.name == name.as_str()) else {
+    let host_links = links::list(netlink)?;
+    let Some(bridge) = host_links.iter().find(|link| link.name == name.as_str()) else {
         return Ok(None);
     };
-    let mut switches = if record.ovs {
+
+    let mut ovs_bridges = if record.ovs {
         ovsdb::list_bridges(&mut super::context_with_tunnel_ovs_db(ctx, record).connect_ovsdb()?)?
     } else {
         Vec::new()
     };
-    switches.retain(|one| one.name == bridge.name);
-    let is_port = |link: &&Link| match switches.first() {
-        Some(switch) => {
-            link.name != below.link && switch.ports_except_local().any(|it| it.name == link.name)
+    ovs_bridges.retain(|ovs_bridge| ovs_bridge.name == bridge.name);
+    let is_port = |link: &&Link| match ovs_bridges.first() {
+        Some(ovs_bridge) => {
+            link.name != underlay_interface.link
+                && ovs_bridge
+                    .ports_except_local()
+                    .any(|port| port.name == link.name)
         }
         None => link.master == Some(bridge.index),
     };
-    let own = port_mtu::list_attachment_host_ends(ctx, name)?;
-    let is_own = |port: &str| own.iter().any(|end| end.as_str() == port);
-    let wider = all.iter().filter(is_port).filter(|port| {
-        port.mtu > mtu && !is_own(&port.name) && !port.alias.as_deref().is_some_and(is_tunnel_mark)
-    });
-    let wider: Vec<_> = wider
+
+    let attachment_ends = port_mtu::list_attachment_host_ends(ctx, name)?;
+    let is_attachment_end = |port: &str| attachment_ends.iter().any(|end| end.as_str() == port);
+    let larger_ports: Vec<_> = host_links
+        .iter()
+        .filter(is_port)
+        .filter(|port| {
+            port.mtu > mtu
+                && !is_attachment_end(&port.name)
+                && !port.alias.as_deref().is_some_and(is_tunnel_mark)
+        })
         .map(|port| format!("`{}`", escape_and_truncate(&port.name)))
         .collect();
+
     let advice = format!("the tunnel drops their longer packets: give them the MTU {mtu}");
-    Ok(match (wider.is_empty(), bridge.mtu > mtu) {
+    Ok(match (larger_ports.is_empty(), bridge.mtu > mtu) {
         (false, _) => Some(format!(
             "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; {advice}",
-            wider.join(", ")
+            larger_ports.join(", ")
         )),
         (true, true) if !record.ovs && !is_created_by_netpipe(bridge) => Some(format!(
             "bridge `{name}` is not netpipe's and may keep its MTU of {}, larger than the \

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{build_minimal_record, context_with_tunnel_ovs_db, mtu};
+use super::{ExistingTunnelPolicy, build_minimal_record, context_with_tunnel_ovs_db, mtu};
 use crate::bridge::ovs_port_owner::TUNNEL_OWNER_MARK;
 use crate::bridge::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result};
@@ -25,19 +25,23 @@ use netpipe_sys::sysctl;
 /// The default TTL of both Open vSwitch and netpipe's requests.
 const DEFAULT_TTL: u8 = 64;
 
-/// The options of an interface that its record decides (ovs-vswitchd.conf.db(5), "Tunnel Options").
+/// The Open vSwitch interface options that are set from the tunnel's record
+/// (ovs-vswitchd.conf.db(5), "Tunnel Options").
 const MANAGED_INTERFACE_OPTIONS: [&str; 6] =
     ["remote_ip", "local_ip", "key", "dst_port", "ttl", "tos"];
 
+/// A tunnel port as it exists in the Open vSwitch database.
 #[derive(Debug)]
 pub struct OvsTunnelPort {
     pub name: String,
     pub bridge: String,
     pub vlan: Option<VlanId>,
     pub encap: TunnelEncapParams,
-    /// The tunnel's MTU, if the remote end is routable.
+    /// The tunnel's MTU. `None` if the host has no route to the remote endpoint.
     pub mtu: Option<u32>,
+    /// Whether the port has netpipe's tunnel owner mark.
     pub owned: bool,
+    /// The error that Open vSwitch reports for the port's interface, if any.
     pub error: Option<String>,
 }
 
@@ -45,23 +49,25 @@ pub(super) fn list_ports_of_tunnel(
     ctx: &Context,
     record: &TunnelRecord,
 ) -> Result<Vec<OvsTunnelPort>> {
-    let mut all = list(&context_with_tunnel_ovs_db(ctx, record))?;
-    all.retain(|port| record.has_link(&port.name));
-    Ok(all)
+    let mut ports = list(&context_with_tunnel_ovs_db(ctx, record))?;
+    ports.retain(|port| record.has_link(&port.name));
+    Ok(ports)
 }
 
-/// As `plan::tunnel::converge_all_links_steps`. With `anew`, the tunnel's present ports are ignored.
+/// Plans creating or updating the tunnel's Open vSwitch ports, as
+/// `plan::tunnel::converge_all_links_steps` does for kernel links.
 pub(super) fn plan_create_or_update_ports(
     ctx: &Context,
-    earlier: &TunnelRecord,
+    old_record: &TunnelRecord,
     record: &TunnelRecord,
-    anew: bool,
+    existing_policy: ExistingTunnelPolicy,
 ) -> Result<Vec<Step>> {
     let Some(name) = &record.bridge else {
         return Ok(Vec::new());
     };
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     let bridge = resolve_ovs_bridge_by_name(ctx, name)?;
+
     let mut steps = Vec::new();
     if bridge.found.is_none() {
         let store = Some(ctx.store_id()?);
@@ -76,48 +82,55 @@ pub(super) fn plan_create_or_update_ports(
         ));
     }
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
+
     let mut client = ctx.connect_ovsdb()?;
-    let mut all = Vec::new();
+    let mut ports_and_links = Vec::new();
     for link in record.per_link_records() {
-        all.push((
-            ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?.filter(|_| !anew),
+        ports_and_links.push((
+            ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?
+                .filter(|_| existing_policy == ExistingTunnelPolicy::Respect),
             link,
         ));
     }
-    // A new port gets the VLANs of the others, which may not all be recorded.
-    let of_any = all
+
+    // A new port copies the VLANs of the tunnel's existing ports, because the record may not list
+    // them all.
+    let sibling_vlan = ports_and_links
         .iter()
-        .find_map(|(found, _)| found.as_ref()?.1.access_or_trunk_vlan());
-    for (found, link) in all {
+        .find_map(|(existing_port, _)| existing_port.as_ref()?.1.access_or_trunk_vlan());
+    for (existing_port, link) in ports_and_links {
         let db = bridge.db.clone();
         let mut port = build_port_config(&link, name);
-        let vlan = found
+        let current_vlan = existing_port
             .as_ref()
-            .map_or(of_any.clone(), |(_, it)| it.access_or_trunk_vlan());
-        port.vlan = desired_port_vlan(earlier, record, vlan.clone());
+            .map_or(sibling_vlan.clone(), |(_, row)| row.access_or_trunk_vlan());
+        port.vlan = desired_port_vlan(old_record, record, current_vlan.clone());
         port.protected = record.is_mesh();
-        match found {
-            Some((of, found))
-                if of != name.as_str() || found.owner_mark() != Some(TUNNEL_OWNER_MARK) =>
+
+        match existing_port {
+            Some((existing_bridge, port_row))
+                if existing_bridge != name.as_str()
+                    || port_row.owner_mark() != Some(TUNNEL_OWNER_MARK) =>
             {
-                return Err(port_name_in_use_error(&of, &found));
+                return Err(port_name_in_use_error(&existing_bridge, &port_row));
             }
-            Some((_, found)) => {
-                let interface = found.first_interface().cloned().unwrap_or_default();
-                // The same value can be written in several ways.
-                let is_same = parse_encap_options(link.encap.kind, &interface.options)
+            Some((_, port_row)) => {
+                let interface = port_row.first_interface().cloned().unwrap_or_default();
+                // Compare the parsed options, because one value can be written in several ways.
+                let has_same_encap = parse_encap_options(link.encap.kind, &interface.options)
                     == parse_encap_options(link.encap.kind, &port.options);
-                let stays = |(key, _): &(String, String)| {
-                    is_same || !MANAGED_INTERFACE_OPTIONS.contains(&key.as_str())
+                let is_kept = |(key, _): &(String, String)| {
+                    has_same_encap || !MANAGED_INTERFACE_OPTIONS.contains(&key.as_str())
                 };
                 port.options
-                    .extend(interface.options.clone().into_iter().filter(stays));
-                port.protected |= found.protected && !earlier.is_mesh();
+                    .extend(interface.options.clone().into_iter().filter(is_kept));
+                port.protected |= port_row.protected && !old_record.is_mesh();
+
                 let before = OvsPortConfig {
                     kind: Some(interface.kind),
                     options: interface.options,
-                    vlan: vlan.clone(),
-                    protected: found.protected,
+                    vlan: current_vlan.clone(),
+                    protected: port_row.protected,
                     ..port.clone()
                 };
                 let port = Box::new(port);
@@ -128,9 +141,10 @@ pub(super) fn plan_create_or_update_ports(
                     before,
                 })));
             }
-            None => match links::find(&mut ctx.open_host_netlink()?, &link.name)?.filter(|_| !anew)
+            None => match links::find(&mut ctx.open_host_netlink()?, &link.name)?
+                .filter(|_| existing_policy == ExistingTunnelPolicy::Respect)
             {
-                Some(other) => return Err(underlay::foreign_link_error(&other)),
+                Some(foreign_link) => return Err(underlay::foreign_link_error(&foreign_link)),
                 None => steps.push(Step::Ovs(OvsStep::AddPort { db, port })),
             },
         }
@@ -138,36 +152,44 @@ pub(super) fn plan_create_or_update_ports(
     Ok(steps)
 }
 
-/// The recorded VLANs, with those that the port has `now` from somebody else.
+/// Returns the VLAN mode that the port should have: the recorded VLANs, plus any VLANs in
+/// `current_mode` that were configured outside this record.
 fn desired_port_vlan(
-    earlier: &TunnelRecord,
+    old_record: &TunnelRecord,
     record: &TunnelRecord,
-    now: Option<PortVlanMode>,
+    current_mode: Option<PortVlanMode>,
 ) -> Option<PortVlanMode> {
-    let now = now.filter(|_| earlier.vlan.is_none());
+    let current_mode = current_mode.filter(|_| old_record.vlan.is_none());
     if record.vlans.is_empty() {
         return record
             .vlan
             .map(PortVlanMode::Access)
-            .or(now.filter(|_| earlier.vlans.is_empty()));
+            .or(current_mode.filter(|_| old_record.vlans.is_empty()));
     }
-    let others = earlier
-        .vlans
-        .reverted_from(now.as_ref().map(PortVlans::from).unwrap_or_default(), None);
-    let all = record.vlans.applied_to(others, None).as_trunk();
-    all.or_else(|| record.vlans.as_trunk())
+
+    let unrecorded_vlans = old_record.vlans.reverted_from(
+        current_mode
+            .as_ref()
+            .map(PortVlans::from)
+            .unwrap_or_default(),
+        None,
+    );
+    let merged_trunk = record.vlans.applied_to(unrecorded_vlans, None).as_trunk();
+    merged_trunk
+        .or_else(|| record.vlans.as_trunk())
         .map(PortVlanMode::Trunk)
 }
 
-/// The steps that finish an automatic bridge left by a killed command.
+/// Plans finishing an automatically created bridge that a killed command left down.
 fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
-    let auto = auto_bridge_owner_mark(Some(ctx.store_id()?));
-    let (Some(found), Some(link)) = (&bridge.found, &bridge.link) else {
+    let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
+    let (Some(bridge_row), Some(link)) = (&bridge.found, &bridge.link) else {
         return Ok(Vec::new());
     };
-    if found.owner_mark() != Some(&auto) || link.up {
+    if bridge_row.owner_mark() != Some(&auto_bridge_mark) || link.up {
         return Ok(Vec::new());
     }
+
     let name = &bridge.name;
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
     let mut steps: Vec<_> = disable_accept_ra_step(name, accept_ra.as_deref())
@@ -177,9 +199,9 @@ fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<S
     Ok(steps)
 }
 
-/// Refuses options that only kernel tunnels support.
+/// Fails if the request has options that only kernel tunnels support, or has no remote.
 pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
-    let (what, hint) = match spec {
+    let (problem, hint) = match spec {
         TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
         TunnelSpec { dev: Some(_), .. } => (
             "takes no --dev",
@@ -197,28 +219,34 @@ pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
         ),
         _ => return Ok(()),
     };
-    Err(Error::usage(format!("a tunnel of Open vSwitch {what}")).with_hint(hint))
+    Err(Error::usage(format!("a tunnel of Open vSwitch {problem}")).with_hint(hint))
 }
 
 pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
     let mut netlink = ctx.open_host_netlink()?;
-    let found = links::find(&mut netlink, name)?;
-    let link = LinkSpec {
+    let existing_link = links::find(&mut netlink, name)?;
+    let link_spec = LinkSpec {
         kind: Some(LinkKind::Ovs),
         name: name.clone(),
     };
-    ovs::resolve_link_spec_as_bridge(&mut netlink, &link, found, &ctx.ovs_connect_options())?
-        .map_err(|_| {
-            Error::conflict(format!("`{name}` is not an Open vSwitch bridge"))
-                .with_hint("see `netpipe bridge list`")
-        })
+
+    ovs::resolve_link_spec_as_bridge(
+        &mut netlink,
+        &link_spec,
+        existing_link,
+        &ctx.ovs_connect_options(),
+    )?
+    .map_err(|_| {
+        Error::conflict(format!("`{name}` is not an Open vSwitch bridge"))
+            .with_hint("see `netpipe bridge list`")
+    })
 }
 
-/// The port of one link, without its VLANs.
+/// Builds the Open vSwitch port configuration for one link of a tunnel, without VLANs.
 fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
     let encap = &link.encap;
-    let inherited = |number: u8, inherit: u8| {
-        if number == inherit {
+    let format_or_inherit = |number: u8, inherit_value: u8| {
+        if number == inherit_value {
             "inherit".to_owned()
         } else {
             number.to_string()
@@ -235,10 +263,11 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
             .port
             .filter(|_| encap.port != encap.kind.default_udp_port())
             .map(|port| port.to_string()),
-        Some(inherited(encap.ttl, 0)).filter(|_| encap.ttl != DEFAULT_TTL),
-        Some(inherited(encap.tos, 1)).filter(|_| encap.tos != 0),
+        Some(format_or_inherit(encap.ttl, 0)).filter(|_| encap.ttl != DEFAULT_TTL),
+        Some(format_or_inherit(encap.tos, 1)).filter(|_| encap.tos != 0),
     ];
-    let set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
+
+    let keep_if_set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
     // Linux drops UDP over IPv6 without a checksum.
     let checksum = (encap.is_over_ipv6() && !encap.kind.is_gre()).then(|| "true".into());
     let kind = match encap.kind {
@@ -247,6 +276,7 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
         _ if encap.is_over_ipv6() => "ip6gre",
         _ => "gre",
     };
+
     OvsPortConfig {
         bridge: bridge.clone(),
         name: link.name.clone(),
@@ -255,7 +285,7 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
             .into_iter()
             .zip(values)
             .chain([("csum", checksum)])
-            .filter_map(set)
+            .filter_map(keep_if_set)
             .collect(),
         vlan: None,
         protected: false,
@@ -263,16 +293,16 @@ fn build_port_config(link: &TunnelRecord, bridge: &IfName) -> OvsPortConfig {
     }
 }
 
-fn port_name_in_use_error(bridge: &str, found: &OvsPortRow) -> Error {
-    let name = escape_and_truncate(&found.name);
-    let taken = Error::conflict(format!(
+fn port_name_in_use_error(bridge: &str, port_row: &OvsPortRow) -> Error {
+    let name = escape_and_truncate(&port_row.name);
+    let error = Error::conflict(format!(
         "`{name}` is a port of the Open vSwitch bridge `{}`, and not this tunnel",
         escape_and_truncate(bridge)
     ));
-    if found.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        taken.with_hint(format!("remove it first: netpipe tunnel del {name}"))
+    if port_row.owner_mark() == Some(TUNNEL_OWNER_MARK) {
+        error.with_hint(format!("remove it first: netpipe tunnel del {name}"))
     } else {
-        taken.with_hint("specify another name")
+        error.with_hint("specify another name")
     }
 }
 
@@ -284,7 +314,8 @@ pub(super) fn plan_port_deletion(ctx: &Context, link: &TunnelRecord) -> Step {
     })
 }
 
-/// The steps that remove a tunnel's ports, and its bridge if that is automatic and unused.
+/// Plans removing a tunnel's ports, and also its bridge if that was created automatically and is
+/// unused.
 pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
     if !ctx.has_ovs() {
@@ -294,12 +325,14 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         ));
         return Ok(Vec::new());
     }
+
     let mut steps = Vec::from_iter(
         record
             .per_link_records()
             .iter()
             .map(|link| plan_port_deletion(ctx, link)),
     );
+
     if let Some(bridge) = &record.bridge
         && !ctx.registry()?.link_is_used(bridge)?
     {
@@ -325,19 +358,21 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// The tunnels that have only netpipe's mark, as releases up to 0.4.0 made them, as if they were recorded.
+/// Returns synthesised records for Open vSwitch tunnels that have netpipe's owner mark but no
+/// record. Releases up to 0.4.0 created such tunnels.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     let recorded = ctx.registry()?.tunnels()?;
-    let mut all = Vec::new();
+    let mut records = Vec::new();
     for mut port in list(ctx)? {
         let is_unrecorded = port.owned
             && !recorded
                 .iter()
                 .flat_map(TunnelRecord::current_and_replaced)
-                .any(|one| one.has_link(&port.name));
+                .any(|record| record.has_link(&port.name));
         let (true, Ok(name)) = (is_unrecorded, port.name.parse()) else {
             continue;
         };
+
         port.encap.learning = port.encap.kind == TunnelKind::Vxlan;
         let mut record = TunnelRecord {
             ovs: true,
@@ -345,21 +380,23 @@ pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
             bridge: port.bridge.parse().ok(),
             vlan: port.vlan,
             mtu: port.mtu.unwrap_or(u16::MAX.into()),
-            // Those releases noted it in a bridge record with the tunnel's name.
-            topology: bridge_record::find(ctx, &name)?.and_then(|note| note.topology),
+            // Releases up to 0.4.0 stored the topology in a bridge record named after the tunnel.
+            topology: bridge_record::find(ctx, &name)?
+                .and_then(|stored_bridge| stored_bridge.topology),
             ..build_minimal_record(ctx, &name, port.encap)?
         };
+
         if record.encap.local.is_none() {
             let path = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, &record);
             record.chosen_local = path.and_then(|path| path.local);
             record.encap.local = record.chosen_local;
         }
-        all.push(record);
+        records.push(record);
     }
-    Ok(all)
+    Ok(records)
 }
 
-/// Records the tunnel if it is one of [`list_unrecorded`].
+/// Stores a record for the tunnel if [`list_unrecorded`] reports it.
 pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     if ctx.registry()?.tunnel(name)?.is_none()
         && let Some(record) = super::find(ctx, name)?
@@ -374,17 +411,22 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     if !ctx.has_ovs() {
         return Ok(Vec::new());
     }
+
     let mut netlink = ctx.open_host_netlink()?;
-    let mut all = Vec::new();
+    let mut ports = Vec::new();
     for bridge in ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)? {
         for port in bridge.ports_except_local() {
-            let Some(interface) = port.first_interface().filter(|one| one.is_tunnel()) else {
+            let Some(interface) = port
+                .first_interface()
+                .filter(|interface| interface.is_tunnel())
+            else {
                 continue;
             };
             let Some(kind) = interface_type_to_tunnel_kind(&interface.kind) else {
                 continue;
             };
-            all.push(OvsTunnelPort {
+
+            ports.push(OvsTunnelPort {
                 name: port.name.clone(),
                 bridge: bridge.name.clone(),
                 vlan: port
@@ -397,23 +439,25 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
             });
         }
     }
-    Ok(all)
+    Ok(ports)
 }
 
 fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> TunnelEncapParams {
-    let ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
-    let number = |key: &str, inherit: u8, usual: u8| match options.get(key).map(String::as_str) {
-        Some("inherit") => inherit,
-        Some(text) => text.parse().unwrap_or(usual),
-        None => usual,
-    };
+    let parse_ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
+    let parse_number =
+        |key: &str, inherit_value: u8, default: u8| match options.get(key).map(String::as_str) {
+            Some("inherit") => inherit_value,
+            Some(text) => text.parse().unwrap_or(default),
+            None => default,
+        };
+
     TunnelEncapParams {
         kind,
-        local: ip("local_ip"),
-        remote: ip("remote_ip"),
+        local: parse_ip("local_ip"),
+        remote: parse_ip("remote_ip"),
         id: options.get("key").and_then(|key| key.parse().ok()),
-        ttl: number("ttl", 0, DEFAULT_TTL),
-        tos: number("tos", 1, 0),
+        ttl: parse_number("ttl", 0, DEFAULT_TTL),
+        tos: parse_number("tos", 1, 0),
         port: options
             .get("dst_port")
             .and_then(|port| port.parse().ok())

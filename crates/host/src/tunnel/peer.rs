@@ -1,4 +1,5 @@
-//! The other hosts of a tunnel. Each gets a copy of flooded frames.
+//! Adds, removes and lists a tunnel's peers: the remote hosts that each get a copy of flooded
+//! frames.
 
 use std::net::IpAddr;
 
@@ -15,15 +16,17 @@ use netpipe_spec::{IfName, TunnelKind, check_tunnel_endpoint};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelPeer {
     pub host: IpAddr,
-    /// Whether it is the tunnel's own `--remote` or `--group`.
+    /// Whether this peer is the tunnel's `--remote` or `--group`.
     pub is_default: bool,
+    /// Whether the kernel or Open vSwitch currently sends to this peer.
     pub is_there: bool,
 }
 
 /// Adds a peer, and returns whether it is new.
 ///
 /// # Errors
-/// A usage error if the address cannot be a peer of this tunnel; not found if there is no tunnel.
+/// Returns a usage error if the address cannot be a peer of this tunnel, and "not found" if the
+/// tunnel does not exist.
 pub fn add(
     ctx: &Context,
     name: &IfName,
@@ -33,35 +36,40 @@ pub fn add(
     with_error_context(&format!("cannot add the peer {host} to `{name}`"), || {
         check_tunnel_endpoint("the peer", host, "specify another host's address")?;
         transition::await_or_finish_pending_change(ctx, name, write_guards)?;
-        let added = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
+
+        let outcome = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
             record
                 .encap
                 .kind
                 .check_supports_peers(record.bridge.is_some())?;
             let mut after = record.clone();
-            after
-                .peers
-                .extend((!record.has_remote(host)).then_some(host));
+            if !record.has_remote(host) {
+                after.peers.push(host);
+            }
             PeerAndVlanChange::new(ctx, record, after)
         })?;
-        crate::firewall_check::warn_of_blocking_rules(ctx, |survey| {
-            survey.check_tunnel(name.as_str(), &added.record.encap, &[host])
+
+        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            collector.check_tunnel(name.as_str(), &outcome.record.encap, &[host])
         });
-        Ok(added.made)
+        Ok(outcome.made)
     })
 }
 
 /// Removes a peer, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if it is the tunnel's group or only `--remote`; not found if there is no tunnel.
+/// Returns a conflict if the address is the tunnel's multicast group or its only remote, and "not
+/// found" if the tunnel does not exist.
 pub fn delete(
     ctx: &Context,
     name: &IfName,
     host: IpAddr,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
-    let doing = format!("cannot remove the peer {host} of `{name}`");
+    let error_prefix = format!("cannot remove the peer {host} of `{name}`");
+
+    // If `host` is the tunnel's `--remote` and there are more peers, the next peer replaces it.
     let promote_next_peer = |record: &TunnelRecord| {
         if record.encap.remote != Some(host) || record.peers.is_empty() || host.is_multicast() {
             return Ok(None);
@@ -70,7 +78,7 @@ pub fn delete(
         after.encap.remote = Some(after.peers.remove(0));
         Ok(Some(after))
     };
-    let promoted = with_error_context(&doing, || {
+    let promoted = with_error_context(&error_prefix, || {
         transition::change_tunnel(ctx, name, write_guards, promote_next_peer)
     })?;
     if promoted.is_some() {
@@ -78,12 +86,13 @@ pub fn delete(
     }
 
     let mut existed = false;
-    let draft = |record: &TunnelRecord| {
-        let is_there = read_live_peers(ctx, record)?.contains(&host);
+    let plan_removal = |record: &TunnelRecord| {
+        let is_live = read_live_peers(ctx, record)?.contains(&host);
         let is_recorded = record.has_remote(host);
-        existed = is_there || is_recorded;
+        existed = is_live || is_recorded;
+
         let mut after = record.clone();
-        after.peers.retain(|known| *known != host);
+        after.peers.retain(|peer| *peer != host);
         if record.encap.remote == Some(host) {
             return Err(Error::conflict("it is the --remote of the tunnel")
                 .with_hint(
@@ -91,93 +100,107 @@ pub fn delete(
                 )
                 .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
         }
+
         let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
-        amendment
-            .outdated
-            .peers
-            .extend((is_there && !is_recorded).then_some(host));
+        if is_live && !is_recorded {
+            amendment.outdated.peers.push(host);
+        }
         Ok(amendment)
     };
-    with_error_context(&doing, || {
-        amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, draft)
+    with_error_context(&error_prefix, || {
+        amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, plan_removal)
     })?;
     Ok(existed)
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
     let record = super::find(ctx, name)?.ok_or_else(|| amend::tunnel_not_found_error(name))?;
-    let reached = read_live_peers(ctx, &record)?;
-    let unrecorded = reached
+    let live_peers = read_live_peers(ctx, &record)?;
+    let unrecorded = live_peers
         .iter()
         .copied()
         .filter(|host| !record.has_remote(*host));
+
     let peers = record.remotes().chain(unrecorded).map(|host| TunnelPeer {
         host,
         is_default: Some(host) == record.encap.remote,
-        is_there: reached.contains(&host),
+        is_there: live_peers.contains(&host),
     });
     Ok(peers.collect())
 }
 
-/// A command that takes a removed host out of another host's tunnel.
+/// A shell command that removes a departed host from another host's tunnel.
 #[derive(Debug)]
 pub struct PeerRemovalCommandLine {
-    /// The host on which to run it.
+    /// The host on which to run the command.
     pub host: String,
     pub command: String,
 }
 
-/// The commands that remove a host as a peer. It is known by the local ends of its own tunnels, and by its address in
-/// a fabric.
+/// Returns the commands with which the other hosts remove `host` from their tunnels. `host` is
+/// identified by the local addresses of its own tunnels and by `fabric_address`.
 pub fn format_peer_removals_for_other_hosts(
     ctx: &Context,
     host: &str,
-    in_fabric: Option<IpAddr>,
+    fabric_address: Option<IpAddr>,
 ) -> Result<Vec<PeerRemovalCommandLine>> {
     let tunnels = ctx.registry()?.tunnels_of_all_hosts()?;
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (host_tunnels, other_tunnels): (Vec<_>, Vec<_>) =
         tunnels.into_iter().partition(|tunnel| tunnel.host == host);
-    let ends = own
+
+    let local_addresses = host_tunnels
         .iter()
         .flat_map(|tunnel| [tunnel.encap.local, tunnel.chosen_local]);
-    let mut addresses = Vec::from_iter(ends.chain([in_fabric]).flatten());
-    // Its successor may have taken the address over.
-    addresses.retain(|ip| others.iter().all(|tunnel| tunnel.encap.local != Some(*ip)));
+    let mut addresses = Vec::from_iter(local_addresses.chain([fabric_address]).flatten());
+    // Skip addresses that another host's tunnel now uses as its local address, such as a
+    // replacement host.
+    addresses.retain(|ip| {
+        other_tunnels
+            .iter()
+            .all(|tunnel| tunnel.encap.local != Some(*ip))
+    });
 
     let mut removals = Vec::new();
-    for tunnel in &others {
+    for tunnel in &other_tunnels {
         let name = &tunnel.name;
-        let mut add = |command| {
+        let mut add_command = |command| {
             removals.push(PeerRemovalCommandLine {
                 host: tunnel.host.clone(),
                 command,
             });
         };
         if tunnel.encap.remote.is_some() && tunnel.remotes().all(|ip| addresses.contains(&ip)) {
-            add(format!("netpipe tunnel del {name}"));
+            add_command(format!("netpipe tunnel del {name}"));
             continue;
         }
         for ip in tunnel.remotes().filter(|ip| addresses.contains(ip)) {
-            add(format!("netpipe tunnel peer del {name} {ip}"));
+            add_command(format!("netpipe tunnel peer del {name} {ip}"));
         }
     }
     Ok(removals)
 }
 
-/// The hosts that the kernel or the switch sends to.
+/// Returns the hosts that the kernel or Open vSwitch currently sends the tunnel's traffic to.
 fn read_live_peers(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> {
     record
         .encap
         .kind
         .check_supports_peers(record.bridge.is_some())?;
+
     if record.ovs {
         let ports = ovs_tunnel::list_ports_of_tunnel(ctx, record)?.into_iter();
         return Ok(ports.filter_map(|port| port.encap.remote).collect());
     }
-    let links = underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, record)?
-        .into_iter();
+
+    let link_states =
+        underlay::read_kernel_state_per_tunnel_link(&mut ctx.open_host_netlink()?, record)?
+            .into_iter();
     Ok(match record.encap.kind {
-        TunnelKind::Vxlan => links.flat_map(|have| have.peers).collect(),
-        _ => links.filter_map(|have| have.tunnel?.encap.remote).collect(),
+        TunnelKind::Vxlan => link_states
+            .flat_map(|kernel_state| kernel_state.peers)
+            .collect(),
+        _ => link_states
+            .filter_map(|kernel_state| kernel_state.tunnel?.encap.remote)
+            .collect(),
     })
 }

@@ -1,5 +1,5 @@
-//! Lowers the MTU of a bridge's attachments to that of its tunnel, on both ends of each veth pair.
-//! A tunnel drops larger packets silently.
+//! Lowers the MTU of a bridge's attachments to the MTU of the bridge's tunnel, on both ends of each
+//! veth pair, because a tunnel silently drops larger packets.
 
 use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};
@@ -8,38 +8,45 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
 
-/// The host ends that [`lower_attachment_mtus`] adjusts.
+/// Lists the host-side veth ends of the bridge's attachments, which [`lower_attachment_mtus`]
+/// adjusts.
 pub fn list_attachment_host_ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
-    let users = ctx.registry()?.attachments_on_link(bridge)?.into_iter();
-    Ok(users.filter_map(|record| record.host_ifname).collect())
+    let attachments = ctx.registry()?.attachments_on_link(bridge)?;
+    Ok(attachments
+        .into_iter()
+        .filter_map(|record| record.host_ifname)
+        .collect())
 }
 
-/// Lowers and records the MTU of the attachments that a tunnel may carry. The caller must
-/// hold no bridge or tunnel lock, because target locks come first. A failure is only a warning,
-/// since the tunnel works anyway.
+/// Lowers and records the MTU of the attachments whose traffic may cross the tunnel. The caller
+/// must hold no bridge or tunnel lock, because target locks must be taken first. A failure is only
+/// a warning, since the tunnel works anyway.
 pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     let (Some(bridge), vlan, mtu) = (&tunnel.bridge, tunnel.vlan, tunnel.mtu) else {
         return;
     };
-    let users = ctx
+
+    let attachments = ctx
         .registry()
-        .and_then(|all| all.attachments_on_link(bridge));
-    let users = users.unwrap_or_else(|error| {
+        .and_then(|registry| registry.attachments_on_link(bridge));
+    let attachments = attachments.unwrap_or_else(|error| {
         ctx.warn(format!(
             "attachments to `{bridge}` may send packets longer than {mtu}, which the tunnel drops: \
              {error}"
         ));
         Vec::new()
     });
-    let leads_there = |record: &AttachmentRecord| match (record.access_vlan(), vlan) {
-        (Some(own), Some(of_tunnel)) => own == of_tunnel,
+
+    let may_use_tunnel = |record: &AttachmentRecord| match (record.access_vlan(), vlan) {
+        (Some(attachment_vlan), Some(tunnel_vlan)) => attachment_vlan == tunnel_vlan,
         _ => true,
     };
-    let wider = |record: &&AttachmentRecord| record.mtu > mtu && leads_there(record);
-    for record in users.iter().filter(wider) {
+    let needs_lower_mtu = |record: &&AttachmentRecord| record.mtu > mtu && may_use_tunnel(record);
+    for record in attachments.iter().filter(needs_lower_mtu) {
         let Err(error) = set_attachment_mtu(ctx, record, mtu) else {
             continue;
         };
+
         let target = &record.owner.target;
         let ifname = &record.owner.ifname;
         ctx.warn(format!(
@@ -53,19 +60,23 @@ pub fn lower_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     }
 }
 
-/// Raises the MTU of the attachments that a leaving tunnel has limited. Locks and failures are as for
-/// [`lower_attachment_mtus`].
+/// Raises the MTU of the attachments that were limited by a tunnel that is being removed. As for
+/// [`lower_attachment_mtus`], the caller must hold no bridge or tunnel lock, and a failure is only
+/// a warning.
 pub fn raise_attachment_mtus(ctx: &Context, tunnel: &TunnelRecord) {
     for record in tunnel.current_and_replaced() {
         let Some(bridge) = &record.bridge else {
             continue;
         };
-        let resize = |limits: BridgeAndPortMtus| {
-            limits.update_port_mtus(ctx, record.mtu, |mtu| mtu == record.mtu)
+
+        let update_ports = |bridge_mtus: BridgeAndPortMtus| {
+            bridge_mtus.update_port_mtus(ctx, record.mtu, |mtu| mtu == record.mtu)
         };
-        let limits =
+        let bridge_mtus =
             BridgeAndPortMtus::read(&super::context_with_tunnel_ovs_db(ctx, record), bridge);
-        if let Err(error) = limits.and_then(|limits| limits.map_or(Ok(()), resize)) {
+        if let Err(error) =
+            bridge_mtus.and_then(|bridge_mtus| bridge_mtus.map_or(Ok(()), update_ports))
+        {
             ctx.warn(format!(
                 "attachments to `{bridge}` may keep the tunnel's MTU of {}: {error}",
                 record.mtu

@@ -1,9 +1,13 @@
-//! Tunnels in `check --repair` and `gc`.
+//! Detects and repairs differences between tunnel records and the kernel, for `check --repair` and
+//! `gc`.
 
 use std::net::IpAddr;
 
-use super::{build_minimal_record, key_conflict, lock_bridge_if_any, ovs_tunnel};
+use super::{
+    ExistingTunnelPolicy, build_minimal_record, key_conflict, lock_bridge_if_any, ovs_tunnel,
+};
 use crate::address_drift;
+use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -23,33 +27,43 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use netpipe_sys::{bridge_vlan, fdb};
 
-/// The steps that bring the host to `record`, and take away what only `earlier` has set up on its links.
+/// Plans making the host match `record`, and removing from its links whatever only `old_record`
+/// configured.
 pub(super) fn plan_converge_to_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    earlier: &TunnelRecord,
+    old_record: &TunnelRecord,
     record: &TunnelRecord,
 ) -> Result<Vec<Step>> {
     if record.ovs {
-        ovs_tunnel::plan_create_or_update_ports(ctx, earlier, record, false)
+        ovs_tunnel::plan_create_or_update_ports(
+            ctx,
+            old_record,
+            record,
+            ExistingTunnelPolicy::Respect,
+        )
     } else {
         Ok(plan::converge_all_links_steps(
-            earlier,
+            old_record,
             record,
             &underlay::read_kernel_state_per_tunnel_link(netlink, record)?,
         ))
     }
 }
 
-/// Describes how the kernel differs from the record, by the steps that a repair would run.
+/// Describes how the kernel differs from the record, based on the steps that a repair would run.
 pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::reject_record_of_other_netns(ctx, record)?;
-    // The command may still be running.
+
+    // The command that is changing the tunnel may still be running. Wait for its lock, then read
+    // the record again.
     if record.replaces.is_some()
-        && let Ok(_change) = ctx.lock_link_changes()
+        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
-        let now = ctx.registry()?.tunnel(&record.name)?;
-        return now.map_or(Ok(Vec::new()), |now| describe_drift(ctx, &now));
+        let current_record = ctx.registry()?.tunnel(&record.name)?;
+        return current_record.map_or(Ok(Vec::new()), |current_record| {
+            describe_drift(ctx, &current_record)
+        });
     }
     describe_drift(ctx, record)
 }
@@ -58,26 +72,29 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if record.replaces.is_some() {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
+
     let mut netlink = ctx.open_host_netlink()?;
     let name = &record.name;
     let mut lines = describe_broken_links(ctx, &mut netlink, record)?;
     if lines.is_empty() {
-        let routes =
+        let route_steps =
             address_drift::plan_missing_subnet_routes(&mut netlink, name, &record.addresses)?;
         let mut steps = plan_converge_to_record(ctx, &mut netlink, record, record)?;
         steps.retain(|step| !matches!(step, Step::Lan(HostIpConfigStep::SetAdmin { .. })));
         lines.extend(
             steps
                 .iter()
-                .chain(&routes)
+                .chain(&route_steps)
                 .map(describe_drift_fixed_by_step),
         );
     }
+
     lines.extend(address_drift::describe_dad_failures(
         &mut netlink,
         name,
         &record.addresses,
     )?);
+
     match underlay::detect_moved_or_lost_source_ip(&mut netlink, record)? {
         SourceAddressStatus::Recorded => {}
         SourceAddressStatus::Moved { from, to } => {
@@ -101,6 +118,7 @@ fn describe_broken_links(
             .filter_map(|port| Some(format!("Open vSwitch: {}", port.error?)))
             .collect());
     }
+
     let links =
         record
             .per_link_records()
@@ -108,53 +126,67 @@ fn describe_broken_links(
             .zip(underlay::read_kernel_state_per_tunnel_link(
                 netlink, record,
             )?);
-    let broken = links.filter(|(link, have)| !plan::link_matches_record(link, have));
-    let lines = broken.map(|(TunnelRecord { name, .. }, have)| match have.tunnel {
-        None => format!("the link `{name}` is missing"),
-        Some(_) => format!("the link `{name}` has other ends than recorded"),
-    });
+    let broken =
+        links.filter(|(link, kernel_state)| !plan::link_matches_record(link, kernel_state));
+    let lines = broken.map(
+        |(TunnelRecord { name, .. }, kernel_state)| match kernel_state.tunnel {
+            None => format!("the link `{name}` is missing"),
+            Some(_) => format!("the link `{name}` has other ends than recorded"),
+        },
+    );
     Ok(lines.collect())
 }
 
-/// Whether a link belongs to the mesh of this name.
-fn is_mesh_peer_link(found: &KernelTunnel, mesh: &str) -> bool {
-    found
+/// Returns whether a kernel link is a per-peer link of the mesh tunnel named `mesh`.
+fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
+    kernel_tunnel
         .encap
         .remote
-        .is_some_and(|peer| peer_link_name(mesh, peer) == found.link.name)
+        .is_some_and(|peer| peer_link_name(mesh, peer) == kernel_tunnel.link.name)
 }
 
 fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is no address of this host")
 }
 
-/// The names of the tunnels that have netpipe's mark but no record, not even an unreadable one.
+/// Lists the names of the tunnels that have netpipe's owner mark but no record, not even an
+/// unreadable record.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let records = ctx.registry()?.tunnel_record_results()?.into_iter();
-    let unreadable: Vec<_> = records.filter_map(|one| Some(one.err()?.0)).collect();
-    let found = tunnel::list(&mut ctx.open_host_netlink()?);
+    let unreadable_names: Vec<_> = records.filter_map(|result| Some(result.err()?.0)).collect();
+    let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
+
     let mut names = Vec::new();
-    for found in found.or_fail_with(|| "cannot list tunnels".into())? {
-        let owns = |name: &String| *name == found.link.name || is_mesh_peer_link(&found, name);
-        if !unreadable.iter().any(owns) && key_conflict::is_own_unrecorded_tunnel(ctx, &found)? {
-            names.push(found.link.name);
+    for kernel_tunnel in kernel_tunnels.or_fail_with(|| "cannot list tunnels".into())? {
+        let owns_link = |name: &String| {
+            *name == kernel_tunnel.link.name || is_mesh_peer_link(&kernel_tunnel, name)
+        };
+        if !unreadable_names.iter().any(owns_link)
+            && key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?
+        {
+            names.push(kernel_tunnel.link.name);
         }
     }
     Ok(names)
 }
 
-/// Deletes the link if it still has no record, and returns whether it did.
+/// Deletes the tunnel link if it has netpipe's owner mark and still no record. Returns whether the
+/// link was deleted.
 pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
-    let cannot = || format!("cannot look up the link `{name}`");
+    let lookup_error = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.open_host_netlink()?;
-    let found = match tunnel::find(&mut netlink, name.as_str()).or_fail_with(cannot)? {
-        Some(found) if key_conflict::is_own_unrecorded_tunnel(ctx, &found)? => found,
-        _ => return Ok(false),
-    };
+    let kernel_tunnel =
+        match tunnel::find(&mut netlink, name.as_str()).or_fail_with(lookup_error)? {
+            Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
+                kernel_tunnel
+            }
+            _ => return Ok(false),
+        };
+
     let step = Step::Tunnel(TunnelStep::Del {
         name: name.clone(),
-        mark: found.link.alias,
+        mark: kernel_tunnel.link.alias,
         group: 0,
     });
     first_failed_step_error(
@@ -163,61 +195,79 @@ pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool
     .map(|()| true)
 }
 
-/// Records a marked tunnel that has no record: as the host remembers it, or else as the kernel has it.
+/// Stores a record for a tunnel that has netpipe's owner mark but no record. Uses the copy in the
+/// host's journal if there is one, and otherwise builds the record from the kernel's state.
 pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
-    let cannot = || format!("cannot look up the link `{name}`");
+    let lookup_error = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.open_host_netlink()?;
-    let found = match tunnel::find(&mut netlink, name.as_str()).or_fail_with(cannot)? {
-        Some(found) if key_conflict::is_own_unrecorded_tunnel(ctx, &found)? => found,
-        _ => return Ok(()),
-    };
-    let tunnels = tunnel::list(&mut netlink).or_fail_with(cannot)?;
+    let kernel_tunnel =
+        match tunnel::find(&mut netlink, name.as_str()).or_fail_with(lookup_error)? {
+            Some(kernel_tunnel) if key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)? => {
+                kernel_tunnel
+            }
+            _ => return Ok(()),
+        };
+
+    let tunnels = tunnel::list(&mut netlink).or_fail_with(lookup_error)?;
     if tunnels
         .iter()
-        .any(|mesh| is_mesh_peer_link(&found, &mesh.link.name))
+        .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
     {
-        // It is recorded together with the mesh's first link.
+        // A per-peer link of a mesh is recorded together with the mesh's first link.
         return Ok(());
     }
+
     let key = keys::tunnel_key(&ctx.host, name);
     if let Some(value) = ctx.records.journal_records().get(&key) {
         return ctx
             .registry()?
             .insert_record(&decode::<TunnelRecord>(&key, value)?);
     }
-    let all = links::list(&mut netlink)?;
-    let named = |index: Option<u32>| -> Option<IfName> {
-        let link = all.iter().find(|link| Some(link.index) == index)?;
+
+    let host_links = links::list(&mut netlink)?;
+    let link_name_by_index = |index: Option<u32>| -> Option<IfName> {
+        let link = host_links.iter().find(|link| Some(link.index) == index)?;
         link.name.parse().ok()
     };
+
     let mut addresses = links::list_addresses(&mut netlink)?;
-    addresses.retain(|one| one.link == found.link.index && !one.link_scope && !one.temporary);
-    let mut peers = fdb::list_flood_remotes(&mut netlink, found.link.index).unwrap_or_default();
-    peers.retain(|peer| Some(*peer) != found.encap.remote && !peer.is_multicast());
-    let further = tunnels
+    addresses.retain(|address| {
+        address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
+    });
+
+    let mut peers =
+        fdb::list_flood_remotes(&mut netlink, kernel_tunnel.link.index).unwrap_or_default();
+    peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
+    let mesh_links = tunnels
         .iter()
-        .filter(|one| is_mesh_peer_link(one, name.as_str()));
-    peers.extend(further.filter_map(|one| one.encap.remote));
+        .filter(|other| is_mesh_peer_link(other, name.as_str()));
+    peers.extend(mesh_links.filter_map(|other| other.encap.remote));
+
     let mut vlans = VlanEdits::default();
-    if let Some(bridge) = all
+    if let Some(bridge) = host_links
         .iter()
-        .find(|it| Some(it.index) == found.link.master && it.vlan_filtering)
+        .find(|link| Some(link.index) == kernel_tunnel.link.master && link.vlan_filtering)
     {
-        let now =
-            bridge_vlan::get_port_vlans(&mut netlink, found.link.index).or_fail_with(cannot)?;
-        vlans = vlans.updated_for_vlan_command(&now.all_vlans(), &now, bridge.default_pvid);
+        let port_vlans = bridge_vlan::get_port_vlans(&mut netlink, kernel_tunnel.link.index)
+            .or_fail_with(lookup_error)?;
+        vlans = vlans.updated_for_vlan_command(
+            &port_vlans.all_vlans(),
+            &port_vlans,
+            bridge.default_pvid,
+        );
     }
+
     ctx.registry()?.insert_record(&TunnelRecord {
-        dev: named(found.dev),
-        mac: found.link.mac,
-        mtu: found.link.mtu,
-        fragments: found.fragments,
-        bridge: named(found.link.master),
+        dev: link_name_by_index(kernel_tunnel.dev),
+        mac: kernel_tunnel.link.mac,
+        mtu: kernel_tunnel.link.mtu,
+        fragments: kernel_tunnel.fragments,
+        bridge: link_name_by_index(kernel_tunnel.link.master),
         vlans,
-        addresses: addresses.iter().map(|one| one.ip).collect(),
+        addresses: addresses.iter().map(|address| address.ip).collect(),
         peers,
-        ..build_minimal_record(ctx, name, found.encap)?
+        ..build_minimal_record(ctx, name, kernel_tunnel.encap)?
     })
 }
 
@@ -257,14 +307,21 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         executor: &mut Executor<'_>,
         is_new: bool,
     ) -> Result<()> {
-        self.bridge.iter().try_for_each(|bridge| {
-            apply_port_vlans_and_probe_for_loop(ctx, executor, bridge, is_new)
-        })
+        match &self.bridge {
+            Some(bridge) => apply_port_vlans_and_probe_for_loop(
+                ctx,
+                executor,
+                bridge,
+                LoopCheck::probe_if(is_new),
+            ),
+            None => Ok(()),
+        }
     }
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let mut record = self.clone();
-        // A pending record is judged as it was written.
+        // Follow a changed host address only for a finished record. A pending record is compared
+        // with the kernel as it was written.
         if !self.is_unfinished()
             && let SourceAddressStatus::Moved { to, .. } =
                 underlay::detect_moved_or_lost_source_ip(netlink, self)?
@@ -279,22 +336,25 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
-        let _bridge = self.lock_for_removal(ctx)?;
+        let _bridge_lock = self.lock_for_removal(ctx)?;
         let record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
         if record != *self {
             ctx.registry()?.update_record(self, &record)?;
         }
+
         let steps = plan_converge_to_record(ctx, netlink, &record, &record)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
-        if let Some(why) = describe_broken_links(ctx, netlink, &record)?.pop() {
-            return Err(Error::failed(why)
+        if let Some(problem) = describe_broken_links(ctx, netlink, &record)?.pop() {
+            return Err(Error::failed(problem)
                 .with_hint(format!("recreate it: netpipe tunnel del {}", self.name)));
         }
-        let routes =
+
+        let route_steps =
             address_drift::plan_missing_subnet_routes(netlink, &record.name, &record.addresses)?;
-        run_steps_or_roll_back(ctx, netlink, &routes)?;
+        run_steps_or_roll_back(ctx, netlink, &route_steps)?;
         crate::direct_route::enable_forwarding_on_new_link(ctx, &record.name);
+
         match underlay::detect_moved_or_lost_source_ip(netlink, &record)? {
             SourceAddressStatus::Lost(local) => {
                 Err(Error::failed(format_lost_local_address(local)).with_hint(
@@ -322,14 +382,15 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
     };
+
     Ok(
         lifecycle::finish_or_undo_interrupted_record(ctx, &mut ctx.open_host_netlink()?, &record)?
             .into_remaining_record(),
     )
 }
 
-/// The record from which its links are recreated: with this boot's id, the host's address, and the
-/// bridge's current MTU, which removing the tunnel restores.
+/// Returns the record updated for recreating its links: with the current boot ID, the host's
+/// current address, and the bridge's original MTU, which is restored when the tunnel is removed.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -339,14 +400,17 @@ pub(super) fn record_with_current_boot_and_local_ip(
         .bridge
         .as_ref()
         .map(|name| links::find(netlink, name));
-    let lowered = plan::bridge_mtu_if_too_large(bridge.transpose()?.flatten().as_ref(), record.mtu);
+    let current_bridge_mtu =
+        plan::bridge_mtu_if_too_large(bridge.transpose()?.flatten().as_ref(), record.mtu);
+
     // A bridge MTU from an earlier boot is stale.
     let same_boot = record.boot_id == ctx.boot_id()?;
-    let noted = record.bridge_mtu.filter(|_| same_boot);
+    let recorded_bridge_mtu = record.bridge_mtu.filter(|_| same_boot);
+
     let mut after = TunnelRecord {
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
-        bridge_mtu: noted.or(lowered),
+        bridge_mtu: recorded_bridge_mtu.or(current_bridge_mtu),
         ..record.clone()
     };
     if let SourceAddressStatus::Moved { to, .. } =
@@ -372,11 +436,12 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     if record.ovs {
         return ovs_tunnel::plan_teardown(ctx, record);
     }
-    // A bridge with foreign ports stays anyway. One with recorded attachments is removed with the
-    // last of them.
-    let used = match &record.bridge {
+
+    // Keep a bridge that has recorded attachments: it is removed with the last attachment. A bridge
+    // with foreign ports is kept in any case.
+    let is_bridge_used = match &record.bridge {
         Some(name) => ctx.registry()?.link_is_used_on_machine(name)?,
         None => false,
     };
-    Ok(plan::delete_links_and_bridge_steps(record, used))
+    Ok(plan::delete_links_and_bridge_steps(record, is_bridge_used))
 }

@@ -1,12 +1,14 @@
-//! Takes a tunnel from one record to another, all or nothing.
+//! Changes a tunnel from one record to another, all or nothing.
 //!
-//! The new record is written first, and holds the old one until links and attachments have followed. So a repair
-//! finishes a killed change, and a failed change is undone by the same code with the records swapped.
+//! The new record is written first, and embeds the old record until the links and attachments have
+//! been updated. A repair can therefore finish a killed change, and a failed change is undone by
+//! the same code with the records swapped.
 
 use std::collections::BTreeSet;
 
 use super::{context_with_tunnel_ovs_db, key_conflict, link_changes, ovs_tunnel, reconcile};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
+use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::{self, apply_port_vlans_and_probe_for_loop};
 use crate::bridge::{addresses, bridge_record, mtu, repair, vlan_filtering};
 use crate::lifecycle::{self, WriteFirewallGuardsFn};
@@ -30,29 +32,33 @@ struct TunnelTransition<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TransitionMode {
+    /// The first attempt, by the command that requested the change.
     First,
-    /// After a crash. A signal leaves the change to the next repair.
+    /// Finishing a change whose command was killed. If a signal interrupts this, the change is left
+    /// to the next repair instead of being undone.
     Resumed,
-    /// It restores even what a new request would be refused for.
+    /// Restoring the old record after a failure. Skips the checks that could reject a new request.
     Undo,
 }
 
-/// Changes a tunnel to the record that `draft` derives from its present one, and returns that. Returns none if there
-/// is no tunnel or no draft. The caller holds no lock.
+/// Changes a tunnel to the record that `build_new_record` derives from the current one, and returns
+/// the new record. Returns `None` if the tunnel does not exist or `build_new_record` returns
+/// `None`. The caller must hold no lock.
 pub(super) fn change_tunnel(
     ctx: &Context,
     name: &IfName,
     write_guards: WriteFirewallGuardsFn,
-    draft: impl FnOnce(&TunnelRecord) -> Result<Option<TunnelRecord>>,
+    build_new_record: impl FnOnce(&TunnelRecord) -> Result<Option<TunnelRecord>>,
 ) -> Result<Option<TunnelRecord>> {
-    let _change = ctx.lock_link_changes()?;
+    let _link_changes_lock = ctx.lock_link_changes()?;
     finish_killed_change(ctx, name, write_guards)?;
+
     let lock = ctx.lock_tunnel(name)?;
     ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
     let Some(before) = reconcile::load_and_recover(ctx, name)? else {
         return Ok(None);
     };
-    let Some(after) = draft(&before)? else {
+    let Some(after) = build_new_record(&before)? else {
         return Ok(None);
     };
 
@@ -69,7 +75,8 @@ pub(super) fn change_tunnel(
     Ok(Some(after))
 }
 
-/// Waits for a running change. Finishes a killed one, or undoes it if it fails. The caller holds no lock.
+/// Waits for a running change of the tunnel to end. If its command was killed, finishes the change,
+/// or undoes it if finishing fails. The caller must hold no lock.
 pub(super) fn await_or_finish_pending_change(
     ctx: &Context,
     name: &IfName,
@@ -82,7 +89,8 @@ pub(super) fn await_or_finish_pending_change(
     {
         return Ok(());
     }
-    let _change = ctx.lock_link_changes()?;
+
+    let _link_changes_lock = ctx.lock_link_changes()?;
     finish_killed_change(ctx, name, write_guards)
 }
 
@@ -115,27 +123,30 @@ fn concurrent_change_error() -> Error {
     Error::conflict("another command has changed it meanwhile").with_hint("repeat the command")
 }
 
-/// The bridges whose MTU may change with the tunnel.
+/// Returns the bridges whose MTU may change when the tunnel changes from `before` to `after`.
 pub(super) fn list_bridges_with_mtu_change<'r>(
     before: &'r TunnelRecord,
     after: &'r TunnelRecord,
 ) -> BTreeSet<&'r IfName> {
-    let bridges = before.bridge.iter().chain(&after.bridge);
-    bridges
-        .filter(|_| before.mtu != after.mtu || before.bridge != after.bridge)
-        .collect()
+    if before.mtu == after.mtu && before.bridge == after.bridge {
+        return BTreeSet::new();
+    }
+    before.bridge.iter().chain(&after.bridge).collect()
 }
 
 impl TunnelTransition<'_> {
-    fn write_record(self, present: &TunnelRecord) -> Result<()> {
-        let changing = TunnelRecord {
+    fn write_record(self, stored_record: &TunnelRecord) -> Result<()> {
+        let pending_record = TunnelRecord {
             replaces: Some(Box::new(self.before.clone())),
             ..self.after.clone()
         };
-        self.ctx.registry()?.update_record(present, &changing)
+        self.ctx
+            .registry()?
+            .update_record(stored_record, &pending_record)
     }
 
-    /// The stored record, if it still belongs to this change.
+    /// Returns the stored record, or `None` if another command has changed or removed it since this
+    /// change began.
     fn read_record(self) -> Result<Option<TunnelRecord>> {
         let record = self.ctx.registry()?.tunnel(&self.after.name)?;
         Ok(record.filter(|record| {
@@ -155,29 +166,32 @@ impl TunnelTransition<'_> {
         if self.run == TransitionMode::Resumed {
             self.ctx.interrupt.fail_if_interrupted()?;
         }
+
         let error = key_conflict::add_key_used_in_other_netns_hint(self.ctx, self.after, error);
         self.ctx.interrupt.clear_received_signal();
         Err(match self.undo() {
             Ok(()) => error.with_hint("the previous tunnel has been restored"),
-            Err(why) => error
-                .with_hint(format!("the previous tunnel could not be restored: {why}"))
+            Err(undo_error) => error
+                .with_hint(format!(
+                    "the previous tunnel could not be restored: {undo_error}"
+                ))
                 .with_hint("run `netpipe check --repair`"),
         })
     }
 
     fn undo(self) -> Result<()> {
         let lock = self.ctx.lock_tunnel(&self.after.name)?;
-        let back = Self {
+        let reverse = Self {
             before: self.after,
             after: self.before,
             run: TransitionMode::Undo,
             ..self
         };
-        back.write_record(&self.read_record()?.ok_or_else(concurrent_change_error)?)?;
-        back.change_links()?;
+        reverse.write_record(&self.read_record()?.ok_or_else(concurrent_change_error)?)?;
+        reverse.change_links()?;
         drop(lock);
 
-        back.update_mtus_and_commit()
+        reverse.update_mtus_and_commit()
     }
 
     fn lock_bridges(self) -> Result<Vec<FileLock>> {
@@ -197,11 +211,14 @@ impl TunnelTransition<'_> {
         let Self {
             ctx, before, after, ..
         } = self;
+
         if let Some(bridge) = &after.bridge {
             repair::recreate_if_missing(ctx, bridge)?;
         }
-        let _bridges = self.lock_bridges()?;
-        // The guards cover both records, so an undo needs no others.
+        let _bridge_locks = self.lock_bridges()?;
+
+        // The firewall guards cover both the old and the new record, so an undo need not rewrite
+        // them.
         if self.run != TransitionMode::Undo {
             if before.addresses != after.addresses {
                 host_link::free_stale_claims_and_check_link_ips(
@@ -225,15 +242,20 @@ impl TunnelTransition<'_> {
                 &before.addresses,
             ));
         }
+
         let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
         let outcome = executor
             .run_steps(&steps)
             .and_then(|()| match &after.bridge {
-                Some(bridge) => {
-                    apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, may_close_loop)
-                }
-                // The kernel deletes a link's routes with its last IPv4 address.
+                Some(bridge) => apply_port_vlans_and_probe_for_loop(
+                    ctx,
+                    &mut executor,
+                    bridge,
+                    LoopCheck::probe_if(may_close_loop),
+                ),
+                // Converge once more, because the kernel deletes a link's routes together with its
+                // last IPv4 address.
                 None => executor.run_steps(&reconcile::plan_converge_to_record(
                     ctx,
                     &mut ctx.open_host_netlink()?,
@@ -248,6 +270,7 @@ impl TunnelTransition<'_> {
         let Self {
             ctx, before, after, ..
         } = self;
+
         for bridge in list_bridges_with_mtu_change(before, after) {
             mtu::update_bridge_and_port_mtus(
                 &context_with_tunnel_ovs_db(ctx, after),
@@ -257,7 +280,7 @@ impl TunnelTransition<'_> {
         }
 
         let _lock = ctx.lock_tunnel(&after.name)?;
-        let _bridges = self.lock_bridges()?;
+        let _bridge_locks = self.lock_bridges()?;
         let record = self.read_record()?.ok_or_else(concurrent_change_error)?;
         self.remove_old_bridge_settings()?;
         ctx.registry()?.update_record(
@@ -269,16 +292,18 @@ impl TunnelTransition<'_> {
         )
     }
 
-    /// Removes what the bridges had only for the earlier settings.
+    /// Removes bridge settings that only the tunnel's old configuration needed, and an automatic
+    /// bridge that is now unused.
     fn remove_old_bridge_settings(self) -> Result<()> {
         let Self {
             ctx, before, after, ..
         } = self;
+
         if let Some(bridge) = &before.bridge {
             let mut steps = Vec::new();
-            let own_filtering =
+            let requested_filtering =
                 bridge_record::find(ctx, bridge)?.and_then(|record| record.made?.vlans);
-            if before.port_vlans().is_some() && own_filtering.is_none() {
+            if before.port_vlans().is_some() && requested_filtering.is_none() {
                 steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
             }
             steps.extend(link_changes::plan_unused_bridge_deletion(
@@ -291,7 +316,9 @@ impl TunnelTransition<'_> {
         if let Some(bridge) = &after.bridge {
             recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, &after.name)?;
         }
-        let mut resized = list_bridges_with_mtu_change(before, after).into_iter();
-        resized.try_for_each(|bridge| mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge))
+        for bridge in list_bridges_with_mtu_change(before, after) {
+            mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge)?;
+        }
+        Ok(())
     }
 }

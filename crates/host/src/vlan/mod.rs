@@ -1,9 +1,10 @@
-//! The VLANs of bridges and their ports.
+//! Changes and lists the VLANs of bridges and their ports.
 
 mod ovs_trunk;
 
 use std::collections::HashMap;
 
+use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::vlan_filtering::{self, list_vlan_memberships};
 use crate::bridge::{self, LinuxBridge, bridge_record, linux_bridge, ovs_bridge, recorded_vlans};
 use crate::tunnel::amend::{self, PeerAndVlanChange};
@@ -25,27 +26,28 @@ use netpipe_sys::netlink::NetlinkSocket;
 #[derive(Debug, Clone)]
 pub struct VlanChangeRequest {
     pub bridge: IfName,
-    /// The port, or the bridge's own name for the host's membership.
+    /// The port's name, or the bridge's own name to change the host's membership.
     pub port: IfName,
     pub vlans: VlanSet,
-    /// Whether the single VLAN becomes the PVID, which untagged frames enter.
+    /// Whether the single VLAN in `vlans` becomes the PVID, which untagged incoming frames are
+    /// assigned to.
     pub pvid: bool,
     pub untagged: bool,
 }
 
-/// The direction of a [`VlanChangeRequest`].
+/// Whether a [`VlanChangeRequest`] adds or removes VLANs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VlanOp {
     Add,
     Del,
 }
 
-/// Adds a port to VLANs or removes it from them, unless this is a dry run. Returns the commands that
-/// equal the change.
+/// Adds a port to VLANs or removes it from them, unless `dry_run` is set. Returns the equivalent
+/// shell commands.
 pub fn change_port_vlans(
     ctx: &Context,
-    way: VlanOp,
-    wanted: &VlanChangeRequest,
+    op: VlanOp,
+    request: &VlanChangeRequest,
     dry_run: bool,
 ) -> Result<Vec<String>> {
     let VlanChangeRequest {
@@ -53,45 +55,52 @@ pub fn change_port_vlans(
         port,
         vlans,
         ..
-    } = wanted;
-    with_error_context(&cannot_change_vlans_error_prefix(way, wanted), || {
+    } = request;
+
+    with_error_context(&cannot_change_vlans_error_prefix(op, request), || {
         let is_ovs = ovs_bridge::exists(ctx, bridge)?;
-        if is_ovs && find_tunnel_for_port(ctx, bridge, port)?.is_none_or(|it| it.vlans.is_empty()) {
+        if is_ovs
+            && find_tunnel_for_port(ctx, bridge, port)?.is_none_or(|tunnel| tunnel.vlans.is_empty())
+        {
             reject_attachment_port(ctx, port)?;
-            let how = match way {
-                VlanOp::Add if wanted.pvid || wanted.untagged => {
+            let tagging = match op {
+                VlanOp::Add if request.pvid || request.untagged => {
                     ovs_trunk::DesiredVlanTagging::Untagged
                 }
                 VlanOp::Add => ovs_trunk::DesiredVlanTagging::Tagged,
                 VlanOp::Del => ovs_trunk::DesiredVlanTagging::Absent,
             };
-            return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, how)
+            return ovs_trunk::require_vlans_as_requested(ctx, bridge, port, vlans, tagging)
                 .map(|()| Vec::new());
         }
+
         apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |edits| {
             let mut after = edits.clone();
-            match way {
+            match op {
                 VlanOp::Add if is_ovs => {
-                    after.added = compute_vlans_after_add(&edits.added, wanted)?;
+                    after.added = compute_vlans_after_add(&edits.added, request)?;
                 }
                 VlanOp::Add => {}
                 VlanOp::Del => after.added.remove(vlans),
             }
             if !is_ovs {
-                match compute_linux_port_edits(ctx, way, wanted, edits) {
-                    // The port has gone, and only its record is left.
+                match compute_linux_port_edits(ctx, op, request, edits) {
+                    // The port no longer exists, so change only its record.
                     Err(error) if error.kind() == ErrorKind::NotFound && after != *edits => {}
                     edited => after = edited?,
                 }
             }
+
+            // Include the named VLANs in the edits to revert, so that they are reset in the kernel
+            // even if they were not recorded.
             edits.added.add(vlans, false);
             Ok(after)
         })
     })
 }
 
-/// Like [`change_port_vlans`], but replaces all recorded edits of a Linux bridge's port. A port that is missing gets
-/// them when it joins.
+/// Works like [`change_port_vlans`], but replaces all recorded VLAN edits of a Linux bridge's port.
+/// A missing port gets the VLANs when it joins the bridge.
 pub fn replace_port_vlans(
     ctx: &Context,
     bridge: &IfName,
@@ -99,17 +108,17 @@ pub fn replace_port_vlans(
     edits: &VlanEdits,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    let derive = |_: &mut VlanEdits| match require_editable_port(ctx, bridge, name) {
+    let compute_edits = |_: &mut VlanEdits| match require_editable_port(ctx, bridge, name) {
         Err(error) if error.kind() != ErrorKind::NotFound && !edits.is_empty() => Err(error),
         _ => Ok(edits.clone()),
     };
-    let doing = format!("cannot set the VLANs of `{name}` of `{bridge}`");
-    with_error_context(&doing, || {
-        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, derive)
+    let error_prefix = format!("cannot set the VLANs of `{name}` of `{bridge}`");
+    with_error_context(&error_prefix, || {
+        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, compute_edits)
     })
 }
 
-/// The edits in the record of a tunnel, or else of the bridge.
+/// Reads a port's recorded VLAN edits from its tunnel's record, or else from the bridge's record.
 pub fn read_recorded_edits_of_port(
     ctx: &Context,
     bridge: &IfName,
@@ -120,7 +129,7 @@ pub fn read_recorded_edits_of_port(
     }
     let record = bridge_record::find(ctx, bridge)?;
     Ok(record
-        .and_then(|it| Some(it.vlans_of_port(port)?.edits.clone()))
+        .and_then(|record| Some(record.vlans_of_port(port)?.edits.clone()))
         .unwrap_or_default())
 }
 
@@ -133,52 +142,62 @@ fn find_tunnel_for_port(
     Ok(ctx
         .registry()?
         .tunnel(port)?
-        .filter(|it| it.bridge.as_ref() == Some(bridge)))
+        .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
 }
 
-/// Changes a port and its record under their locks. `derive` gets the recorded edits, which are
-/// reverted with whatever it adds to them, and returns the new ones.
+/// Changes a port's VLANs and its record under the required locks. `compute_edits` receives the
+/// recorded edits and returns the new ones. The recorded edits are reverted, including any that
+/// `compute_edits` adds to them.
 fn apply_and_record_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
     dry_run: bool,
-    derive: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
+    compute_edits: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
 ) -> Result<Vec<String>> {
     let mut steps: Vec<Step> = Vec::new();
     if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
-        let mut draft = |record: &TunnelRecord| {
+        let mut plan_change = |record: &TunnelRecord| {
             let mut outdated = record.vlans.clone();
             let mut after = record.clone();
-            after.vlans = derive(&mut outdated)?;
+            after.vlans = compute_edits(&mut outdated)?;
             let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
             amendment.outdated.vlans = outdated;
             steps = amendment.plan_steps(ctx)?;
             Ok(amendment)
         };
+
         if dry_run {
-            draft(&tunnel)?;
+            plan_change(&tunnel)?;
         } else {
             amend::lock_and_change_peers_or_vlans(
                 ctx,
                 port,
                 amend::NO_FIREWALL_GUARD_UPDATE,
-                draft,
+                plan_change,
             )?;
         }
         return Ok(steps_to_shell_commands(&steps, ""));
     }
+
     let lock = (!dry_run).then(|| ctx.lock_bridge(bridge)).transpose()?;
     let mut outdated = read_recorded_edits_of_port(ctx, bridge, port)?;
-    let had = outdated.added.all_vlans();
-    let edits = derive(&mut outdated)?;
-    let grows = !edits.added.all_vlans().is_subset(&had);
+    let old_vlans = outdated.added.all_vlans();
+    let edits = compute_edits(&mut outdated)?;
+    let adds_vlans = !edits.added.all_vlans().is_subset(&old_vlans);
+
     let (before, after) =
         recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, edits.clone())?;
     steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
+
     if !dry_run {
         bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || {
-            bridge::run_steps_and_restore_port_vlans(ctx, bridge, &steps, grows)
+            bridge::run_steps_and_restore_port_vlans(
+                ctx,
+                bridge,
+                &steps,
+                LoopCheck::probe_if(adds_vlans),
+            )
         })?;
         drop(lock);
         if let Err(error) = amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, edits) {
@@ -188,9 +207,9 @@ fn apply_and_record_port_vlan_edits(
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
-fn cannot_change_vlans_error_prefix(way: VlanOp, wanted: &VlanChangeRequest) -> String {
-    let VlanChangeRequest { port, bridge, .. } = wanted;
-    match way {
+fn cannot_change_vlans_error_prefix(op: VlanOp, request: &VlanChangeRequest) -> String {
+    let VlanChangeRequest { port, bridge, .. } = request;
+    match op {
         VlanOp::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
         VlanOp::Del => format!("cannot remove VLANs from `{port}` of `{bridge}`"),
     }
@@ -202,48 +221,49 @@ fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans
     Ok(member.map(|member| member.vlans).unwrap_or_default())
 }
 
-/// A Linux bridge, and that of its ports whose VLANs a command may set.
+/// Returns a Linux bridge and its port `name`. Fails unless a command may set that port's VLANs.
 pub fn require_editable_port(
     ctx: &Context,
     bridge: &IfName,
     name: &IfName,
 ) -> Result<(LinuxBridge, Link)> {
-    let found = linux_bridge::require_bridge(ctx, bridge)?;
-    vlan_filtering::require_enabled_if_foreign(&found.link)?;
+    let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
+    vlan_filtering::require_enabled_if_foreign(&linux_bridge.link)?;
     let link = if name == bridge {
-        found.link.clone()
+        linux_bridge.link.clone()
     } else {
-        require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &found, name)?.clone()
+        require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &linux_bridge, name)?.clone()
     };
     reject_attachment_port(ctx, name)?;
     reject_access_vlan_tunnel(ctx, name)?;
-    Ok((found, link))
+    Ok((linux_bridge, link))
 }
 
 fn compute_linux_port_edits(
     ctx: &Context,
-    way: VlanOp,
-    wanted: &VlanChangeRequest,
+    op: VlanOp,
+    request: &VlanChangeRequest,
     edits: &VlanEdits,
 ) -> Result<VlanEdits> {
-    let (bridge, port) = require_editable_port(ctx, &wanted.bridge, &wanted.port)?;
-    let default = bridge.link.default_pvid;
+    let (bridge, port) = require_editable_port(ctx, &request.bridge, &request.port)?;
+    let default_pvid = bridge.link.default_pvid;
     let before = edits.applied_to(
         read_port_vlans(&mut ctx.open_host_netlink()?, &port)?,
-        default,
+        default_pvid,
     );
-    let after = match way {
-        VlanOp::Add => compute_vlans_after_add(&before, wanted)?,
-        VlanOp::Del => compute_vlans_after_delete(&before, wanted, &bridge, &port)?,
+    let after = match op {
+        VlanOp::Add => compute_vlans_after_add(&before, request)?,
+        VlanOp::Del => compute_vlans_after_delete(&before, request, &bridge, &port)?,
     };
-    if let Some(old) = before
+
+    if let Some(old_pvid) = before
         .pvid
-        .filter(|old| after.pvid != Some(*old) && after.untagged.contains(*old))
+        .filter(|old_pvid| after.pvid != Some(*old_pvid) && after.untagged.contains(*old_pvid))
     {
-        let VlanChangeRequest { bridge, port, .. } = wanted;
-        ctx.warn(format!("`{port}` still gets the frames of VLAN {old}; to stop that: netpipe vlan del {bridge} {port} {old}"));
+        let VlanChangeRequest { bridge, port, .. } = request;
+        ctx.warn(format!("`{port}` still gets the frames of VLAN {old_pvid}; to stop that: netpipe vlan del {bridge} {port} {old_pvid}"));
     }
-    Ok(edits.updated_for_vlan_command(&wanted.vlans, &after, default))
+    Ok(edits.updated_for_vlan_command(&request.vlans, &after, default_pvid))
 }
 
 fn require_port_of_given_bridge<'a>(
@@ -254,23 +274,25 @@ fn require_port_of_given_bridge<'a>(
     if let Some(port) = bridge.ports.iter().find(|port| port.name == name.as_str()) {
         return Ok(port);
     }
-    let of = &bridge.link.name;
-    let known = links::find(netlink, name)?;
-    Err(match known {
+
+    let bridge_name = &bridge.link.name;
+    let link = links::find(netlink, name)?;
+    Err(match link {
         Some(_) => {
-            Error::not_found(format!("`{name}` is not a port of `{of}`")).with_hint(format!(
-                "see `netpipe bridge show {of}`; for the host itself, specify the bridge twice"
+            Error::not_found(format!("`{name}` is not a port of `{bridge_name}`")).with_hint(format!(
+                "see `netpipe bridge show {bridge_name}`; for the host itself, specify the bridge twice"
             ))
         }
         None => Error::not_found(format!("there is no link `{name}` on this host"))
-            .with_hint(format!("see `netpipe bridge show {of}`")),
+            .with_hint(format!("see `netpipe bridge show {bridge_name}`")),
     })
 }
 
-/// Refuses an attachment's port: its record defines the VLANs, and a repair would revert a change.
+/// Fails for an attachment's port: its record defines its VLANs, so a repair would revert any
+/// change.
 fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
-    let found = ctx.registry()?.attachments()?;
-    let mut records = found.records.iter();
+    let attachments = ctx.registry()?.attachments()?;
+    let mut records = attachments.records.iter();
     match records.find(|record| record.host_ifname.as_ref() == Some(port)) {
         None => Ok(()),
         Some(record) => {
@@ -287,7 +309,8 @@ fn reject_attachment_port(ctx: &Context, port: &IfName) -> Result<()> {
     }
 }
 
-/// Refuses a tunnel whose record defines a VLAN, for the same reason.
+/// Fails for a tunnel whose record defines an access VLAN, because a repair would revert any
+/// change.
 fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     let record = ctx.registry()?.tunnel(port)?;
     match record.filter(|record| record.vlan.is_some()) {
@@ -299,39 +322,44 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
     }
 }
 
-/// A port's VLANs after an addition, which never makes an untagged VLAN tagged.
-fn compute_vlans_after_add(before: &PortVlans, wanted: &VlanChangeRequest) -> Result<PortVlans> {
-    let odd = wanted.vlans.ids().find(|id| before.untagged.contains(*id));
-    if let Some(id) = odd.filter(|_| !wanted.untagged) {
-        let bridge = &wanted.bridge;
-        let port = &wanted.port;
+/// Returns a port's VLANs after an addition. Fails if that would make an untagged VLAN tagged.
+fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> Result<PortVlans> {
+    let untagged_vlan = request.vlans.ids().find(|id| before.untagged.contains(*id));
+    if let Some(id) = untagged_vlan
+        && !request.untagged
+    {
+        let bridge = &request.bridge;
+        let port = &request.port;
         return Err(
             Error::conflict(format!("it is in VLAN {id} already, untagged")).with_hint(format!(
                 "pass --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
             )),
         );
     }
+
     let mut after = before.clone();
-    after.add(&wanted.vlans, wanted.untagged);
-    if wanted.pvid {
-        after.pvid = wanted.vlans.ids().next();
+    after.add(&request.vlans, request.untagged);
+    if request.pvid {
+        after.pvid = request.vlans.ids().next();
     }
     Ok(after)
 }
 
-/// A port's VLANs after a removal. On a foreign bridge, removing the PVID needs --pvid.
+/// Returns a port's VLANs after a removal. On a foreign bridge, removing the PVID requires
+/// `--pvid`.
 fn compute_vlans_after_delete(
     before: &PortVlans,
-    wanted: &VlanChangeRequest,
+    request: &VlanChangeRequest,
     bridge: &LinuxBridge,
     port: &Link,
 ) -> Result<PortVlans> {
     let mut after = before.clone();
-    after.remove(&wanted.vlans);
-    let of_netpipe = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
+    after.remove(&request.vlans);
+
+    let is_netpipe_owned = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
     if let Some(pvid) = before.pvid.filter(|pvid| after.pvid != Some(*pvid))
-        && !of_netpipe
-        && !wanted.pvid
+        && !is_netpipe_owned
+        && !request.pvid
     {
         return Err(Error::conflict(format!(
             "VLAN {pvid} is its PVID, and the bridge is not netpipe's"
@@ -349,30 +377,36 @@ pub struct VlanListEntry {
     pub attachment: Option<AttachmentRecord>,
 }
 
-/// The port VLANs of one bridge, or of all bridges with VLAN filtering.
+/// Lists the port VLANs of one bridge, or of all bridges with VLAN filtering.
 pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>> {
     let mut netlink = ctx.open_host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {
         Some(name) => {
-            let found = linux_bridge::require_bridge(ctx, name)?;
-            if !found.link.vlan_filtering {
+            let linux_bridge = linux_bridge::require_bridge(ctx, name)?;
+            if !linux_bridge.link.vlan_filtering {
                 ctx.warn(format!("`{name}` has VLAN filtering off"));
             }
-            [(found.link.index, found.link)].into()
+            [(linux_bridge.link.index, linux_bridge.link)].into()
         }
         None => {
             let links = links::list(&mut netlink)?;
-            let filters = links.into_iter().filter(|link| link.vlan_filtering);
-            filters.map(|link| (link.index, link)).collect()
+            let filtering_bridges = links.into_iter().filter(|link| link.vlan_filtering);
+            filtering_bridges.map(|link| (link.index, link)).collect()
         }
     };
-    let found = ctx.registry()?.attachments()?;
-    let named = |record: AttachmentRecord| {
-        let end = record.host_ifname.as_ref()?.to_string();
-        Some((end, record))
+
+    let attachments = ctx.registry()?.attachments()?;
+    let key_by_host_end = |record: AttachmentRecord| {
+        let host_end = record.host_ifname.as_ref()?.to_string();
+        Some((host_end, record))
     };
-    let mut records: HashMap<_, _> = found.records.into_iter().filter_map(named).collect();
-    let mut listed: Vec<VlanListEntry> = list_vlan_memberships(&mut netlink)?
+    let mut records: HashMap<_, _> = attachments
+        .records
+        .into_iter()
+        .filter_map(key_by_host_end)
+        .collect();
+
+    let mut entries: Vec<VlanListEntry> = list_vlan_memberships(&mut netlink)?
         .into_iter()
         .filter_map(|member| {
             let bridge = bridges.get(&member.bridge)?.clone();
@@ -385,46 +419,61 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
             })
         })
         .collect();
-    listed.sort_by_key(|one| {
+
+    entries.sort_by_key(|entry| {
         (
-            one.member.bridge,
-            !one.member.is_bridge_itself(),
-            one.member.index,
+            entry.member.bridge,
+            !entry.member.is_bridge_itself(),
+            entry.member.index,
         )
     });
-    Ok(listed)
+    Ok(entries)
 }
 
-/// The VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
-/// no record of the VLANs.
+/// Lists the VLANs that a reboot would erase, by bridge and port. These are ports that netpipe
+/// restores, with VLANs of which it has no record.
 pub fn list_unrecorded_port_vlans(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
     let registry = ctx.registry()?;
     let netlink = &mut ctx.open_host_netlink()?;
+
     let tunnels = registry
         .tunnels()?
         .into_iter()
-        .filter(|it| it.vlan.is_none());
-    let mut ports = Vec::from_iter(tunnels.filter_map(|it| Some((it.bridge?, it.name))));
+        .filter(|tunnel| tunnel.vlan.is_none());
+    let mut ports =
+        Vec::from_iter(tunnels.filter_map(|tunnel| Some((tunnel.bridge?, tunnel.name))));
     let nics = registry.list_records::<NicPortRecord>(&keys::host_nic_ports_prefix(&ctx.host))?;
-    ports.extend(nics.into_iter().flatten().map(|it| (it.bridge, it.nic)));
+    ports.extend(
+        nics.into_iter()
+            .flatten()
+            .map(|record| (record.bridge, record.nic)),
+    );
     let bridges = registry.list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    for BridgeRecord { name, made, .. } in bridges.into_iter().flatten() {
-        let own = made.iter().flat_map(|it| it.ports.iter().chain([&name]));
-        ports.extend(own.map(|port| (name.clone(), port.clone())));
+    for BridgeRecord {
+        name, made: config, ..
+    } in bridges.into_iter().flatten()
+    {
+        let bridge_ports = config
+            .iter()
+            .flat_map(|config| config.ports.iter().chain([&name]));
+        ports.extend(bridge_ports.map(|port| (name.clone(), port.clone())));
     }
-    let mut all = Vec::new();
+
+    let mut unrecorded = Vec::new();
     for (bridge, port) in ports {
-        let filtering = links::find(netlink, &bridge)?.filter(|it| it.vlan_filtering);
-        if let Some((master, link)) = filtering.zip(links::find(netlink, &port)?) {
-            let mut lost = read_port_vlans(netlink, &link)?;
-            lost.remove(
+        let filtering_bridge = links::find(netlink, &bridge)?.filter(|link| link.vlan_filtering);
+        if let Some((master, link)) = filtering_bridge.zip(links::find(netlink, &port)?) {
+            let mut vlans = read_port_vlans(netlink, &link)?;
+            vlans.remove(
                 &read_recorded_edits_of_port(ctx, &bridge, &port)?
                     .added
                     .all_vlans(),
             );
-            lost.remove(&master.default_pvid.into_iter().collect());
-            all.extend((!lost.is_empty()).then_some((bridge, port, lost)));
+            vlans.remove(&master.default_pvid.into_iter().collect());
+            if !vlans.is_empty() {
+                unrecorded.push((bridge, port, vlans));
+            }
         }
     }
-    Ok(all)
+    Ok(unrecorded)
 }

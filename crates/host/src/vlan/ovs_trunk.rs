@@ -1,4 +1,5 @@
-//! `vlan add` and `vlan del` on a port of Open vSwitch, where netpipe changes the VLANs of only containers and trunk tunnels.
+//! Handles `vlan add` and `vlan del` on an Open vSwitch port. netpipe changes VLANs there only for
+//! containers and trunk tunnels, so other ports are only checked.
 
 use crate::bridge::ovs_bridge;
 use netpipe_base::{Error, Result};
@@ -6,7 +7,7 @@ use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};
 use netpipe_sys::ovsdb::OvsPortRow;
 
-/// What a port is to do with some VLANs.
+/// How a port should carry a set of VLANs.
 #[derive(Clone, Copy)]
 pub(super) enum DesiredVlanTagging {
     Tagged,
@@ -14,21 +15,23 @@ pub(super) enum DesiredVlanTagging {
     Absent,
 }
 
-/// Succeeds if the port is as the request wants it, and otherwise names the command that makes it so.
+/// Succeeds if the port already carries `vlans` as requested. Otherwise fails with the `ovs-vsctl`
+/// command that makes the change.
 pub(super) fn require_vlans_as_requested(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
     vlans: &VlanSet,
-    wanted: DesiredVlanTagging,
+    tagging: DesiredVlanTagging,
 ) -> Result<()> {
-    let all = ovs_bridge::find(ctx, bridge)?.map(|found| found.bridge.ports);
-    let mut all = all.into_iter().flatten();
-    let found = all.find(|it| it.name == port.as_str()).ok_or_else(|| {
+    let ports = ovs_bridge::find(ctx, bridge)?.map(|ovs_state| ovs_state.bridge.ports);
+    let mut ports = ports.into_iter().flatten();
+    let port_row = ports.find(|row| row.name == port.as_str()).ok_or_else(|| {
         Error::not_found(format!("`{port}` is no port of `{bridge}`"))
             .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
-    format_needed_vsctl_vlan_settings(&found, vlans, wanted).map_or(Ok(()), |settings| {
+
+    format_needed_vsctl_vlan_settings(&port_row, vlans, tagging).map_or(Ok(()), |settings| {
         Err(
             Error::conflict("netpipe does not change the trunks of Open vSwitch").with_hint(
                 format!("do it yourself: ovs-vsctl set port {port} {settings}"),
@@ -37,23 +40,26 @@ pub(super) fn require_vlans_as_requested(
     })
 }
 
-/// The settings that a port lacks (`vlan_mode` in ovs-vswitchd.conf.db(5)).
+/// Returns the `ovs-vsctl` settings that a port needs to carry `vlans` as requested, or `None` if
+/// it needs none (`vlan_mode` in ovs-vswitchd.conf.db(5)).
 fn format_needed_vsctl_vlan_settings(
     port: &OvsPortRow,
     vlans: &VlanSet,
-    wanted: DesiredVlanTagging,
+    tagging: DesiredVlanTagging,
 ) -> Option<String> {
-    let usual = port.tag.map_or("trunk", |_| "access");
-    let mode = port.vlan_mode.as_deref().unwrap_or(usual);
+    let default_mode = port.tag.map_or("trunk", |_| "access");
+    let mode = port.vlan_mode.as_deref().unwrap_or(default_mode);
     let is_trunk = mode == "trunk" || mode.starts_with("native-");
-    let listed = port.trunks.iter().copied().filter_map(VlanId::new);
-    let mut trunks: VlanSet = listed.filter(|_| is_trunk).collect();
+    let listed_vlans = port.trunks.iter().copied().filter_map(VlanId::new);
+    let mut trunks: VlanSet = listed_vlans.filter(|_| is_trunk).collect();
     let carries_all = is_trunk && port.trunks.is_empty();
-    let first = vlans.ids().next().map(VlanId::get);
-    match wanted {
+    let first_vlan = vlans.ids().next().map(VlanId::get);
+
+    match tagging {
         DesiredVlanTagging::Untagged => {
-            let is_so = port.tag == first && matches!(mode, "access" | "native-untagged");
-            (!is_so).then_some(format!("vlan_mode=native-untagged tag={}", first?))
+            let is_satisfied =
+                port.tag == first_vlan && matches!(mode, "access" | "native-untagged");
+            (!is_satisfied).then_some(format!("vlan_mode=native-untagged tag={}", first_vlan?))
         }
         DesiredVlanTagging::Tagged if carries_all || vlans.is_subset(&trunks) => None,
         DesiredVlanTagging::Tagged => {

@@ -1,5 +1,6 @@
-//! Refuses to move addresses if the firewall treats the bridge and the NIC differently. After the
-//! move, the host's packets pass the bridge, and rules that name the NIC no longer match them.
+//! Rejects moving a NIC's addresses to a bridge if the firewall treats the two links differently.
+//! After the move, the host's packets pass through the bridge, and rules that name the NIC no
+//! longer match them.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -16,40 +17,49 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link::BridgeNfCallFlags;
 use netpipe_sys::procfile;
 
-/// The most addresses, clients and listening sockets that are judged.
+/// The maximum number of the NIC's addresses to check against the firewall.
 const MAX_CHECKED_ADDRESSES: usize = 8;
+/// The maximum number of connected clients to check for each address.
 const MAX_CHECKED_CLIENTS: usize = 8;
+/// The maximum number of listening ports to check for each address.
 const MAX_CHECKED_LISTENERS: usize = 128;
 
-/// A port that `earlier` records with its addresses is being restored, and is never refused. Nor
-/// does a firewall that cannot be read fail the command; `doctor` reports it.
+/// Fails if the firewall would treat the host's traffic differently once the NIC's addresses are on
+/// the bridge. Never fails for a port that is being restored from `previous` with its addresses. An
+/// unreadable firewall is no error either; `doctor` reports it.
 pub(super) fn require_same_verdicts_on_bridge_and_nic(
     request: &NicPortAddRequest,
     record: &NicPortRecord,
-    earlier: Option<&NicPortRecord>,
+    previous: Option<&NicPortRecord>,
 ) -> Result<()> {
-    let is_new = !record.was_port && earlier.is_none_or(|it| it.moved.is_none());
-    let Some(moved) = record.moved.as_ref().filter(|_| request.firewall && is_new) else {
+    let is_new = !record.was_port && previous.is_none_or(|previous| previous.moved.is_none());
+    if !request.firewall || !is_new {
+        return Ok(());
+    }
+    let Some(moved) = &record.moved else {
         return Ok(());
     };
+
     let NicPortRecord { bridge, nic, .. } = record;
     let addresses = moved
         .addresses
         .iter()
         .take(MAX_CHECKED_ADDRESSES)
-        .map(|it| it.ip);
+        .map(|address| address.ip);
     let links = [nic.as_str(), bridge.as_str()];
-    let Ok(Some((obstacle, open))) = find_flow_blocked_on_one_link_only(links, addresses) else {
+    let Ok(Some((blocker, unblocked_link))) = find_flow_blocked_on_one_link_only(links, addresses)
+    else {
         return Ok(());
     };
-    let effect = if open == bridge.as_str() {
+
+    let effect = if unblocked_link == bridge.as_str() {
         "more open"
     } else {
         "cut off"
     };
     Err(Error::conflict(format!(
-        "the host would be {effect}: {}, but not on `{open}`",
-        obstacle.detail
+        "the host would be {effect}: {}, but not on `{unblocked_link}`",
+        blocker.detail
     ))
     .with_hint(format!(
         "give `{bridge}` the same firewall rules as `{nic}`, or the same zone of firewalld; or go \
@@ -57,24 +67,26 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     )))
 }
 
-/// What surely stops a packet on one of the links and not on the other, with that other link.
+/// Finds a rule that certainly blocks a packet on one of the two links but not on the other.
+/// Returns the rule and the name of the link that is not blocked.
 fn find_flow_blocked_on_one_link_only(
     links: [&str; 2],
     addresses: impl Iterator<Item = IpNetwork>,
 ) -> Result<Option<(FirewallBlockerAdvice, &str)>> {
-    let mut probe = FirewallSimulator::open()?;
+    let mut simulator = FirewallSimulator::open()?;
     let sockets = HostSockets::read();
-    for own in addresses {
-        let [first, second] = links.map(|link| build_sample_flows(link, own, &sockets));
+
+    for address in addresses {
+        let [first, second] = links.map(|link| build_sample_flows(link, address, &sockets));
         for (first, second) in first.iter().zip(&second) {
-            let mut stop = |flow| {
-                probe
+            let mut find_blocker = |flow| {
+                simulator
                     .find_blockers(flow, BridgeNfCallFlags::default())
-                    .map(|mut all| all.pop())
+                    .map(|mut blockers| blockers.pop())
             };
-            match (stop(first)?, stop(second)?) {
-                (Some(obstacle), None) => return Ok(Some((obstacle, links[1]))),
-                (None, Some(obstacle)) => return Ok(Some((obstacle, links[0]))),
+            match (find_blocker(first)?, find_blocker(second)?) {
+                (Some(blocker), None) => return Ok(Some((blocker, links[1]))),
+                (None, Some(blocker)) => return Ok(Some((blocker, links[0]))),
                 _ => {}
             }
         }
@@ -82,15 +94,17 @@ fn find_flow_blocked_on_one_link_only(
     Ok(None)
 }
 
-/// Packets between one of the host's addresses and a neighbour, a stranger and its present clients.
-fn build_sample_flows(link: &str, own: IpNetwork, sockets: &HostSockets) -> Vec<SimulatedFlow> {
-    let ip = own.ip();
-    let neighbour = own.iter().skip(1).find(|other| *other != ip);
-    let others = neighbour
+/// Builds sample flows between one of the host's addresses and a neighbour, an external address and
+/// the currently connected clients.
+fn build_sample_flows(link: &str, address: IpNetwork, sockets: &HostSockets) -> Vec<SimulatedFlow> {
+    let ip = address.ip();
+    let neighbour = address.iter().skip(1).find(|candidate| *candidate != ip);
+    let remote_ips = neighbour
         .into_iter()
         .chain([sample_external_address(ip.is_ipv6())]);
-    let mut all = Vec::new();
-    for other in others.chain(sockets.connected_client_ips(ip)) {
+
+    let mut flows = Vec::new();
+    for remote_ip in remote_ips.chain(sockets.connected_client_ips(ip)) {
         for service in sockets
             .listening_services(ip)
             .chain([FlowProtocol::Ping, FlowProtocol::Any])
@@ -101,22 +115,25 @@ fn build_sample_flows(link: &str, own: IpNetwork, sockets: &HostSockets) -> Vec<
                 FlowProtocol::Ping => "pings".to_owned(),
                 _ => "connections".to_owned(),
             };
-            let what = |from, to| format!("{name} from {from} to {to} on `{link}`");
-            let flow = SimulatedFlow::new_to_host(what(other, ip), link, other, ip, service);
-            all.push(flow.clone());
+
+            let describe = |from, to| format!("{name} from {from} to {to} on `{link}`");
+            let flow =
+                SimulatedFlow::new_to_host(describe(remote_ip, ip), link, remote_ip, ip, service);
+            flows.push(flow.clone());
             if matches!(service, FlowProtocol::Ping | FlowProtocol::Any) {
-                all.push(build_reverse_flow(
+                flows.push(build_reverse_flow(
                     flow,
-                    what(ip, other),
+                    describe(ip, remote_ip),
                     FilterHook::Output,
                 ));
             }
         }
     }
-    all
+    flows
 }
 
-/// The host's sockets, as local and remote end. A listening one has no remote port.
+/// The host's TCP and UDP sockets, each as its local and remote endpoint. A listening socket has
+/// remote port 0.
 struct HostSockets {
     tcp: Vec<(SocketAddr, SocketAddr)>,
     udp: Vec<(SocketAddr, SocketAddr)>,
@@ -132,52 +149,67 @@ impl HostSockets {
         Self { tcp, udp }
     }
 
-    fn listening_services(&self, own: IpAddr) -> impl Iterator<Item = FlowProtocol> {
-        let tcp = find_listening_ports(&self.tcp, own)
+    fn listening_services(&self, host_ip: IpAddr) -> impl Iterator<Item = FlowProtocol> {
+        let tcp = find_listening_ports(&self.tcp, host_ip)
             .into_iter()
             .map(FlowProtocol::Tcp);
-        let udp = find_listening_ports(&self.udp, own)
+        let udp = find_listening_ports(&self.udp, host_ip)
             .into_iter()
             .map(FlowProtocol::Udp);
         tcp.chain(udp).take(MAX_CHECKED_LISTENERS)
     }
 
-    /// Rules often admit only some addresses, such as the one from which the user is logged in.
-    fn connected_client_ips(&self, own: IpAddr) -> impl Iterator<Item = IpAddr> {
-        let ports = find_listening_ports(&self.tcp, own);
-        let all = self.tcp.iter().filter(|(local, remote)| {
-            local.ip() == own && ports.contains(&local.port()) && remote.port() != 0
-        });
-        let all: BTreeSet<_> = all.map(|(_, remote)| remote.ip()).collect();
-        all.into_iter()
-            .filter(move |ip| *ip != own)
+    /// Returns the addresses of the clients connected to `host_ip`. They matter because rules often
+    /// allow only some sources, such as the one from which the user is logged in.
+    fn connected_client_ips(&self, host_ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let ports = find_listening_ports(&self.tcp, host_ip);
+        let client_ips: BTreeSet<_> = self
+            .tcp
+            .iter()
+            .filter(|(local, remote)| {
+                local.ip() == host_ip && ports.contains(&local.port()) && remote.port() != 0
+            })
+            .map(|(_, remote)| remote.ip())
+            .collect();
+        client_ips
+            .into_iter()
+            .filter(move |ip| *ip != host_ip)
             .take(MAX_CHECKED_CLIENTS)
     }
 }
 
-/// The ports at which sockets listen for an address. One on `::` hears IPv4 too.
-fn find_listening_ports(sockets: &[(SocketAddr, SocketAddr)], own: IpAddr) -> BTreeSet<u16> {
-    let hears = |ip: IpAddr| ip == own || (ip.is_unspecified() && (ip.is_ipv6() || own.is_ipv4()));
-    let all = sockets.iter();
-    let all = all.filter(|(local, remote)| remote.port() == 0 && hears(local.ip()));
-    all.map(|(local, _)| local.port()).collect()
+/// Returns the ports on which sockets listen for `host_ip`. A socket bound to `::` also accepts
+/// IPv4.
+fn find_listening_ports(sockets: &[(SocketAddr, SocketAddr)], host_ip: IpAddr) -> BTreeSet<u16> {
+    let accepts_host_ip =
+        |ip: IpAddr| ip == host_ip || (ip.is_unspecified() && (ip.is_ipv6() || host_ip.is_ipv4()));
+    sockets
+        .iter()
+        .filter(|(local, remote)| remote.port() == 0 && accepts_host_ip(local.ip()))
+        .map(|(local, _)| local.port())
+        .collect()
 }
 
-/// A line of /proc/net/tcp (proc_net(5)). An address is words of 32 bits in the host's byte order.
+/// Parses the local and remote endpoint from a line of /proc/net/tcp (proc_net(5)). An address is
+/// written as 32-bit words in the host's byte order.
 fn parse_proc_socket_line(line: &str) -> Option<(SocketAddr, SocketAddr)> {
-    let end = |field: &str| {
+    let parse_endpoint = |field: &str| {
         let (digits, port) = field.split_once(':')?;
         let mut bytes = Vec::new();
-        for at in (0..digits.len()).step_by(8) {
-            let word = u32::from_str_radix(digits.get(at..at + 8)?, 16).ok()?;
+        for offset in (0..digits.len()).step_by(8) {
+            let word = u32::from_str_radix(digits.get(offset..offset + 8)?, 16).ok()?;
             bytes.extend(word.to_ne_bytes());
         }
         let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-            Ok(four) => IpAddr::from(four),
+            Ok(octets) => IpAddr::from(octets),
             Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
         };
         Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
     };
+
     let mut fields = line.split_whitespace().skip(1);
-    Some((end(fields.next()?)?, end(fields.next()?)?))
+    Some((
+        parse_endpoint(fields.next()?)?,
+        parse_endpoint(fields.next()?)?,
+    ))
 }

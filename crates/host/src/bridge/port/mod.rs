@@ -31,23 +31,29 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::process;
 
-/// The longest wait for gateways to answer before the move.
+/// How long to wait for gateways to answer a probe before a NIC's addresses are moved.
 const GATEWAY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A request to make a host NIC a port of a bridge.
 #[derive(Debug, Clone)]
 pub struct NicPortAddRequest {
     pub bridge: IfName,
     pub nic: IfName,
+    /// Whether to move the NIC's addresses and routes to the bridge.
     pub take: bool,
+    /// How many seconds to wait for the gateways to answer after the move. `None` skips that check.
     pub confirm: Option<u32>,
-    /// Whether to refuse a move that changes what the firewall lets pass.
+    /// Whether to reject moving the addresses if that would change what the firewall allows.
     pub firewall: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
+    /// Whether the NIC was added. False if it already was a port.
     pub made: bool,
+    /// The IP configuration that was moved to the bridge, if any.
     pub moved: Option<MovedNicConfig>,
+    /// The gateways that answered both before and after the move.
     pub confirmed: Vec<IpAddr>,
 }
 
@@ -63,7 +69,8 @@ impl PortLinkWithOptionalRecord {
     }
 }
 
-/// The bridge's and the NIC's names as the port's record has them, or will have them.
+/// Returns the names of the bridge and the NIC as they are, or will be, stored in the port's
+/// record.
 pub fn resolve_bridge_and_nic_names(
     ctx: &Context,
     bridge: &IfName,
@@ -87,39 +94,42 @@ pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome>
 fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let _lock = ctx.lock_bridge_port_and_routes(&request.bridge, &request.nic)?;
     let mut netlink = ctx.open_host_netlink()?;
-    let added = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
-        Some(known) => known,
+    let outcome = match recover_and_reuse_existing(ctx, &mut netlink, request)? {
+        Some(existing_outcome) => existing_outcome,
         None => {
-            let earlier = find_record(ctx, &request.bridge, &request.nic)?;
-            enslave_nic_and_write_record(ctx, &mut netlink, request, earlier.as_ref(), false)?
+            let previous = find_record(ctx, &request.bridge, &request.nic)?;
+            enslave_nic_and_write_record(ctx, &mut netlink, request, previous.as_ref(), false)?
         }
     };
-    // The port is made, so a failure to look must not fail the command.
+
+    // The port has been added, so a failure to build the advice must not fail the command.
     if let Ok(Some(record)) = find_record(ctx, &request.bridge, &request.nic)
         && let Ok(Some(advice)) = build_network_manager_advice(ctx, &record)
     {
         ctx.warn(advice.to_string());
     }
-    Ok(added)
+    Ok(outcome)
 }
 
-/// What the user has to change so that the host's network manager agrees with a port.
+/// Returns advice on what the user must change so that the host's network manager does not
+/// interfere with a recorded port.
 pub fn build_network_manager_advice(
     ctx: &Context,
     record: &NicPortRecord,
 ) -> Result<Option<NetworkManagerAdvice>> {
-    let facts = preconditions::read_bridge_and_nic(
+    let snapshot = preconditions::read_bridge_and_nic(
         ctx,
         &mut ctx.open_host_netlink()?,
         &record.bridge,
         &record.nic,
     )?;
     Ok(network_managers::build_manager_reconfig_advice(
-        record, &facts,
+        record, &snapshot,
     ))
 }
 
-/// The same for a port that has no record of its own.
+/// Returns advice on stopping the host's network manager from configuring a bridge port that has no
+/// record.
 pub fn build_unmanage_advice_by_nic_name(
     ctx: &Context,
     bridge: &IfName,
@@ -129,35 +139,45 @@ pub fn build_unmanage_advice_by_nic_name(
     network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
-/// Adds an unrecorded port, or recreates one from an earlier boot.
+/// Adds a NIC that has no record to the bridge, or restores a port from an earlier boot, and writes
+/// the port's record.
 fn enslave_nic_and_write_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &NicPortAddRequest,
-    earlier: Option<&NicPortRecord>,
+    previous: Option<&NicPortRecord>,
     is_repair: bool,
 ) -> Result<PortAddOutcome> {
-    let facts = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
-    let mut record = preconditions::build_port_record(ctx, request, &facts, is_repair)?;
+    let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
+    let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
     if is_repair && request.take {
-        network_managers::require_manager_done_with_nic(&record, &facts)?;
+        network_managers::require_manager_done_with_nic(&record, &snapshot)?;
     }
-    record.lifecycle.restoring = earlier.is_some();
-    // Restoring a port gives it no new owner.
-    if let Some(earlier) = earlier.filter(|_| is_repair || record.topology.is_some()) {
-        record.topology.clone_from(&earlier.topology);
+
+    record.lifecycle.restoring = previous.is_some();
+    // A restored port keeps the topology that owned it.
+    if let Some(previous) = previous.filter(|_| is_repair || record.topology.is_some()) {
+        record.topology.clone_from(&previous.topology);
     }
+
     if record.was_port && record.moved.is_none() {
-        // Someone else made it a port, so it needs no record.
-        earlier.map_or(Ok(()), |earlier| ctx.registry()?.delete_record(earlier))?;
+        // Someone else made the NIC a port and no addresses move, so there is nothing to record.
+        if let Some(previous) = previous {
+            ctx.registry()?.delete_record(previous)?;
+        }
         return Ok(PortAddOutcome::default());
     }
-    firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, earlier)?;
-    let confirm = probe_gateways_before_move(ctx, request, &record, &facts)?;
-    let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
-    let confirmed = confirmed.map(|question| question.neighbour).collect();
-    let steps = plan_enslave_nic(&record, &facts, confirm);
-    install_port_route_or_tunnel(ctx, netlink, earlier, &record, &steps)?;
+
+    firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, previous)?;
+    let confirm = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
+    let confirmed = confirm
+        .iter()
+        .flat_map(|(queries, _)| queries)
+        .map(|query| query.neighbour)
+        .collect();
+
+    let steps = plan_enslave_nic(&record, &snapshot, confirm);
+    install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
         made: true,
         moved: record.moved,
@@ -165,7 +185,8 @@ fn enslave_nic_and_write_record(
     })
 }
 
-/// The existing record, if it matches the request. Leftovers of a crash are recovered first.
+/// Returns the outcome for a NIC that is already recorded as a port, or `None` if it is not.
+/// Recovers the record after a crash first, and fails if it does not match the request.
 fn recover_and_reuse_existing(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -179,10 +200,11 @@ fn recover_and_reuse_existing(
     else {
         return Ok(None);
     };
-    let facts = preconditions::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
-    check_existing_port_matches_request(&record, request, &facts)?;
 
-    // A command makes a topology's port permanent.
+    let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
+    check_existing_port_matches_request(&record, request, &snapshot)?;
+
+    // Repeating the command outside a topology makes a topology's port permanent.
     if record.topology.is_some() && ctx.origin.topology_name().is_none() {
         let permanent = NicPortRecord {
             topology: None,
@@ -190,13 +212,14 @@ fn recover_and_reuse_existing(
         };
         ctx.registry()?.update_record(&record, &permanent)?;
     }
+
     Ok(Some(PortAddOutcome {
         moved: record.moved,
         ..PortAddOutcome::default()
     }))
 }
 
-/// Refuses a record that differs from the request or from the kernel.
+/// Fails if a port's record differs from the request or from the kernel.
 fn check_existing_port_matches_request(
     record: &NicPortRecord,
     request: &NicPortAddRequest,
@@ -205,15 +228,16 @@ fn check_existing_port_matches_request(
     let bridge = &record.bridge;
     let nic = &record.nic;
     if record.moved.is_some() != request.take {
-        let how = match record.moved {
+        let mode = match record.moved {
             Some(_) => "with its addresses",
             None => "without its addresses",
         };
-        let doing = format!("it is one already, {how}");
-        return Err(Error::conflict(doing).with_hint(format!(
+        let message = format!("it is one already, {mode}");
+        return Err(Error::conflict(message).with_hint(format!(
             "take it out first: netpipe bridge port del {bridge} {nic}"
         )));
     }
+
     if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
         Ok(())
     } else {
@@ -231,14 +255,18 @@ fn plan_enslave_nic(
 ) -> Vec<Step> {
     let mut steps = add_nic_to_bridge_steps(record, snapshot, confirm);
     if record.moved.is_some() {
-        // Not all that are recorded: an address whose lease has ended may be another host's now.
-        let new = steps.iter().filter_map(|step| match step {
+        // Announce only the addresses that the bridge has or gets, not all recorded ones: an
+        // address whose lease has expired may now belong to another host.
+        let added_addresses = steps.iter().filter_map(|step| match step {
             Step::Lan(HostIpConfigStep::AddAddress { address, .. }) => Some(address),
             _ => None,
         });
-        let held = snapshot.addresses_on_link(snapshot.bridge.as_ref());
-        let addresses = held.into_iter().chain(new).map(|address| address.ip.ip());
-        let addresses = addresses.collect();
+        let bridge_addresses = snapshot.addresses_on_link(snapshot.bridge.as_ref());
+        let addresses = bridge_addresses
+            .into_iter()
+            .chain(added_addresses)
+            .map(|address| address.ip.ip())
+            .collect();
         steps.extend(plan_address_announcement(
             &record.bridge,
             record.nic_mac,
@@ -263,7 +291,9 @@ fn plan_address_announcement(
     Some(Step::Lan(step))
 }
 
-/// The gateways that answer now, and so must answer after the move. Warns about the others.
+/// Probes the NIC's gateways before its addresses move. Returns the queries for the gateways that
+/// answered, which must answer again after the move, with the timeout in seconds. Warns about the
+/// other gateways.
 fn probe_gateways_before_move(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -273,23 +303,26 @@ fn probe_gateways_before_move(
     let (Some(seconds), Some(moved)) = (request.confirm, &record.moved) else {
         return Ok(None);
     };
-    let mut questions = preconditions::build_gateway_probes(moved, snapshot);
+    let mut queries = preconditions::build_gateway_probes(moved, snapshot);
     let (Some(nic), Some(mac)) = (&snapshot.nic, record.nic_mac) else {
         return Ok(None);
     };
-    if questions.is_empty() {
+    if queries.is_empty() {
         ctx.warn(format!(
             "no route of `{}` has a gateway: nothing to confirm",
             nic.name
         ));
         return Ok(None);
     }
-    let end = Instant::now() + GATEWAY_PROBE_TIMEOUT.min(Duration::from_secs(seconds.into()));
-    let by = arp_probe::ProbeSourceInterface::new(nic.index, mac);
-    let answers = arp_probe::probe_neighbours_by_arp_or_ndp(by, &questions, end, &ctx.interrupt)?;
+
+    let deadline = Instant::now() + GATEWAY_PROBE_TIMEOUT.min(Duration::from_secs(seconds.into()));
+    let source = arp_probe::ProbeSourceInterface::new(nic.index, mac);
+    let answers =
+        arp_probe::probe_neighbours_by_arp_or_ndp(source, &queries, deadline, &ctx.interrupt)?;
     process::close_sockets_in_background(answers.spent);
-    for question in &questions {
-        let gateway = question.neighbour;
+
+    for query in &queries {
+        let gateway = query.neighbour;
         if !answers.from.contains(&gateway) {
             ctx.warn(format!(
                 "gateway `{gateway}` does not answer before the move, so netpipe does not wait for \
@@ -297,64 +330,73 @@ fn probe_gateways_before_move(
             ));
         }
     }
-    questions.retain(|question| answers.from.contains(&question.neighbour));
-    Ok((!questions.is_empty()).then_some((questions, seconds)))
+    queries.retain(|query| answers.from.contains(&query.neighbour));
+    Ok((!queries.is_empty()).then_some((queries, seconds)))
 }
 
 pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
     let bridge = &request.bridge;
     let nic = &request.nic;
-    let doing = format!("cannot make `{nic}` a port of `{bridge}`");
-    plan_to_shell_commands(&doing, || {
-        let facts =
+    let error_prefix = format!("cannot make `{nic}` a port of `{bridge}`");
+    plan_to_shell_commands(&error_prefix, || {
+        let snapshot =
             preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
-        let earlier = find_record(ctx, bridge, nic)?;
-        if let Some(record) = &earlier
+        let previous = find_record(ctx, bridge, nic)?;
+        if let Some(record) = &previous
             && lifecycle::is_record_active_in_this_boot(ctx, record)?
         {
-            return check_existing_port_matches_request(record, request, &facts)
+            return check_existing_port_matches_request(record, request, &snapshot)
                 .map(|()| Vec::new());
         }
-        let record = preconditions::build_port_record(ctx, request, &facts, false)?;
+
+        let record = preconditions::build_port_record(ctx, request, &snapshot, false)?;
         firewall_check::require_same_verdicts_on_bridge_and_nic(
             request,
             &record,
-            earlier.as_ref(),
+            previous.as_ref(),
         )?;
-        if earlier.is_none() {
+        if previous.is_none() {
             host_link::free_stale_claims_and_check_link_ips(
                 ctx,
                 &record.host_addresses(),
                 HostLinkIpAssignmentStage::Planned,
             )?;
         }
-        if let Some(advice) = network_managers::build_manager_reconfig_advice(&record, &facts) {
+
+        if let Some(advice) = network_managers::build_manager_reconfig_advice(&record, &snapshot) {
             ctx.warn(advice.to_string());
         }
+
         let confirm = record.moved.as_ref().zip(request.confirm);
-        let confirm = confirm
-            .map(|(moved, seconds)| (preconditions::build_gateway_probes(moved, &facts), seconds));
+        let confirm = confirm.map(|(moved, seconds)| {
+            (
+                preconditions::build_gateway_probes(moved, &snapshot),
+                seconds,
+            )
+        });
         Ok(plan_enslave_nic(
             &record,
-            &facts,
-            confirm.filter(|(asked, _)| !asked.is_empty()),
+            &snapshot,
+            confirm.filter(|(queries, _)| !queries.is_empty()),
         ))
     })
 }
 
-/// Takes an interface out of a bridge and restores its configuration. Returns whether it was a
-/// port. Once the record is marked as leaving, signals are ignored.
+/// Removes an interface from a bridge and restores the interface's configuration. Returns whether
+/// it was a port. Signals are ignored once the record is marked as leaving.
 ///
 /// # Errors
-/// Not found; a conflict if the link is netpipe's own or another device's port; or a failed step,
-/// after which repeating the command continues.
+/// Returns "not found", a conflict if the link is netpipe's own or another device's port, or the
+/// error of a failed step. After a failed step, repeating the command continues the removal.
 pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     with_error_context(&format!("cannot take `{nic}` out of `{bridge}`"), || {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
         let mut netlink = ctx.open_host_netlink()?;
+
         let was_port = match find_record(ctx, bridge, nic)? {
             None => match plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic) {
-                // The link is gone or in another bridge: only drop it from the bridge's record.
+                // The link no longer exists or is in another bridge, so only delete it from the
+                // bridge's record.
                 Err(_) if remove_from_bridge_record(ctx, bridge, nic)? => return Ok(true),
                 steps => {
                     let steps = steps?;
@@ -369,32 +411,33 @@ pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
                 true
             }
         };
+
         remove_from_bridge_record(ctx, bridge, nic)?;
         Ok(was_port)
     })
 }
 
-/// Drops a port from its bridge's recorded options. Returns whether it was listed.
+/// Deletes a port from its bridge's recorded options. Returns whether the record listed the port.
 fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     super::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, nic)?;
-    let mut was_one = false;
-    bridge_record::update_recorded_options(ctx, bridge, |made| {
-        was_one = made.ports.contains(nic);
-        made.ports.retain(|port| port != nic);
+    let mut was_listed = false;
+    bridge_record::update_recorded_options(ctx, bridge, |config| {
+        was_listed = config.ports.contains(nic);
+        config.ports.retain(|port| port != nic);
     })?;
-    Ok(was_one)
+    Ok(was_listed)
 }
 
 pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
-    let doing = format!("cannot take `{nic}` out of `{bridge}`");
-    plan_to_shell_commands(&doing, || {
+    let error_prefix = format!("cannot take `{nic}` out of `{bridge}`");
+    plan_to_shell_commands(&error_prefix, || {
         let mut netlink = ctx.open_host_netlink()?;
         match find_record(ctx, bridge, nic)? {
             None => plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic),
             Some(record) => {
-                let facts = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
+                let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
                 check_addresses_can_move_back(ctx, &record)?;
-                Ok(plan_nic_restore(&record, &facts, true))
+                Ok(plan_nic_restore(&record, &snapshot, true))
             }
         }
     })
@@ -404,32 +447,40 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
     if record.moved.is_none() || record.lifecycle.leaving {
         return Ok(());
     }
-    let facts = preconditions::read_bridge_and_nic(
+
+    let snapshot = preconditions::read_bridge_and_nic(
         ctx,
         &mut ctx.open_host_netlink()?,
         &record.bridge,
         &record.nic,
     )?;
-    network_managers::check_removal_keeps_host_online(record, &facts)?;
+    network_managers::check_removal_keeps_host_online(record, &snapshot)?;
     preconditions::reject_if_direct_route_pinned_to_link(ctx, &record.bridge)
 }
 
-/// The steps that restore the NIC, and announce the addresses that the bridge keeps.
+/// Plans moving the IP configuration back to the NIC, and announcing the addresses that the bridge
+/// keeps.
 fn plan_nic_restore(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
-    leave: bool,
+    leave_bridge: bool,
 ) -> Vec<Step> {
-    let mut steps = move_ip_config_back_to_nic_steps(record, snapshot, leave);
+    let mut steps = move_ip_config_back_to_nic_steps(record, snapshot, leave_bridge);
     let Some(moved) = &record.moved else {
         return steps;
     };
-    let kept = snapshot
+
+    let nic_addresses = moved.addresses.iter().chain(&moved.copied);
+    let kept: Vec<_> = snapshot
         .addresses_on_link(snapshot.bridge.as_ref())
-        .into_iter();
-    let taken = moved.addresses.iter().chain(&moved.copied);
-    let kept = kept.filter(|held| !taken.clone().any(|own| own.is_same(held)));
-    let kept: Vec<_> = kept.map(|address| address.ip.ip()).collect();
+        .into_iter()
+        .filter(|address| {
+            !nic_addresses
+                .clone()
+                .any(|nic_address| nic_address.is_same(address))
+        })
+        .map(|address| address.ip.ip())
+        .collect();
     if moved.bridge_up && !kept.is_empty() && !steps.is_empty() {
         steps.extend(plan_address_announcement(
             &record.bridge,
@@ -446,41 +497,49 @@ fn plan_unrecorded_port_removal(
     bridge: &IfName,
     nic: &IfName,
 ) -> Result<Vec<Step>> {
-    let facts = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
-    let absent = |what: &str, name: &IfName| {
-        Error::not_found(format!("there is no {what} `{name}` on this host"))
+    let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
+    let not_found_error = |kind: &str, name: &IfName| {
+        Error::not_found(format!("there is no {kind} `{name}` on this host"))
             .with_hint("see `ip link`")
     };
-    let held = facts.bridge.as_ref();
-    let held = held.ok_or_else(|| absent("bridge", bridge))?;
-    if !held.is_bridge() {
+
+    let bridge_link = snapshot
+        .bridge
+        .as_ref()
+        .ok_or_else(|| not_found_error("bridge", bridge))?;
+    if !bridge_link.is_bridge() {
         return Err(Error::conflict(format!("`{bridge}` is not a bridge"))
             .with_hint("the bridge comes first, then the interface"));
     }
-    let found = facts.nic.as_ref().ok_or_else(|| absent("link", nic))?;
-    let Some(master) = found.master else {
+
+    let nic_link = snapshot
+        .nic
+        .as_ref()
+        .ok_or_else(|| not_found_error("link", nic))?;
+    let Some(master) = nic_link.master else {
         return Ok(Vec::new());
     };
-    if master != held.index {
-        let why = format!("`{nic}` is a port of another device");
-        return Err(Error::conflict(why).with_hint("see `ip link`"));
+    if master != bridge_link.index {
+        let message = format!("`{nic}` is a port of another device");
+        return Err(Error::conflict(message).with_hint("see `ip link`"));
     }
-    if links::has_owner_mark(found) {
+    if links::has_owner_mark(nic_link) {
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
             .with_hint("see `netpipe list`, and detach it: netpipe detach"));
     }
+
     Ok(vec![Step::new_set_master(nic, None, Some(bridge))])
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {
-    let found = linux_bridge::require_bridge(ctx, name)?;
+    let bridge = linux_bridge::require_bridge(ctx, name)?;
     let mut records = list_nic_port_records_of_bridge(ctx, name)?;
-    let ports = found.ports.into_iter().map(|link| {
-        let own = records
+    let ports = bridge.ports.into_iter().map(|link| {
+        let record_index = records
             .iter()
             .position(|record| record.nic.as_str() == link.name);
         PortLinkWithOptionalRecord {
-            record: own.map(|at| records.swap_remove(at)),
+            record: record_index.map(|index| records.swap_remove(index)),
             link,
         }
     });
@@ -496,23 +555,24 @@ pub fn list_nic_port_records_of_bridge(
     ctx: &Context,
     bridge: &IfName,
 ) -> Result<Vec<NicPortRecord>> {
-    let all = ctx
+    let results = ctx
         .registry()?
         .list_records(&keys::bridge_ports_prefix(&ctx.host, bridge))?;
-    all.into_iter().collect()
+    results.into_iter().collect()
 }
 
-/// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
+/// Returns whether a NIC has moved its addresses to the bridge, which then also has the NIC's MAC
+/// and MTU.
 pub(crate) fn bridge_has_nic_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
     Ok(list_nic_port_records_of_bridge(ctx, bridge)?
         .iter()
         .any(|port| port.moved.is_some()))
 }
 
-/// Refuses to remove a bridge that holds a port's addresses, which would be lost with it.
+/// Fails if the bridge holds a NIC's addresses, which would be lost if the bridge were removed.
 pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> {
-    let all = list_nic_port_records_of_bridge(ctx, bridge)?;
-    match all.iter().find(|record| record.moved.is_some()) {
+    let records = list_nic_port_records_of_bridge(ctx, bridge)?;
+    match records.iter().find(|record| record.moved.is_some()) {
         None => Ok(()),
         Some(NicPortRecord { nic, .. }) => Err(Error::conflict(format!(
             "it has the addresses of `{nic}`"
@@ -525,7 +585,8 @@ pub fn require_no_moved_addresses(ctx: &Context, bridge: &IfName) -> Result<()> 
 
 pub fn delete_nic_port_records_of_bridge(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
-    let all = list_nic_port_records_of_bridge(ctx, bridge)?;
-    all.iter()
-        .try_for_each(|record| registry.delete_record(record))
+    for record in list_nic_port_records_of_bridge(ctx, bridge)? {
+        registry.delete_record(&record)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,5 @@
-//! A port beside the host's network managers: when to wait for one, and what to tell the user.
+//! Coordinates a bridge port with the host's network managers: decides when to wait for a manager,
+//! and what advice to give the user.
 
 use crate::network_manager::{
     self, LinkManagementState, NetworkManagerAdvice, ProposedManagerBridgeConfig,
@@ -14,27 +15,30 @@ pub(super) fn detect_link_manager(link: Option<&Link>) -> LinkManagementState {
         .unwrap_or_default()
 }
 
-/// Fails while a manager is still to give the NIC the addresses that the bridge will take. Most DHCP
-/// clients hear no answer on a port, because the bridge gets the frames.
+/// Fails while a network manager has yet to give the NIC the addresses that the bridge will take
+/// over. Most DHCP clients receive no reply on a bridge port, because the bridge gets the frames.
 pub(super) fn require_manager_done_with_nic(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let claim = detect_link_manager(snapshot.nic.as_ref());
-    let has_none = snapshot.nic_addresses_to_move().is_empty();
-    let name = match &claim {
-        LinkManagementState::Addressed(manager) if has_none || manager.is_still_configuring() => {
+    let management = detect_link_manager(snapshot.nic.as_ref());
+    let has_no_addresses = snapshot.nic_addresses_to_move().is_empty();
+    let manager_name = match &management {
+        LinkManagementState::Addressed(manager)
+            if has_no_addresses || manager.is_still_configuring() =>
+        {
             manager.name()
         }
-        LinkManagementState::Undecided if has_none && !snapshot.is_bridge_managed => {
+        LinkManagementState::Undecided if has_no_addresses && !snapshot.is_bridge_managed => {
             "the network manager"
         }
         _ => return Ok(()),
     };
-    if snapshot.is_nic_in_bridge() && has_none {
+
+    if snapshot.is_nic_in_bridge() && has_no_addresses {
         Ok(())
     } else {
-        Err(waiting_for_manager_error(record, name))
+        Err(waiting_for_manager_error(record, manager_name))
     }
 }
 
@@ -46,8 +50,8 @@ pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -
     .with_hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
 }
 
-/// Whether the host has lost its lease because the DHCP client runs on the port. The NIC has to
-/// leave the bridge until the client has a new one.
+/// Returns whether the host has lost its DHCP lease because the client runs on the bridge port. The
+/// NIC must then leave the bridge until the client has a new lease.
 pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
     record.lifecycle.is_active()
         && !snapshot.is_bridge_managed
@@ -58,22 +62,24 @@ pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNi
         )
 }
 
-/// Refuses to take the port from a bridge whose addresses are a manager's, and so cannot go with it.
+/// Fails if removing the port would take the host off the LAN, because a network manager configured
+/// the bridge's addresses and they cannot move back to the NIC.
 pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let returns_none = record
+    let has_no_addresses_to_return = record
         .moved
         .as_ref()
-        .is_some_and(|it| it.addresses.is_empty());
-    let claim = detect_link_manager(snapshot.bridge.as_ref());
-    let Some(manager) = claim
+        .is_some_and(|moved| moved.addresses.is_empty());
+    let management = detect_link_manager(snapshot.bridge.as_ref());
+    let Some(manager) = management
         .manager()
-        .filter(|_| returns_none && snapshot.is_nic_in_bridge())
+        .filter(|_| has_no_addresses_to_return && snapshot.is_nic_in_bridge())
     else {
         return Ok(());
     };
+
     let NicPortRecord { bridge, nic, .. } = record;
     let name = manager.name();
     Err(Error::conflict(format!(
@@ -84,7 +90,8 @@ pub(super) fn check_removal_keeps_host_online(
     )))
 }
 
-/// What the user has to change so that the host's network manager and this port agree.
+/// Returns advice on reconfiguring the host's network manager so that it does not interfere with
+/// this port.
 pub(super) fn build_manager_reconfig_advice(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
@@ -93,11 +100,13 @@ pub(super) fn build_manager_reconfig_advice(
     let Some(moved) = &record.moved else {
         return build_unmanage_nic_advice(snapshot.nic.as_ref()?, bridge, nic);
     };
-    let claim = detect_link_manager(snapshot.nic.as_ref());
+
+    let management = detect_link_manager(snapshot.nic.as_ref());
     let mut addresses = moved.addresses.iter();
-    let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
-    let Some(manager) = claim.manager() else {
-        return (ends && !snapshot.is_bridge_managed).then(|| NetworkManagerAdvice {
+    let has_expiring_address =
+        addresses.any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
+    let Some(manager) = management.manager() else {
+        return (has_expiring_address && !snapshot.is_bridge_managed).then(|| NetworkManagerAdvice {
             problem: format!(
                 "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
                  `{bridge}` from now on"
@@ -105,14 +114,16 @@ pub(super) fn build_manager_reconfig_advice(
             commands: Vec::new(),
         });
     };
-    let is_leased = ends || moved.routes.iter().any(|route| route.is_proto_dhcp());
-    let wanted = ProposedManagerBridgeConfig {
+
+    let is_leased = has_expiring_address || moved.routes.iter().any(|route| route.is_proto_dhcp());
+    let bridge_config = ProposedManagerBridgeConfig {
         bridge,
         nic,
         mac: record.nic_mac?,
         is_leased,
     };
-    let commands = manager.format_bridge_commands(snapshot.nic.as_ref()?, &wanted);
+    let commands = manager.format_bridge_commands(snapshot.nic.as_ref()?, &bridge_config);
+
     let when = if is_leased {
         "when its lease ends or the manager restarts"
     } else {
@@ -123,28 +134,35 @@ pub(super) fn build_manager_reconfig_advice(
          netpipe's agent has repaired the port",
         manager.name()
     );
-    let by_hand = format!(
+    let manual_instructions = format!(
         "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as its port"
     );
-    Some(NetworkManagerAdvice::new(problem, commands, &by_hand))
+    Some(NetworkManagerAdvice::new(
+        problem,
+        commands,
+        &manual_instructions,
+    ))
 }
 
-/// The same for a port whose addresses the bridge does not take.
+/// Returns advice on stopping the network manager from configuring a port whose addresses the
+/// bridge does not take over.
 pub(super) fn build_unmanage_nic_advice(
     link: &Link,
     bridge: &IfName,
     nic: &IfName,
 ) -> Option<NetworkManagerAdvice> {
-    let claim = network_manager::detect_link_manager(link);
-    let manager = claim.manager()?;
+    let management = network_manager::detect_link_manager(link);
+    let manager = management.manager()?;
+
     let problem = format!(
         "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
         manager.name()
     );
-    let by_hand = format!("remove the addresses and routes from its settings of `{nic}`");
+    let manual_instructions =
+        format!("remove the addresses and routes from its settings of `{nic}`");
     Some(NetworkManagerAdvice::new(
         problem,
         manager.format_unmanage_commands(link, nic),
-        &by_hand,
+        &manual_instructions,
     ))
 }

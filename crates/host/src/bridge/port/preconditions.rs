@@ -28,21 +28,27 @@ pub fn read_bridge_and_nic(
     bridge: &IfName,
     nic: &IfName,
 ) -> Result<BridgeAndNicSnapshot> {
-    let cannot = || format!("cannot look up `{bridge}` and `{nic}`");
-    let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
-    let nic_link = link::find(netlink, nic.as_str()).or_fail_with(cannot)?;
+    let error_message = || format!("cannot look up `{bridge}` and `{nic}`");
+    let bridge_link = link::find(netlink, bridge.as_str()).or_fail_with(error_message)?;
+    let nic_link = link::find(netlink, nic.as_str()).or_fail_with(error_message)?;
+
     let indices = [&bridge_link, &nic_link].map(|link| link.as_ref().map(|link| link.index));
-    let mut addresses = raw_ip_config::list_addresses_of_all_links(netlink).or_fail_with(cannot)?;
+    let mut addresses =
+        raw_ip_config::list_addresses_of_all_links(netlink).or_fail_with(error_message)?;
     addresses.retain(|(link, _)| indices.contains(&Some(*link)));
-    let mut routes = raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?;
+    let mut routes =
+        raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
     routes.retain(|(_, route)| !route.is_kernel_local_or_multicast());
+
     let settings = COPIED_IPV6_SYSCTLS.iter().filter_map(|name| {
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
     });
-    let following = direct_route::list_readable_records(ctx)?.into_iter();
-    let following = following.filter(|route| !route.pinned && !route.adopted);
-    let following = following.map(|route| route.to_raw_route());
+    let following_routes = direct_route::list_readable_records(ctx)?
+        .into_iter()
+        .filter(|route| !route.pinned && !route.adopted)
+        .map(|route| route.to_raw_route());
+
     Ok(BridgeAndNicSnapshot {
         is_bridge_managed: network_managers::detect_link_manager(bridge_link.as_ref())
             .manager()
@@ -52,11 +58,12 @@ pub fn read_bridge_and_nic(
         addresses,
         routes,
         settings: settings.collect(),
-        follow: following.collect(),
+        follow: following_routes.collect(),
     })
 }
 
-/// A new record. A repair takes whatever addresses the NIC has after a boot, also none.
+/// Validates the request and builds a new port record. A repair accepts whatever addresses the NIC
+/// has after a reboot, even none.
 pub fn build_port_record(
     ctx: &Context,
     request: &NicPortAddRequest,
@@ -79,6 +86,7 @@ pub fn build_port_record(
         );
     }
     reject_port_of_other_bridge(ctx, request)?;
+
     let moved = if request.take {
         Some(collect_nic_ip_config_to_move(
             ctx, request, snapshot, bridge, nic, is_repair,
@@ -87,6 +95,7 @@ pub fn build_port_record(
         reject_nic_with_addresses(snapshot, nic, was_port)?;
         None
     };
+
     Ok(NicPortRecord {
         version: RECORD_VERSION,
         host: ctx.host.clone(),
@@ -101,30 +110,30 @@ pub fn build_port_record(
     })
 }
 
-/// Refuses a NIC that is recorded as another bridge's port: the repairs of the two records would take
-/// it from each other.
+/// Fails if the NIC is recorded as a port of another bridge, because the repairs of the two records
+/// would keep taking the NIC from each other.
 fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
-    let all = ctx
+    let records = ctx
         .registry()?
         .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
-    for other in all.into_iter().flatten() {
+    for other in records.into_iter().flatten() {
         let NicPortRecord { bridge, nic, .. } = &other;
         if *nic == request.nic
             && *bridge != request.bridge
             && lifecycle::is_record_active_in_this_boot(ctx, &other)?
         {
-            let recorded = format!("`{nic}` is recorded as a port of `{bridge}`");
+            let message = format!("`{nic}` is recorded as a port of `{bridge}`");
             let hint = format!("take it out first: netpipe bridge port del {bridge} {nic}");
-            return Err(Error::conflict(recorded).with_hint(hint));
+            return Err(Error::conflict(message).with_hint(hint));
         }
     }
     Ok(())
 }
 
-/// The command that takes an interface out of its bridge. netpipe's bridges may hold the
-/// interface's addresses, which only netpipe moves back.
+/// Returns the command that removes an interface from its bridge. For a netpipe bridge this is
+/// netpipe's own command, because only that moves the interface's addresses back.
 pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
-    let bridge = || {
+    let find_netpipe_bridge = || {
         let mut netlink = ctx.open_host_netlink().ok()?;
         let port = link::find(&mut netlink, nic).ok()??;
         let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
@@ -133,7 +142,8 @@ pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
         let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
         (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
     };
-    match bridge() {
+
+    match find_netpipe_bridge() {
         Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
         None => format!("ip link set {nic} nomaster"),
     }
@@ -148,6 +158,7 @@ fn require_bridge<'a>(
         Error::not_found(format!("there is no bridge `{name}`"))
             .with_hint(format!("create it first: netpipe bridge add {name}"))
     })?;
+
     if bridge.is_bridge() {
         return Ok(bridge);
     }
@@ -166,35 +177,41 @@ fn require_usable_nic<'a>(
         Error::not_found(format!("there is no link `{name}` on this host"))
             .with_hint("see `ip link`")
     })?;
-    let refused = |why: &str| Error::conflict(format!("`{name}` {why}"));
+
+    let conflict_error = |reason: &str| Error::conflict(format!("`{name}` {reason}"));
     if nic.is_bridge() {
-        let refused = refused("is a bridge, and a bridge cannot be a port of another");
-        return Err(refused.with_hint("join two bridges by a veth pair, a port of each"));
+        let error = conflict_error("is a bridge, and a bridge cannot be a port of another");
+        return Err(error.with_hint("join two bridges by a veth pair, a port of each"));
     }
     if name.as_str() == "lo" {
-        return Err(refused("is the loopback, which cannot be a port"));
+        return Err(conflict_error("is the loopback, which cannot be a port"));
     }
     if links::has_owner_mark(nic) {
-        return Err(refused("is netpipe's own link").with_hint("see `netpipe list`"));
+        return Err(conflict_error("is netpipe's own link").with_hint("see `netpipe list`"));
     }
     Ok(nic)
 }
 
-/// Refuses a NIC with addresses: they stop working on a port, whose frames go to the bridge.
+/// Fails if the NIC has addresses: they stop working on a bridge port, whose frames go to the
+/// bridge.
 fn reject_nic_with_addresses(
     snapshot: &BridgeAndNicSnapshot,
     nic: &Link,
     was_port: bool,
 ) -> Result<()> {
-    let own = snapshot.nic_addresses_to_move().into_iter();
-    let own: Vec<_> = own.map(|address| address.ip.to_string()).collect();
-    if own.is_empty() || was_port {
+    let addresses: Vec<_> = snapshot
+        .nic_addresses_to_move()
+        .into_iter()
+        .map(|address| address.ip.to_string())
+        .collect();
+    if addresses.is_empty() || was_port {
         return Ok(());
     }
+
     Err(Error::conflict(format!(
         "`{}` has {}, which would not work any more on a port",
         nic.name,
-        own.join(" and ")
+        addresses.join(" and ")
     ))
     .with_hint("move it to the bridge with --take-address, or remove it"))
 }
@@ -213,29 +230,40 @@ fn collect_nic_ip_config_to_move(
     nic: &Link,
     is_repair: bool,
 ) -> Result<MovedNicConfig> {
-    let is_expected = is_repair || snapshot.is_bridge_managed;
+    let skips_address_checks = is_repair || snapshot.is_bridge_managed;
     if !(is_repair && snapshot.nic_addresses_to_move().is_empty()) {
         check_can_move_addresses(ctx, request, bridge)?;
     }
-    let all = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
+
+    let nic_addresses = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
     let (mut copied, addresses): (Vec<_>, Vec<_>) =
-        all.partition(|address| address.is_ipv6_link_local());
-    if addresses.is_empty() && !is_expected {
+        nic_addresses.partition(|address| address.is_ipv6_link_local());
+    if addresses.is_empty() && !skips_address_checks {
         return Err(Error::conflict(format!("`{}` has no address", nic.name))
             .with_hint("leave --take-address out"));
     }
-    let held = snapshot.addresses_on_link(Some(bridge));
-    let is_held = |own: &RawAddress| held.iter().any(|held| held.is_same(own));
-    if let Some(twice) = addresses.iter().find(|own| is_held(own) && !is_expected) {
-        return Err(address_already_on_bridge_error(bridge, twice));
+
+    let bridge_addresses = snapshot.addresses_on_link(Some(bridge));
+    let is_on_bridge = |address: &RawAddress| {
+        bridge_addresses
+            .iter()
+            .any(|bridge_address| bridge_address.is_same(address))
+    };
+    if let Some(duplicate) = addresses
+        .iter()
+        .find(|address| is_on_bridge(address) && !skips_address_checks)
+    {
+        return Err(address_already_on_bridge_error(bridge, duplicate));
     }
-    copied.retain(|own| !is_held(own));
+    copied.retain(|address| !is_on_bridge(address));
+
     let (connected, routes) = nic_routes_to_move(snapshot);
     reject_multipath_routes(nic, &routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
+
     let settings = list_sysctls_to_copy(request, snapshot);
     let mut saved = snapshot.settings.clone();
-    saved.retain(|now| settings.iter().any(|s| s.key == now.key));
+    saved.retain(|current| settings.iter().any(|setting| setting.key == current.key));
     Ok(MovedNicConfig {
         bridge_mac: bridge.mac,
         bridge_mtu: bridge.mtu,
@@ -251,21 +279,21 @@ fn collect_nic_ip_config_to_move(
 }
 
 fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
-    let Some(shared) = routes.iter().find(|route| route.shared) else {
+    let Some(multipath_route) = routes.iter().find(|route| route.shared) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
-        "the route `{shared} dev {}` has several next hops or a next-hop object",
+        "the route `{multipath_route} dev {}` has several next hops or a next-hop object",
         nic.name
     ))
     .with_hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
 }
 
-/// Refuses to move the addresses of an interface to which a direct route is pinned.
+/// Fails if a direct route is pinned to the interface, whose addresses therefore must not move.
 pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Result<()> {
-    let all = direct_route::list_readable_records(ctx)?;
-    let is_bound = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
-    match all.iter().find(is_bound) {
+    let routes = direct_route::list_readable_records(ctx)?;
+    let is_pinned_to_link = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
+    match routes.iter().find(is_pinned_to_link) {
         None => Ok(()),
         Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
             "the direct route to {subnet} has to leave by `{dev}`"
@@ -293,6 +321,7 @@ fn check_can_move_addresses(
             request.nic
         )));
     }
+
     if bridge.stp {
         return Err(Error::conflict(format!(
             "bridge `{name}` runs the spanning tree, and a new port does not forward for 30 \
@@ -302,10 +331,11 @@ fn check_can_move_addresses(
             "turn it off: ip link set {name} type bridge stp_state 0"
         )));
     }
-    let holds = super::list_nic_port_records_of_bridge(ctx, name)?
+
+    let other_moved_nic = super::list_nic_port_records_of_bridge(ctx, name)?
         .into_iter()
         .find(|other| other.nic != request.nic && other.moved.is_some());
-    match holds {
+    match other_moved_nic {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
             "bridge `{name}` has the addresses of `{}` already",
@@ -318,38 +348,54 @@ fn check_can_move_addresses(
     }
 }
 
-/// The sysctls to copy from the NIC to the bridge, where they differ.
+/// Lists the IPv6 sysctls to copy from the NIC to the bridge: those whose values differ.
 fn list_sysctls_to_copy(
     request: &NicPortAddRequest,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<Sysctl> {
-    let wanted = snapshot.settings.iter().filter_map(|now| {
-        let name = now.key.rsplit('/').next()?;
+    let to_copy = snapshot.settings.iter().filter_map(|current| {
+        let name = current.key.rsplit('/').next()?;
         let value = sysctl::get(&format!("net/ipv6/conf/{}/{name}", request.nic))?;
-        // Never disable IPv6 on the bridge: it may have addresses of its own.
-        let disables = name == "disable_ipv6" && value != "0";
-        (value != now.value && !disables).then(|| Sysctl::new(now.key.clone(), value))
+        // Never disable IPv6 on the bridge, which may have IPv6 addresses that did not come from
+        // the NIC.
+        let disables_ipv6 = name == "disable_ipv6" && value != "0";
+        (value != current.value && !disables_ipv6).then(|| Sysctl::new(current.key.clone(), value))
     });
-    wanted.collect()
+    to_copy.collect()
 }
 
-/// The gateways behind the interface, each with the source address for probing it.
+/// Builds one neighbour query for each gateway of the NIC's routes, with a suitable source address.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<NeighbourQuery> {
-    let own = snapshot.addresses_on_link(snapshot.nic.as_ref());
-    let own: Vec<_> = own.into_iter().chain(&moved.copied).collect();
-    let source = |gateway: IpAddr| {
-        let near = own.iter().find(|address| address.ip.contains(gateway));
-        let family = || own.iter().find(|a| a.ip.is_ipv4() == gateway.is_ipv4());
-        near.or_else(family).map(|address| address.ip.ip())
+    let nic_addresses: Vec<_> = snapshot
+        .addresses_on_link(snapshot.nic.as_ref())
+        .into_iter()
+        .chain(&moved.copied)
+        .collect();
+    let choose_source = |gateway: IpAddr| {
+        nic_addresses
+            .iter()
+            .find(|address| address.ip.contains(gateway))
+            .or_else(|| {
+                nic_addresses
+                    .iter()
+                    .find(|address| address.ip.is_ipv4() == gateway.is_ipv4())
+            })
+            .map(|address| address.ip.ip())
     };
-    let gateways = moved.routes.iter().filter_map(|route| route.gateway);
-    let asked = BTreeSet::from_iter(gateways).into_iter();
-    let asked = asked.filter_map(|neighbour| {
-        let source = source(neighbour)?;
-        Some(NeighbourQuery { neighbour, source })
-    });
-    asked.collect()
+
+    let gateways: BTreeSet<_> = moved
+        .routes
+        .iter()
+        .filter_map(|route| route.gateway)
+        .collect();
+    gateways
+        .into_iter()
+        .filter_map(|neighbour| {
+            let source = choose_source(neighbour)?;
+            Some(NeighbourQuery { neighbour, source })
+        })
+        .collect()
 }

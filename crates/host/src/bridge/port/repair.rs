@@ -1,9 +1,11 @@
-//! Compares, repairs and prunes a port.
+//! Implements checking, repair and garbage collection for the record of a NIC that is a bridge
+//! port.
 
 use super::{
     NicPortAddRequest, enslave_nic_and_write_record, network_managers, plan_enslave_nic,
     plan_nic_restore, preconditions,
 };
+use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
 use crate::lifecycle::{self, RecordedPortRouteOrTunnel};
 use netpipe_base::{Error, Result};
@@ -20,18 +22,20 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Restores the port, and moves to the bridge what the NIC has got since.
+/// Makes the NIC a port again, and moves to the bridge any IP configuration that the NIC has
+/// acquired since.
 fn reenslave_nic_and_move_addresses(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let next = port_record_with_new_nic_config(record, snapshot);
-    if let Some(next) = &next {
-        ctx.registry()?.update_record(record, next)?;
+    let updated_record = port_record_with_new_nic_config(record, snapshot);
+    if let Some(updated_record) = &updated_record {
+        ctx.registry()?.update_record(record, updated_record)?;
     }
-    let record = next.as_ref().unwrap_or(record);
+
+    let record = updated_record.as_ref().unwrap_or(record);
     if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
         Ok(())
     } else {
@@ -67,14 +71,19 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         executor: &mut Executor<'_>,
         is_new: bool,
     ) -> Result<()> {
-        apply_port_vlans_and_probe_for_loop(ctx, executor, &self.bridge, is_new)
+        apply_port_vlans_and_probe_for_loop(
+            ctx,
+            executor,
+            &self.bridge,
+            LoopCheck::probe_if(is_new),
+        )
     }
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
-        if network_managers::has_lost_dhcp_lease(self, &facts) {
-            return if facts.is_nic_in_bridge() {
-                Ok(plan_nic_restore(self, &facts, true))
+        let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if network_managers::has_lost_dhcp_lease(self, &snapshot) {
+            return if snapshot.is_nic_in_bridge() {
+                Ok(plan_nic_restore(self, &snapshot, true))
             } else {
                 Err(network_managers::waiting_for_manager_error(
                     self,
@@ -82,20 +91,21 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
                 ))
             };
         }
-        let next =
-            port_record_with_new_nic_config(self, &facts).filter(|_| self.lifecycle.is_active());
+
+        let updated_record =
+            port_record_with_new_nic_config(self, &snapshot).filter(|_| self.lifecycle.is_active());
         Ok(add_nic_to_bridge_steps(
-            next.as_ref().unwrap_or(self),
-            &facts,
+            updated_record.as_ref().unwrap_or(self),
+            &snapshot,
             None,
         ))
     }
 
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
-        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
         // Rolling back an unfinished add keeps the NIC in the bridge if it was a port before.
-        let out = !self.was_port || self.lifecycle.phase() == LifecyclePhase::Leaving;
-        Ok(plan_nic_restore(self, &facts, out))
+        let leave_bridge = !self.was_port || self.lifecycle.phase() == LifecyclePhase::Leaving;
+        Ok(plan_nic_restore(self, &snapshot, leave_bridge))
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
@@ -110,14 +120,16 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
             return enslave_nic_and_write_record(ctx, netlink, &request, Some(self), true)
                 .map(drop);
         }
+
         if let Some(name) = self.missing_links(netlink)?.first() {
             return Err(Error::failed(format!("`{name}` no longer exists"))
                 .with_hint("`netpipe gc` restores what it can"));
         }
-        let facts = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
-        if network_managers::has_lost_dhcp_lease(self, &facts) {
-            return if facts.is_nic_in_bridge() {
-                run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &facts, true))
+
+        let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        if network_managers::has_lost_dhcp_lease(self, &snapshot) {
+            return if snapshot.is_nic_in_bridge() {
+                run_steps_or_roll_back(ctx, netlink, &plan_nic_restore(self, &snapshot, true))
             } else {
                 Err(network_managers::waiting_for_manager_error(
                     self,
@@ -125,7 +137,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
                 ))
             };
         }
-        reenslave_nic_and_move_addresses(ctx, netlink, self, &facts)
+        reenslave_nic_and_move_addresses(ctx, netlink, self, &snapshot)
     }
 
     fn missing_links(&self, netlink: &mut NetlinkSocket) -> Result<Vec<IfName>> {
@@ -147,6 +159,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         if self.lifecycle.boot_id != ctx.boot_id()? {
             return Ok(None);
         }
+
         let missing = self.missing_links(netlink)?;
         Ok(match missing.first() {
             None => None,
