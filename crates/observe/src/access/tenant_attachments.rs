@@ -1,4 +1,5 @@
-//! The containers of all tenants on all hosts, with their lists and the words by which lists know them.
+//! An index of all tenants' containers on all hosts, with their access lists and the names by which
+//! the lists refer to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,14 +16,15 @@ use netpipe_spec::access::{InboundClient, InboundSource, OutboundPeer, TrafficPr
 use netpipe_spec::{
     InboundList, OutboundList, Target, TenantName, escape_and_truncate, join_with_commas,
 };
+use netpipe_sys::firewall::IpFamily;
 use netpipe_tenants::access::desired::{AccessDirection, HostLanAddresses};
 
-/// What a list does with a connection.
+/// What an access list does with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessVerdict {
     Allowed,
-    /// No entry allows it, and it passes because the list has `watch`.
+    /// No entry allows the connection, but it passes because the list has `watch`.
     Watched,
     Denied,
 }
@@ -56,13 +58,14 @@ impl ExternalClientZone {
     }
 
     pub fn all_containing(lan: &HostLanAddresses, client: IpAddr) -> Vec<Self> {
-        let all = [Self::Host, Self::Lan, Self::Internet].into_iter();
-        all.filter(|zone| lan.client_matches_source(&zone.to_inbound_source(), client))
+        [Self::Host, Self::Lan, Self::Internet]
+            .into_iter()
+            .filter(|zone| lan.client_matches_source(&zone.to_inbound_source(), client))
             .collect()
     }
 }
 
-/// The other end of a connection, seen from the container whose list judges it.
+/// The other end of a connection, as seen from the container whose access list applies.
 #[derive(Debug, Clone)]
 pub enum FlowClientOrDestination {
     Client(InboundClient),
@@ -70,20 +73,22 @@ pub enum FlowClientOrDestination {
 }
 
 impl FlowClientOrDestination {
-    /// A client at a published port. All of the host's containers share the address of an uplink there, so an entry
-    /// with that address would be no narrower than it seems.
+    /// Builds a client that connects to a published port. An uplink's address is never offered as a
+    /// list entry: all of the host's containers share it, so the entry would be wider than it
+    /// looks.
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
         let is_public =
             zones == [ExternalClientZone::Internet] && !is_uplink_or_snat_address(address);
-        let own = is_public.then(|| InboundSource::Subnet(address.into()));
+        let by_address = is_public.then(|| InboundSource::Subnet(address.into()));
         let zones = zones.iter().map(|zone| zone.to_inbound_source());
-        let known_as = own.into_iter().chain(zones).collect();
+        let known_as = by_address.into_iter().chain(zones).collect();
         Self::Client(InboundClient { address, known_as })
     }
 
-    /// Whether it is one of the host's containers or a masqueraded client at a published port, which only `internet` would allow.
+    /// Returns whether the peer is a masqueraded client or a container of the host at a published
+    /// port, which only the entry `internet` would allow.
     pub fn is_masqueraded(&self) -> bool {
-        matches!(self, Self::Client(it) if is_uplink_or_snat_address(it.address) && it.preferred_source() == InboundSource::Internet)
+        matches!(self, Self::Client(client) if is_uplink_or_snat_address(client.address) && client.preferred_source() == InboundSource::Internet)
     }
 
     pub fn direction(&self) -> AccessDirection {
@@ -93,7 +98,7 @@ impl FlowClientOrDestination {
         }
     }
 
-    /// The entry that would allow this traffic.
+    /// Formats the access list entry that would allow this traffic.
     pub fn format_allow_entry(&self, traffic: TrafficProtocolPort) -> String {
         match self {
             Self::Client(client) => client.suggest_allow_entry(traffic).to_string(),
@@ -103,17 +108,18 @@ impl FlowClientOrDestination {
 }
 
 fn is_uplink_or_snat_address(address: IpAddr) -> bool {
-    names::uplink_supernet(address.is_ipv6()).contains(address)
+    names::uplink_supernet(IpFamily::from_ip(address)).contains(address)
         || tenant_snat_range::private_to_link_local(address).is_some()
 }
 
-/// A container's attachment to a tenant, as access lists see it.
+/// A container's attachment to a tenant, with its effective access lists.
 pub struct AttachmentWithAccessLists {
     pub record: AttachmentRecord,
     pub tenant: TenantName,
-    /// Its Compose service, or else its own name. A service that several projects have is `PROJECT-SERVICE`.
+    /// The display name: the Compose service, or else the container's name. A service name that
+    /// several projects use becomes `PROJECT-SERVICE`.
     pub label: String,
-    /// The lists in force, which may be its network's.
+    /// The effective inbound list, which may be the network's default.
     pub inbound: Option<InboundList>,
     pub outbound: Option<OutboundList>,
 }
@@ -140,6 +146,7 @@ impl AttachmentWithAccessLists {
         let Target::Container(name) = target else {
             return self.record.owner.target == *target;
         };
+
         let id = self.record.container.as_deref().unwrap_or_default();
         let project = self
             .record
@@ -160,7 +167,7 @@ impl AttachmentWithAccessLists {
         peer: &FlowClientOrDestination,
         traffic: TrafficProtocolPort,
     ) -> AccessVerdict {
-        let found = match peer {
+        let allowed_and_watch = match peer {
             FlowClientOrDestination::Client(client) => (self.inbound.as_ref()).map(|list| {
                 (
                     list.find_allowing_entry(client, traffic).is_some(),
@@ -170,34 +177,41 @@ impl AttachmentWithAccessLists {
             FlowClientOrDestination::Destination(to) => (self.outbound.as_ref())
                 .map(|list| (list.find_allowing_entry(to, traffic).is_some(), list.watch)),
         };
-        match found {
+
+        match allowed_and_watch {
             None | Some((true, _)) => AccessVerdict::Allowed,
             Some((false, true)) => AccessVerdict::Watched,
             Some((false, false)) => AccessVerdict::Denied,
         }
     }
 
-    /// The words that stand for it in a list `in`, first the one that survives a new container.
+    /// Returns the sources by which an inbound list can name this container, starting with the most
+    /// stable: a service name survives the container's replacement.
     pub fn inbound_source_names(&self) -> Vec<InboundSource> {
         let record = &self.record;
-        let all = self.record.access_list_names();
-        let of_job = record.compose.as_ref().and_then(|role| role.job_of.first());
-        let service = record.compose_service().or(of_job.map(|it| it.as_str()));
-        let backed = record.services().map(|it| it.name.as_str());
+        let list_names = self.record.access_list_names();
+        let job_service = record.compose.as_ref().and_then(|role| role.job_of.first());
+        let service = record
+            .compose_service()
+            .or(job_service.map(|service| service.as_str()));
+        let backend_of = record.services().map(|service| service.name.as_str());
         let preferred = service
             .into_iter()
-            .chain(backed)
+            .chain(backend_of)
             .chain(record.container_name());
+
         let aliases = record.aliases.iter().map(|name| name.as_str());
         let names = preferred
             .chain(aliases)
-            .chain(all.iter().map(String::as_str));
-        let mut words = Vec::from_iter(self.record.is_host_target().then_some(InboundSource::Host));
-        words.extend(names.filter_map(InboundSource::from_container_name));
-        words
+            .chain(list_names.iter().map(String::as_str));
+        let mut sources =
+            Vec::from_iter(self.record.is_host_target().then_some(InboundSource::Host));
+        sources.extend(names.filter_map(InboundSource::from_container_name));
+        sources
     }
 
-    /// What its labels belong to: its Compose service in all tenants, or else its own label in its tenant.
+    /// Returns the key of the group that shares this container's labels: its Compose service across
+    /// all tenants, or else its display name within its tenant.
     pub fn service_group_key(&self) -> (Option<&TenantName>, &str, &str) {
         match self.record.compose_project_and_service() {
             Some((project, service)) => (None, project, service),
@@ -205,7 +219,8 @@ impl AttachmentWithAccessLists {
         }
     }
 
-    /// `PROJECT-SERVICE`, or `host@NAME`.
+    /// Returns `PROJECT-SERVICE` for a Compose service, `host@NAME` for a host, and otherwise
+    /// `None`.
     fn qualified_label(&self) -> Option<String> {
         if self.record.is_host_target() {
             return Some(format!(
@@ -223,7 +238,7 @@ impl AttachmentWithAccessLists {
 #[derive(Default)]
 pub struct TenantAttachmentIndex {
     pub all: Vec<AttachmentWithAccessLists>,
-    /// Indices into `all`.
+    /// The index in `all` of each address's owner.
     holders: BTreeMap<(TenantName, IpAddr), usize>,
     /// The names of Docker's stopped containers, which keep their addresses.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
@@ -232,37 +247,40 @@ pub struct TenantAttachmentIndex {
 
 impl TenantAttachmentIndex {
     pub fn read(ctx: &Context) -> Result<Self> {
-        let mut members = Self {
+        let mut index = Self {
             served: TenantAndNatNetworkList::read(ctx)?,
             ..Self::default()
         };
-        if members.served.tenants().is_empty() {
-            return Ok(members);
+        if index.served.tenants().is_empty() {
+            return Ok(index);
         }
+
         for record in ctx
             .registry()?
             .read_all_hosts_records()?
             .attachments
             .records
         {
-            members.add_attachment(record);
+            index.add_attachment(record);
         }
-        members.qualify_duplicate_labels();
-        Ok(members)
+        index.qualify_duplicate_labels();
+        Ok(index)
     }
 
     fn add_attachment(&mut self, record: AttachmentRecord) {
         let network = record
             .network
             .as_ref()
-            .and_then(|it| self.served.find_by_name(it));
+            .and_then(|name| self.served.find_by_name(name));
         let Some((tenant, network)) = record.tenant.clone().zip(network) else {
             return;
         };
+
         for address in record.static_and_leased_addresses() {
             let key = (tenant.clone(), address.ip());
             self.holders.insert(key, self.all.len());
         }
+
         let service = record.compose_service();
         let alias = record.aliases.first().map(|name| name.as_str());
         let name = service.or(record.container_name()).or(alias);
@@ -275,60 +293,76 @@ impl TenantAttachmentIndex {
         });
     }
 
-    /// Adds the last holders of free addresses, the latest first. Each is judged by its service's latest lists.
-    pub fn add_ended_containers<'r>(&mut self, all: impl Iterator<Item = &'r AttachmentRecord>) {
-        let count = self.all.len();
-        for record in all {
+    /// Adds exited containers that last had a now free address; `records` lists the latest first.
+    /// Each container gets the current access lists of its service.
+    pub fn add_ended_containers<'r>(
+        &mut self,
+        records: impl Iterator<Item = &'r AttachmentRecord>,
+    ) {
+        let first_added = self.all.len();
+        for record in records {
             if record
                 .tenant_addresses()
-                .all(|(it, ip)| self.find_by_address(it, ip).is_none())
+                .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none())
             {
                 self.add_attachment(record.clone());
             }
         }
-        for nth in count..self.all.len() {
-            let (later, rest) = self.all.split_at_mut(nth);
-            let one = &mut rest[0];
-            if let Some(now) = later.iter().find(|it| {
-                it.tenant == one.tenant && it.service_group_key() == one.service_group_key()
+
+        for index in first_added..self.all.len() {
+            let (newer, rest) = self.all.split_at_mut(index);
+            let ended = &mut rest[0];
+            if let Some(current) = newer.iter().find(|candidate| {
+                candidate.tenant == ended.tenant
+                    && candidate.service_group_key() == ended.service_group_key()
             }) {
-                (one.inbound, one.outbound) = (now.inbound.clone(), now.outbound.clone());
-                one.label.clone_from(&now.label);
+                (ended.inbound, ended.outbound) =
+                    (current.inbound.clone(), current.outbound.clone());
+                ended.label.clone_from(&current.label);
             }
         }
         self.qualify_duplicate_labels();
     }
 
-    /// Tells the services of the same name in one tenant apart, and its hosts, because each has its own lists.
+    /// Qualifies labels that are ambiguous within a tenant (same-named services of different
+    /// projects, and hosts), because each has its own access lists.
     fn qualify_duplicate_labels(&mut self) {
-        let key =
-            |member: &AttachmentWithAccessLists| (member.tenant.clone(), member.label.clone());
-        let mut projects: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-        for member in &self.all {
-            let full = member.qualified_label();
-            projects.entry(key(member)).or_default().extend(full);
+        let key = |attachment: &AttachmentWithAccessLists| {
+            (attachment.tenant.clone(), attachment.label.clone())
+        };
+        let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+        for attachment in &self.all {
+            let qualified = attachment.qualified_label();
+            qualified_by_label
+                .entry(key(attachment))
+                .or_default()
+                .extend(qualified);
         }
-        for member in &mut self.all {
-            let is_shared = projects.get(&key(member)).is_some_and(|all| all.len() > 1);
-            if let Some(full) = member.qualified_label().filter(|_| is_shared) {
-                member.label = full;
+
+        for attachment in &mut self.all {
+            let is_shared = qualified_by_label
+                .get(&key(attachment))
+                .is_some_and(|labels| labels.len() > 1);
+            if is_shared && let Some(qualified) = attachment.qualified_label() {
+                attachment.label = qualified;
             }
         }
     }
 
-    /// Adds the names of stopped containers: a job that was denied has often ended before somebody looks.
+    /// Adds the names of stopped containers, because a job that was denied has often exited before
+    /// anybody runs `netpipe denied`.
     pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
         for network in &self.served.0 {
             let Some(tenant) = &network.spec.tenant else {
                 continue;
             };
-            let taken = ctx.registry()?.used_address_results(Some(&network.name))?;
-            for (_, ip, held) in taken.into_iter().flatten() {
-                if let Some(ReservationNote::Docker(_, holder)) =
-                    held.note.as_deref().map(ReservationNote::from)
-                    && !holder.name.is_empty()
+            let allocations = ctx.registry()?.used_address_results(Some(&network.name))?;
+            for (_, ip, address_record) in allocations.into_iter().flatten() {
+                if let Some(ReservationNote::Docker(_, container)) =
+                    address_record.note.as_deref().map(ReservationNote::from)
+                    && !container.name.is_empty()
                 {
-                    self.stopped.insert((tenant.clone(), ip), holder.name);
+                    self.stopped.insert((tenant.clone(), ip), container.name);
                 }
             }
         }
@@ -343,9 +377,11 @@ impl TenantAttachmentIndex {
         self.all.get(*self.holders.get(&(tenant.clone(), ip))?)
     }
 
-    /// The name for an address of the tenant, if a container has it.
+    /// Returns the name of the running or stopped container that has this address in the tenant.
     pub fn name_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&str> {
-        let running = self.find_by_address(tenant, ip).map(|member| &member.label);
+        let running = self
+            .find_by_address(tenant, ip)
+            .map(|attachment| &attachment.label);
         let name = running.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
         name.map(String::as_str)
     }
@@ -355,14 +391,14 @@ impl TenantAttachmentIndex {
         name.map_or_else(|| ip.to_string(), str::to_owned)
     }
 
-    /// A client inside the tenant.
+    /// Builds the client for an address inside the tenant.
     pub fn client_by_address(
         &self,
         tenant: &TenantName,
         address: IpAddr,
     ) -> FlowClientOrDestination {
         let mut known_as = match self.find_by_address(tenant, address) {
-            Some(member) => member.inbound_source_names(),
+            Some(attachment) => attachment.inbound_source_names(),
             None => Vec::from_iter(
                 self.name_by_address(tenant, address)
                     .and_then(InboundSource::from_container_name),
@@ -372,7 +408,7 @@ impl TenantAttachmentIndex {
             known_as.push(InboundSource::Subnet(address.into()));
         }
         let network = self.served.find_by_address(tenant, address);
-        known_as.extend(network.map(|it| InboundSource::Network(it.name.clone())));
+        known_as.extend(network.map(|network| InboundSource::Network(network.name.clone())));
         FlowClientOrDestination::Client(InboundClient { address, known_as })
     }
 
@@ -380,9 +416,12 @@ impl TenantAttachmentIndex {
         self.served.tenants()
     }
 
-    /// The tenants in which a container has a list.
+    /// Returns the tenants in which some container has an access list.
     pub fn tenants_with_access_lists(&self) -> BTreeSet<&TenantName> {
-        let all = self.all.iter().filter(|member| member.has_access_list());
-        all.map(|member| &member.tenant).collect()
+        self.all
+            .iter()
+            .filter(|attachment| attachment.has_access_list())
+            .map(|attachment| &attachment.tenant)
+            .collect()
     }
 }

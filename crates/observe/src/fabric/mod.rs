@@ -1,4 +1,5 @@
-//! The state of a fabric as this host sees it: what the records say of each host, and what packets show.
+//! The state of a fabric as this host sees it: each host's records, and the results of probing the
+//! tunnels.
 
 mod faults;
 mod settle;
@@ -25,27 +26,30 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_spec::FabricTransport;
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::hub::wireguard_peers::{choose_relay_between_hosts, relay_candidate_hosts};
 use netpipe_tenants::{drain, lookup, mesh};
 
-/// The hosts that are probed at once.
+/// The maximum number of hosts that are probed concurrently.
 const MAX_PARALLEL_PROBES: usize = 64;
 
-/// The size of a small probe.
+/// The IP packet size of a small ping probe.
 const SMALL_PROBE_BYTES: u32 = 84;
 
-/// A port that is closed in every hub. The kernel's refusal is the answer, so no process has to run there.
+/// A TCP port that is closed in every hub. The kernel's reset answers the probe, so no process
+/// needs to listen there.
 const CLOSED_PROBE_PORT: u16 = 9;
 
-/// The fabric's own store, as opposed to an etcd.
+/// The value of `FabricStatus::store` if the fabric runs its own store rather than an external
+/// etcd.
 const BUILT_IN_STORE_LABEL: &str = "members";
 
 #[derive(Debug, Clone, Serialize)]
 pub struct FabricStatus {
     pub transport: FabricTransport,
     pub port: Option<u16>,
-    /// That of containers on this host.
+    /// The MTU of containers on this host.
     pub mtu: u32,
     /// `members`, or the URLs of an etcd.
     pub store: String,
@@ -53,7 +57,7 @@ pub struct FabricStatus {
     pub hosts: Vec<FabricHostStatus>,
     #[serde(serialize_with = "serialize_as_brief_json")]
     pub faults: Vec<Finding>,
-    /// Risks that are no fault yet.
+    /// Risks that are not faults yet.
     #[serde(serialize_with = "serialize_as_brief_json")]
     pub warnings: Vec<Finding>,
 }
@@ -65,21 +69,23 @@ pub struct FabricHostStatus {
     pub role: FabricHostRole,
     pub this_host: bool,
     pub behind_nat: bool,
-    /// Its UDP port; none for GRE.
+    /// The host's UDP port for tunnel traffic. `None` for GRE.
     pub port: Option<u16>,
-    /// The host that relays this host's packets to it.
+    /// The name of the host that relays this host's packets to the listed host, if any.
     pub relay: Option<String>,
-    /// Whether the host reports that its member of the store ends again and again, or lags.
+    /// Whether the host reports that its store member keeps exiting, or lags behind.
     pub member_fails: bool,
-    /// Whether its member answers with the latest data; none if it has no vote, or if it was not asked.
+    /// Whether the host's store member responds with the latest data. `None` if the host is no
+    /// voter or was not queried.
     pub member_keeps_up: Option<bool>,
-    /// Whether its agent runs; none while the store does not answer.
+    /// Whether the host's agent is running. `None` while the store is unreachable.
     pub agent: Option<bool>,
-    /// Whether `netpipe host drain` or a shutdown has taken its backends out.
+    /// Whether the host is drained, by `netpipe host drain` or by a shutdown.
     pub drained: bool,
-    /// The MTU of containers' packets to it.
+    /// The MTU for containers' packets from the local host to the listed host.
     pub mtu: u32,
-    /// None for this host, and if none was sent.
+    /// The result of probing the tunnel. `None` for the local host, and for a host that was not
+    /// probed.
     pub probe: Option<HostTunnelProbeResult>,
 }
 
@@ -88,7 +94,7 @@ pub struct FabricHostStatus {
 pub enum FabricHostRole {
     /// A manager whose member votes in the store.
     Voter,
-    /// A manager without one.
+    /// A manager that has no vote in the store.
     Manager,
     Host,
 }
@@ -103,16 +109,16 @@ impl FabricHostRole {
     }
 }
 
-/// What passed through the tunnel to a host, and back.
+/// Which probes passed through the tunnel to a host and back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct HostTunnelProbeResult {
     pub small: bool,
     pub full: bool,
     pub tcp: bool,
     pub round_trip_ms: Option<f64>,
-    /// The largest packet that passes, if a full one does not.
+    /// The size of the largest packet that passes, measured only if a full-size packet does not.
     pub largest: Option<u32>,
-    /// The share of a burst of small packets that is lost, if that was measured.
+    /// The percentage of a burst of small packets that was lost, or `None` if not measured.
     pub lost_percent: Option<u16>,
 }
 
@@ -122,51 +128,63 @@ impl HostTunnelProbeResult {
     }
 }
 
-/// Probes one host from the hub, which the calling thread is in.
-fn probe_tunnel_to_host(number: u16, mtu: u32, measures: bool) -> HostTunnelProbeResult {
-    let to = names::overlay_next_hop_ip_of_host(number, false);
-    let Some(time) = reachability::measure_unfragmented_rtt(to, SMALL_PROBE_BYTES) else {
+/// Probes the tunnel to one host. The calling thread must be in the hub's namespace. With
+/// `measure`, also measures packet loss or the path MTU.
+fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
+    let next_hop = names::overlay_next_hop_ip_of_host(number, IpFamily::V4);
+    let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
+    else {
         return HostTunnelProbeResult::default();
     };
-    let passes = |size| reachability::measure_unfragmented_rtt(to, size).is_some();
+
+    let passes = |size| reachability::measure_unfragmented_rtt(next_hop, size).is_some();
     let full = passes(mtu);
     HostTunnelProbeResult {
         small: true,
         full,
-        tcp: reachability::probe_tcp_port(SocketAddr::new(to, CLOSED_PROBE_PORT))
+        tcp: reachability::probe_tcp_port(SocketAddr::new(next_hop, CLOSED_PROBE_PORT))
             != TcpProbeResult::Silence,
-        round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
-        lost_percent: (full && measures)
-            .then(|| reachability::measure_loss_percent(to, time))
-            .flatten(),
-        largest: (!full && measures)
+        round_trip_ms: Some((round_trip.as_secs_f64() * 1e6).round() / 1e3),
+        lost_percent: if full && measure {
+            reachability::measure_loss_percent(next_hop, round_trip)
+        } else {
+            None
+        },
+        largest: (!full && measure)
             .then(|| reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
     }
 }
 
-/// Probes the hosts, each given with its number. Does nothing without a hub.
+/// Probes the given hosts, each paired with its number in the fabric. Does nothing if this host has
+/// no hub.
 fn probe_hosts_in_parallel(
     ctx: &Context,
     hosts: &mut [&mut (u16, FabricHostStatus)],
-    measures: bool,
+    measure: bool,
 ) -> Result<()> {
     let Some(hub) = lookup::open_fabric_hub_netns(ctx)? else {
         return Ok(());
     };
-    // A thread is in the namespace of the one that starts it.
-    let some = |some: &mut [&mut (u16, FabricHostStatus)]| {
+
+    // New threads inherit the network namespace of the thread that spawns them, so the probes run
+    // in the hub.
+    let probe_batch = |batch: &mut [&mut (u16, FabricHostStatus)]| {
         std::thread::scope(|scope| {
-            let threads = some.iter().map(|(number, host)| {
+            let threads = batch.iter().map(|(number, host)| {
                 let number = *number;
                 let mtu = host.mtu;
-                scope.spawn(move || probe_tunnel_to_host(number, mtu, measures))
+                scope.spawn(move || probe_tunnel_to_host(number, mtu, measure))
             });
-            for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(some) {
+            for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(batch) {
                 host.probe = Some(thread.join().unwrap_or_default());
             }
         });
     };
-    hub.run_inside(|| hosts.chunks_mut(MAX_PARALLEL_PROBES).for_each(some))
+    hub.run_inside(|| {
+        for batch in hosts.chunks_mut(MAX_PARALLEL_PROBES) {
+            probe_batch(batch);
+        }
+    })
 }
 
 fn derive_host_role_from_records(
@@ -183,25 +201,31 @@ fn derive_host_role_from_records(
     }
 }
 
-/// The hosts by their records alone, each with its number.
+/// Lists the fabric's hosts from the records, without probing, each paired with its number.
 fn list_recorded_hosts(
     ctx: &Context,
     membership: &FabricMembership,
 ) -> Result<Vec<(u16, FabricHostStatus)>> {
-    let all = mesh::read_fabric_hosts(ctx)?;
+    let fabric_hosts = mesh::read_fabric_hosts(ctx)?;
     let overlay = membership.overlay_config();
-    let agents = (!ctx.records.is_offline())
-        .then(|| host::list_running_agents(ctx.records.kv()?))
-        .transpose()?;
+    let agents = if ctx.records.is_offline() {
+        None
+    } else {
+        Some(host::list_running_agents(ctx.records.kv()?)?)
+    };
     let drained = drain::list_drained_hosts(ctx)?;
-    let own_records = overlay.find_own_host_records(&all);
-    let relays = relay_candidate_hosts(&all);
-    let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
+    let own_records = overlay.find_own_host_records(&fabric_hosts);
+    let relays = relay_candidate_hosts(&fabric_hosts);
+
+    let to_status = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
-        let ours = own_records.filter(|_| *name != membership.name);
-        let relay = ours.and_then(|ours| {
-            all.find_by_key_digest(choose_relay_between_hosts(ours, records, &relays)?.0.key)
-        });
+        let relay = match own_records {
+            Some(local_records) if *name != membership.name => {
+                choose_relay_between_hosts(local_records, records, &relays)
+                    .and_then(|relay| fabric_hosts.find_by_key_digest(relay.0.key))
+            }
+            _ => None,
+        };
         let host = FabricHostStatus {
             address: vtep.address,
             role: derive_host_role_from_records(membership, node, vtep),
@@ -211,7 +235,7 @@ fn list_recorded_hosts(
             relay: relay.map(|(name, _)| name.to_owned()),
             member_fails: vtep.member_fails,
             member_keeps_up: None,
-            agent: agents.as_ref().map(|all| all.contains_key(name)),
+            agent: agents.as_ref().map(|agents| agents.contains_key(name)),
             drained: drained.contains_key(name),
             mtu: overlay.inner_mtu_to_peer(vtep.mtu),
             probe: None,
@@ -219,46 +243,55 @@ fn list_recorded_hosts(
         };
         (node.number, host)
     };
-    Ok(all.0.iter().map(host).collect())
+    Ok(fabric_hosts.0.iter().map(to_status).collect())
 }
 
-/// All hosts, of which the `chosen` others are probed once. Empty without a fabric.
+/// Lists all hosts of the fabric, and probes once each other host for which `should_probe` is true.
+/// Returns an empty list without a fabric.
 pub fn list_and_probe_hosts(
     ctx: &Context,
-    measures: bool,
-    chosen: impl Fn(&FabricHostStatus) -> bool,
+    measure: bool,
+    should_probe: impl Fn(&FabricHostStatus) -> bool,
 ) -> Result<Vec<FabricHostStatus>> {
-    let Some(own) = &ctx.membership else {
+    let Some(membership) = &ctx.membership else {
         return Ok(Vec::new());
     };
-    let mut all = list_recorded_hosts(ctx, own)?;
-    let due = all.iter_mut().filter(|(_, it)| !it.this_host && chosen(it));
-    probe_hosts_in_parallel(ctx, &mut Vec::from_iter(due), measures)?;
-    Ok(all.into_iter().map(|(_, host)| host).collect())
+
+    let mut hosts = list_recorded_hosts(ctx, membership)?;
+    let to_probe = hosts
+        .iter_mut()
+        .filter(|(_, host)| !host.this_host && should_probe(host));
+    probe_hosts_in_parallel(ctx, &mut Vec::from_iter(to_probe), measure)?;
+    Ok(hosts.into_iter().map(|(_, host)| host).collect())
 }
 
-/// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
-/// for it may just be hearing of this one.
+/// Probes all other hosts, or only the first `max_hosts` with a running agent. An unresponsive host
+/// is retried until `timeout`, because it may not have learnt of this host yet.
 pub fn probe_hosts_and_collect_status(
     ctx: &Context,
     membership: &FabricMembership,
-    most: Option<usize>,
+    max_hosts: Option<usize>,
     timeout: Duration,
 ) -> Result<FabricStatus> {
-    let mut all = list_recorded_hosts(ctx, membership)?;
-    let end = Instant::now() + timeout;
-    let due = all
+    let mut numbered_hosts = list_recorded_hosts(ctx, membership)?;
+    let deadline = Instant::now() + timeout;
+    let mut pending: Vec<_> = numbered_hosts
         .iter_mut()
-        .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
-    let mut due: Vec<_> = due.take(most.unwrap_or(usize::MAX)).collect();
-    while !due.is_empty() {
-        probe_hosts_in_parallel(ctx, &mut due, true)?;
-        due.retain(|(_, host)| host.probe.is_some_and(|it| !it.small) && Instant::now() < end);
+        .filter(|(_, host)| !host.this_host && (max_hosts.is_none() || host.agent == Some(true)))
+        .take(max_hosts.unwrap_or(usize::MAX))
+        .collect();
+    while !pending.is_empty() {
+        probe_hosts_in_parallel(ctx, &mut pending, true)?;
+        pending.retain(|(_, host)| {
+            host.probe.is_some_and(|probe| !probe.small) && Instant::now() < deadline
+        });
     }
-    let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
-    if most.is_none() && !ctx.records.is_offline() {
+
+    let mut hosts: Vec<_> = numbered_hosts.into_iter().map(|(_, host)| host).collect();
+    if max_hosts.is_none() && !ctx.records.is_offline() {
         probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
     }
+
     let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     faults.extend(
         hosts
@@ -266,23 +299,25 @@ pub fn probe_hosts_and_collect_status(
             .filter_map(|host| explain_fault_in_host_status(&membership.overlay_config(), host)),
     );
     faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
-    // Right after a join, which asks only some hosts, new managers have had no time to vote.
-    let waiting = hosts
+
+    // Report managers without a vote, except right after a join (when `max_hosts` is set): new
+    // managers need time to become voters.
+    let new_managers = hosts
         .iter()
-        .filter(|it| {
-            it.role == FabricHostRole::Manager && membership.etcd.is_none() && most.is_none()
+        .filter(|host| {
+            host.role == FabricHostRole::Manager && membership.etcd.is_none() && max_hosts.is_none()
         })
-        .filter(|it| it.probe.is_none_or(|it| it.small));
-    let what = "it is a new manager, and its copy of the store is not ready yet";
+        .filter(|host| host.probe.is_none_or(|probe| probe.small));
+    let detail = "it is a new manager, and its copy of the store is not ready yet";
     let hint = format!(
         "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
         membership.fabric.control_port,
         membership.fabric.peer_port()
     );
-    faults.extend(
-        waiting
-            .map(|it| faults::new_finding_for_host(FindingCode::StoreLags, &it.name, what, &hint)),
-    );
+    faults.extend(new_managers.map(|host| {
+        faults::new_finding_for_host(FindingCode::StoreLags, &host.name, detail, &hint)
+    }));
+
     Ok(FabricStatus {
         transport: membership.fabric.transport,
         port: membership.fabric.port,
@@ -298,20 +333,22 @@ pub fn probe_hosts_and_collect_status(
     })
 }
 
-/// The faults of the tunnels to the other hosts whose agents run. Empty without a fabric.
+/// Probes the tunnels to the other hosts with a running agent, and returns their faults. Returns an
+/// empty list without a fabric.
 pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
-    let all = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
-    let of_tunnel = |host: &FabricHostStatus| {
+    let hosts = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
+    let tunnel_fault = |host: &FabricHostStatus| {
         if host.probe?.all_passed() {
             packet_loss_finding(host)
         } else {
             explain_fault_in_host_status(&ctx.fabric_overlay()?, host)
         }
     };
-    Ok(all.iter().filter_map(of_tunnel).collect())
+    Ok(hosts.iter().filter_map(tunnel_fault).collect())
 }
 
-/// A manager that no packet reaches has its fault already, and is not waited for again.
+/// Queries the voters' store members and sets `member_keeps_up`. Unreachable managers are skipped:
+/// they already have a fault, and would only cause another timeout.
 fn probe_which_voters_are_caught_up(
     ctx: &Context,
     membership: &FabricMembership,
@@ -319,19 +356,22 @@ fn probe_which_voters_are_caught_up(
 ) {
     let voters: Vec<_> = hosts
         .iter_mut()
-        .filter(|host| host.role == FabricHostRole::Voter && host.probe.is_none_or(|it| it.small))
+        .filter(|host| {
+            host.role == FabricHostRole::Voter && host.probe.is_none_or(|probe| probe.small)
+        })
         .collect();
-    let at = |host: &&mut FabricHostStatus| {
+
+    let address_of = |host: &&mut FabricHostStatus| {
         if host.this_host {
             membership.loopback_address()
         } else {
             host.address
         }
     };
-    let addresses: Vec<_> = voters.iter().map(at).collect();
-    let answers =
+    let addresses: Vec<_> = voters.iter().map(address_of).collect();
+    let results =
         membership.probe_store_members(&ctx.state_dir, FabricFileName::Certificate, &addresses);
-    for (host, answers) in voters.into_iter().zip(answers) {
-        host.member_keeps_up = Some(answers);
+    for (host, is_caught_up) in voters.into_iter().zip(results) {
+        host.member_keeps_up = Some(is_caught_up);
     }
 }

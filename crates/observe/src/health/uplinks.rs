@@ -1,4 +1,5 @@
-//! Checks the addresses under which the host sees its tenants, against the host's routes and routing rules.
+//! Checks the addresses to which tenants are translated on the host against the host's routes and
+//! routing rules.
 
 use std::net::IpAddr;
 
@@ -9,6 +10,7 @@ use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_plan::router::names;
 use netpipe_spec::subnets_overlap;
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::policy_routing;
 use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_tenants::lookup;
@@ -17,112 +19,130 @@ use netpipe_tenants::nat::uplink_addressing;
 
 const CHECK_NAME: &str = "uplinks";
 
-/// A route to a wider range than this is unlikely to have a machine at a tenant's address.
+/// Routes with a shorter prefix are ignored, because such a wide range is unlikely to have a
+/// machine at a tenant's address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
 pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
-    let served = &lookup::read_managed_networks(ctx)?;
-    if !served.nat_config().has_ipv4_tenant_uplinks() {
+    let managed_networks = &lookup::read_managed_networks(ctx)?;
+    if !managed_networks.nat_config().has_ipv4_tenant_uplinks() {
         return Ok(Vec::new());
     }
-    let range = served.uplinks;
-    let mut host = ctx.open_host_netlink()?;
-    let rules = policy_routing::list_rules_except_tenant_exits(&mut host)
+
+    let range = managed_networks.uplinks;
+    let mut netlink = ctx.open_host_netlink()?;
+    let rules = policy_routing::list_rules_except_tenant_exits(&mut netlink)
         .or_fail_with(|| "cannot read the routing rules".into())?;
-    let own = Vec::from_iter(
-        links::list_addresses(&mut host)?
+    let host_addresses = Vec::from_iter(
+        links::list_addresses(&mut netlink)?
             .iter()
-            .map(|it| it.ip.ip()),
+            .map(|address| address.ip.ip()),
     );
-    let mut all = find_ip_rules_on_pre_nat_subnets(served, &rules, &own);
-    let again = format!(
+    let mut findings = find_ip_rules_on_pre_nat_subnets(managed_networks, &rules, &host_addresses);
+
+    let reset_command = format!(
         "rm {} && netpipe check --repair",
         tenant_snat_range::state_file_path(ctx).display()
     );
-    let mut routed = uplink_addressing::list_host_route_destinations(ctx)?;
-    routed.retain(|to| range.is_private() && to.prefix() >= MIN_CONFLICT_PREFIX_LEN);
-    let hidden = served.tenants.iter().find_map(|(tenant, number)| {
-        let address = range.tenant_address(*number, false);
-        Some((
-            tenant,
-            address,
-            routed.iter().find(|to| to.contains(address))?,
-        ))
+    let mut destinations = uplink_addressing::list_host_route_destinations(ctx)?;
+    destinations.retain(|destination| {
+        range.is_private() && destination.prefix() >= MIN_CONFLICT_PREFIX_LEN
     });
-    let seen = format!("the host sees tenants in {}", range.subnet(false));
-    all.push(match hidden {
-        Some((tenant, address, to)) => {
-            let detail =
-                format!("{seen}, so tenant `{tenant}` hides {address} of the route to {to}");
+    let hidden = managed_networks
+        .tenants
+        .iter()
+        .find_map(|(tenant, number)| {
+            let address = range.tenant_address(*number, IpFamily::V4);
+            Some((
+                tenant,
+                address,
+                destinations
+                    .iter()
+                    .find(|destination| destination.contains(address))?,
+            ))
+        });
+
+    let summary = format!("the host sees tenants in {}", range.subnet(IpFamily::V4));
+    findings.push(match hidden {
+        Some((tenant, address, destination)) => {
+            let detail = format!(
+                "{summary}, so tenant `{tenant}` hides {address} of the route to {destination}"
+            );
             let fix = format!(
                 "choose another range, which closes the tenants' connections to external networks: \
-                 {again}"
+                 {reset_command}"
             );
             FindingCode::RouteWrong
                 .finding(tenant, detail)
                 .with_fix(fix)
         }
-        None if range.is_private() => Finding::ok(CHECK_NAME, seen),
+        None if range.is_private() => Finding::ok(CHECK_NAME, summary),
         None => {
-            let detail = format!("{seen}, which rules for private ranges miss");
-            let fix =
-                format!("match only the links `npr*` in your rules for tenants, then: {again}");
+            let detail = format!("{summary}, which rules for private ranges miss");
+            let fix = format!(
+                "match only the links `npr*` in your rules for tenants, then: {reset_command}"
+            );
             Finding::info(CHECK_NAME, detail).with_fix(fix)
         }
     });
-    Ok(all)
+    Ok(findings)
 }
 
-/// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
-/// the host's `own` addresses is meant for the host.
+/// Finds routing rules that match a tenant's subnet as the source, which the host never sees
+/// because of NAT. Rules that cover one of `host_addresses` are meant for the host, and are
+/// ignored.
 fn find_ip_rules_on_pre_nat_subnets(
     managed_networks: &ManagedNetworks,
     rules: &[RoutingRule],
-    own: &[IpAddr],
+    host_addresses: &[IpAddr],
 ) -> Vec<Finding> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for (name, spec) in managed_networks
         .networks
         .iter()
-        .filter(|(_, it)| it.has_outbound_nat())
+        .filter(|(_, spec)| spec.has_outbound_nat())
     {
         let Some(&number) = spec
             .tenant
             .as_ref()
-            .and_then(|it| managed_networks.tenants.get(it))
+            .and_then(|tenant| managed_networks.tenants.get(tenant))
         else {
             continue;
         };
+
         for rule in rules {
-            let is_meant = |from: &IpNetwork| {
+            let targets_network = |from: &IpNetwork| {
                 spec.subnets
                     .iter()
                     .any(|subnet| subnets_overlap(*subnet, *from))
-                    && !own.iter().any(|ip| from.contains(*ip))
+                    && !host_addresses.iter().any(|ip| from.contains(*ip))
             };
-            let Some(from) = rule.from.filter(is_meant) else {
+            let Some(from) = rule.from.filter(targets_network) else {
                 continue;
             };
+
             let uplink = names::host_uplink_ifname(number);
             let ipv6 = from.is_ipv6();
-            let seen = managed_networks.uplinks.tenant_address(number, ipv6);
-            let applies = |other: &RoutingRule| {
+            let translated_ip = managed_networks
+                .uplinks
+                .tenant_address(number, IpFamily::from_is_ipv6(ipv6));
+            let covers_tenant = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)
                     && (other.input.as_deref() == Some(uplink.as_str())
-                        || other.from.is_some_and(|from| from.contains(seen)))
+                        || other.from.is_some_and(|from| from.contains(translated_ip)))
             };
-            if !rules.iter().any(applies) {
+            if !rules.iter().any(covers_tenant) {
                 let detail = format!(
-                    "the routing rule `from {from}` misses network `{name}`, whose packets the host sees from {seen}"
+                    "the routing rule `from {from}` misses network `{name}`, whose packets the host sees from {translated_ip}"
                 );
                 let ip = if ipv6 { "ip -6" } else { "ip" };
                 let action = rule
                     .table
-                    .map_or("prohibit".into(), |it| format!("table {it}"));
+                    .map_or("prohibit".into(), |table| format!("table {table}"));
                 let fix = format!("{ip} rule add iif {uplink} {action}");
-                all.push(FindingCode::RouteWrong.finding(name, detail).with_fix(fix));
+                findings.push(FindingCode::RouteWrong.finding(name, detail).with_fix(fix));
             }
         }
     }
-    all
+    findings
 }

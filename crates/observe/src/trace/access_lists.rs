@@ -1,4 +1,4 @@
-//! Finds the access lists on a path, and what they do with the traced connection and with its probes.
+//! Finds the access lists on a path, and their verdicts on the traced connection and on its probes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,16 +23,18 @@ use netpipe_spec::access::{
     IMAGE_LABEL_NARROWS_HINT, OutboundPeer, PortRange, TrafficProtocolPort,
 };
 use netpipe_spec::{AccessLists, DnsAlias, PortProtocol, escape_and_truncate, join_with_commas};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::reachability;
 use netpipe_tenants::access::desired::{
     AccessDirection, HOST_LOOPBACK_SNAT_ADDRESS, HostLanAddresses,
 };
 use netpipe_tenants::{access, mesh};
 
-/// The most packets of a probe that passes, in both directions: a connection that is greeted and closed at once.
+/// An upper bound of the packets, in both directions, of a successful TCP probe: a connection that
+/// receives a greeting and is closed at once.
 const MAX_TCP_PROBE_PACKETS: u64 = 8;
 
-/// A list that has no entry for the traced connection.
+/// An access list that has no entry for the traced connection.
 #[derive(Debug, Serialize)]
 pub struct MissingAccessEntry {
     pub list: AccessDirection,
@@ -44,7 +46,8 @@ pub struct MissingAccessEntry {
     pub entry: String,
 }
 
-/// A container whose list judges the connection, with the ends and the traffic as that list sees them.
+/// A container whose access list applies to the connection, with the addresses and traffic as that
+/// list sees them.
 struct AccessListCheck<'a> {
     member: &'a AttachmentWithAccessLists,
     peer: FlowClientOrDestination,
@@ -58,27 +61,32 @@ impl AccessListCheck<'_> {
     }
 
     fn describe_list(&self) -> String {
-        let member = self.member;
+        let attachment = self.member;
         let direction = self.peer.direction();
-        let record = &member.record;
-        let inbound = member.inbound.clone();
-        let outbound = member.outbound.clone();
-        let own = record.own_access_lists().text_by_direction();
-        let now = AccessLists { inbound, outbound }.text_by_direction();
+        let record = &attachment.record;
+        let inbound = attachment.inbound.clone();
+        let outbound = attachment.outbound.clone();
+        let own_lists = record.own_access_lists().text_by_direction();
+        let effective_lists = AccessLists { inbound, outbound }.text_by_direction();
         let (is_own, is_in_force) = match direction {
-            AccessDirection::In => (record.inbound.is_some(), own[0] == now[0]),
-            AccessDirection::Out => (record.outbound.is_some(), own[1] == now[1]),
+            AccessDirection::In => (record.inbound.is_some(), own_lists[0] == effective_lists[0]),
+            AccessDirection::Out => (
+                record.outbound.is_some(),
+                own_lists[1] == effective_lists[1],
+            ),
         };
-        let default = match record.network.as_ref().filter(|_| !is_in_force) {
-            Some(_) if is_own => Some(format!(" ({IMAGE_LABEL_NARROWS_HINT})")),
-            network => network.map(|name| format!(" (the default of network `{name}`)")),
+
+        let origin = match &record.network {
+            Some(_) if !is_in_force && is_own => Some(format!(" ({IMAGE_LABEL_NARROWS_HINT})")),
+            Some(name) if !is_in_force => Some(format!(" (the default of network `{name}`)")),
+            _ => None,
         };
         format!(
             "the list `{}` of `{}` on host `{}`{}",
             direction.as_str(),
-            member.label,
-            escape_and_truncate(member.host()),
-            default.unwrap_or_default()
+            attachment.label,
+            escape_and_truncate(attachment.host()),
+            origin.unwrap_or_default()
         )
     }
 
@@ -94,22 +102,24 @@ impl AccessListCheck<'_> {
     }
 
     fn missing_entry_message(&self) -> String {
-        let what = match self.traffic {
+        let traffic = match self.traffic {
             TrafficProtocolPort::Ping => "pings".to_owned(),
             port => format!("port {port}"),
         };
         let list = self.describe_list();
-        let other = self.describe_peer();
-        format!("{list} has no entry for {what} {other}")
+        let peer = self.describe_peer();
+        format!("{list} has no entry for {traffic} {peer}")
     }
 
-    /// The ports of the entries for the other end; none if an entry has all ports.
+    /// Returns the ports that the list's entries allow for the peer, or `None` if an entry allows
+    /// all ports.
     fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
         match &self.peer {
             FlowClientOrDestination::Client(client) => {
                 let entries = self.member.inbound.as_ref()?.entries_for_client(client);
-                let each = entries.map(|it| (!it.ports.is_empty()).then(|| it.ports.clone()));
-                Some(each.collect::<Option<Vec<_>>>()?.concat())
+                let ports_per_entry =
+                    entries.map(|entry| (!entry.ports.is_empty()).then(|| entry.ports.clone()));
+                Some(ports_per_entry.collect::<Option<Vec<_>>>()?.concat())
             }
             FlowClientOrDestination::Destination(to) => {
                 let entries = self.member.outbound.as_ref()?.entries_for_destination(to);
@@ -118,21 +128,23 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// With DNS names, the kernel allows addresses that the records do not show.
+    /// Returns whether an outbound list has DNS names. The kernel then allows addresses that the
+    /// records do not show.
     fn has_dns_names(&self) -> bool {
         let mut domains = self.member.outbound.iter().flat_map(|list| list.domains());
         self.peer.direction() == AccessDirection::Out && domains.next().is_some()
     }
 
-    /// The facts that the outcome of the probes does not show.
+    /// Returns a note on what the list does that the probes' result does not show.
     fn explanatory_note(&self, has_passed: bool) -> Option<String> {
         let list = self.describe_list();
-        let other = self.describe_peer();
+        let peer = self.describe_peer();
         let is_named =
             matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
         let ports = self
             .ports_allowed_for_peer()
             .filter(|ports| !ports.is_empty());
+
         match self.verdict() {
             AccessVerdict::Watched => Some(format!(
                 "{}, and only `watch` lets that pass; the entry would be `{}`",
@@ -145,7 +157,7 @@ impl AccessListCheck<'_> {
             )),
             _ if self.traffic == TrafficProtocolPort::Ping => ports.map(|ports| {
                 let ports = join_with_commas(ports);
-                format!("only pings were sent; {list} has only these ports {other}: {ports}")
+                format!("only pings were sent; {list} has only these ports {peer}: {ports}")
             }),
             AccessVerdict::Allowed if is_named => {
                 let is_refused = self
@@ -158,11 +170,12 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// The probes that the list notes. A denied path gets only one kind of them.
+    /// Returns log entries for the probes that this list will log. A denied path gets only one kind
+    /// of probe.
     fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
         let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
             .then_some(TrafficProtocolPort::Ping);
-        let probe = |traffic: TrafficProtocolPort| {
+        let to_log_entry = |traffic: TrafficProtocolPort| {
             let packets = match (self.member.verdict_for(&self.peer, traffic), traffic) {
                 (AccessVerdict::Allowed, _) => return None,
                 (AccessVerdict::Watched, TrafficProtocolPort::Ping) => {
@@ -183,149 +196,168 @@ impl AccessListCheck<'_> {
                 at: unix_now_secs(),
             })
         };
-        let all = [self.traffic].into_iter().chain(pings);
-        all.filter_map(probe).collect()
+
+        [self.traffic]
+            .into_iter()
+            .chain(pings)
+            .filter_map(to_log_entry)
+            .collect()
     }
 }
 
-/// The lists of a path in their order. There are two if it leaves a tenant and enters a published port.
+/// The access lists on a path, in order. There are two if the path leaves a tenant and enters a
+/// published port.
 #[derive(Default)]
 pub(super) struct AccessListsOnPath<'a>(Vec<AccessListCheck<'a>>);
 
 impl<'a> AccessListsOnPath<'a> {
     fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
-        self.0.iter().find(|gate| gate.verdict() == state)
+        self.0.iter().find(|check| check.verdict() == state)
     }
 
     pub fn first_denial(&self) -> Option<Blockage> {
-        let gate = self.first_with_verdict(AccessVerdict::Denied)?;
-        let entry = gate.peer.format_allow_entry(gate.traffic);
+        let check = self.first_with_verdict(AccessVerdict::Denied)?;
+        let entry = check.peer.format_allow_entry(check.traffic);
         let hint = format!("to allow that, add this entry to the list: {entry}");
-        let at = format!("router of {}", gate.member.tenant);
-        Some(Blockage::new(at, gate.missing_entry_message(), hint).without_drift_repair_hint())
+        let at = format!("router of {}", check.member.tenant);
+        Some(Blockage::new(at, check.missing_entry_message(), hint).without_drift_repair_hint())
     }
 
-    /// Whether pings can test the path. An entry of `out` with a port allows none.
+    /// Returns whether pings can test the path. An outbound entry with a port allows no pings.
     pub fn allow_pings(&self) -> bool {
-        let denies = |gate: &AccessListCheck<'_>| {
-            gate.member
-                .verdict_for(&gate.peer, TrafficProtocolPort::Ping)
+        let denies = |check: &AccessListCheck<'_>| {
+            check
+                .member
+                .verdict_for(&check.peer, TrafficProtocolPort::Ping)
                 == AccessVerdict::Denied
         };
         !self.0.iter().any(denies)
     }
 
-    /// The list that has stopped the connection, or else one that would without `watch`.
+    /// Returns the list that denied the connection, or else a list that would deny it without
+    /// `watch`.
     pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
-        let denying = self
-            .first_with_verdict(AccessVerdict::Denied)
-            .filter(|_| !has_passed);
-        let gate = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
+        let denying = if has_passed {
+            None
+        } else {
+            self.first_with_verdict(AccessVerdict::Denied)
+        };
+        let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
         Some(MissingAccessEntry {
-            list: gate.peer.direction(),
-            of: gate.member.label.clone(),
-            host: gate.member.host().to_owned(),
-            state: gate.verdict(),
-            entry: gate.peer.format_allow_entry(gate.traffic),
+            list: check.peer.direction(),
+            of: check.member.label.clone(),
+            host: check.member.host().to_owned(),
+            state: check.verdict(),
+            entry: check.peer.format_allow_entry(check.traffic),
         })
     }
 
     pub fn explanatory_notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
-        let mut all = Vec::from_iter(
+        let mut notes = Vec::from_iter(
             self.0
                 .iter()
-                .filter_map(|gate| gate.explanatory_note(has_passed)),
+                .filter_map(|check| check.explanatory_note(has_passed)),
         );
         if !has_passed
             && self.0.iter().any(AccessListCheck::has_dns_names)
             && !is_dns_enabled_on_host(ctx)
         {
-            all.push(
+            notes.push(
                 "netpipe's DNS is off, so the DNS names in a list `out` allow no address".into(),
             );
         }
-        all
+        notes
     }
 
-    /// Writes down the probes, so that `denied` tells them from the containers' own traffic.
+    /// Logs the probes, so that `netpipe denied` can distinguish them from the containers' own
+    /// traffic.
     pub fn append_to_probe_log(&self, topology: &HostTopology<'_>) {
-        let mut all = Vec::new();
+        let mut probes = Vec::new();
         let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
-        for gate in &self.0 {
-            all.extend(gate.probe_log_entries(is_denied));
-            if gate.verdict() == AccessVerdict::Denied {
+        for check in &self.0 {
+            probes.extend(check.probe_log_entries(is_denied));
+            if check.verdict() == AccessVerdict::Denied {
                 break;
             }
         }
-        probe_log::append_sent_trace_probes(topology.ctx, all);
+        probe_log::append_sent_trace_probes(topology.ctx, probes);
     }
 }
 
 impl<'a> PathWalker<'a> {
-    /// `published` is the attachment and the address behind a port of this host, and `name` the DNS name that was
-    /// traced.
+    /// Finds the access lists that apply to the path. `published` is the attachment and address
+    /// behind a published port of this host, and `name` is the traced DNS name.
     pub(super) fn find_access_lists_on_path(
         &self,
         published: Option<(&AttachmentRecord, SocketAddr)>,
         name: Option<&str>,
         port: Option<u16>,
     ) -> AccessListsOnPath<'a> {
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let ip = self.address;
-        let members = &wiring.members;
-        if members.tenants_with_access_lists().is_empty() {
+        let attachments = &topology.members;
+        if attachments.tenants_with_access_lists().is_empty() {
             return AccessListsOnPath::default();
         }
-        let leaving = self.from.look_up_route(ip, self.to, wiring).ok();
-        let Some((leaving, source)) = leaving.and_then(|it| it.source.map(|ip| (it, ip))) else {
+
+        let egress = self.from.look_up_route(ip, self.to, topology).ok();
+        let Some((egress, source)) = egress.and_then(|egress| egress.source.map(|ip| (egress, ip)))
+        else {
             return AccessListsOnPath::default();
         };
+
         let traffic = port.map_or(TrafficProtocolPort::Ping, |port| {
             TrafficProtocolPort::Port(PortProtocol::Tcp, port)
         });
-        let gate = |member: &'a AttachmentWithAccessLists, peer| AccessListCheck {
-            member,
+        let new_check = |attachment: &'a AttachmentWithAccessLists, peer| AccessListCheck {
+            member: attachment,
             peer,
             ends: (source, ip),
             traffic,
         };
-        let mut gates = Vec::new();
+
+        let mut checks = Vec::new();
         let lan = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
         if let Some(tenant) = self
-            .source_attachment_via_router(&leaving)
-            .map(|own| own.tenant)
+            .source_attachment_via_router(&egress)
+            .map(|source_attachment| source_attachment.tenant)
         {
-            if wiring.served.find_by_address(tenant, ip).is_some() {
-                let holder = members.find_by_address(tenant, ip).filter(|_| source != ip);
-                gates.extend(holder.map(|it| gate(it, members.client_by_address(tenant, source))));
-                return AccessListsOnPath(gates);
+            if topology.served.find_by_address(tenant, ip).is_some() {
+                let destination = attachments
+                    .find_by_address(tenant, ip)
+                    .filter(|_| source != ip);
+                checks.extend(destination.map(|attachment| {
+                    new_check(attachment, attachments.client_by_address(tenant, source))
+                }));
+                return AccessListsOnPath(checks);
             }
-            let looked_up = || {
-                let mut links =
-                    lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir)
-                        .into_iter();
-                let own = links.find(|it| it.tenant == *tenant && it.clients.contains(&source));
-                let names = own.and_then(|mut link| link.resolved.remove(&ip));
+
+            let resolved_names = || {
+                let names = lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir)
+                    .into_iter()
+                    .find(|lookups| lookups.tenant == *tenant && lookups.clients.contains(&source))
+                    .and_then(|mut lookups| lookups.resolved.remove(&ip));
                 Vec::from_iter(names.unwrap_or_default())
             };
             let to = FlowClientOrDestination::Destination(OutboundPeer {
                 address: Some(ip),
                 names: name
                     .and_then(normalize_dns_name)
-                    .map_or_else(looked_up, |name| vec![name]),
+                    .map_or_else(resolved_names, |name| vec![name]),
                 is_lan: lan.contains(ip),
             });
-            gates.extend(
-                members
+            checks.extend(
+                attachments
                     .find_by_address(tenant, source)
-                    .map(|it| gate(it, to)),
+                    .map(|attachment| new_check(attachment, to)),
             );
         }
-        gates.extend(match published {
+
+        checks.extend(match published {
             Some((record, inner)) => self.find_list_behind_local_port(record, source, inner, &lan),
             None => port.and_then(|port| self.find_list_behind_remote_port(port)),
         });
-        AccessListsOnPath(gates)
+        AccessListsOnPath(checks)
     }
 
     fn find_list_behind_local_port(
@@ -335,41 +367,56 @@ impl<'a> PathWalker<'a> {
         inner: SocketAddr,
         lan: &HostLanAddresses,
     ) -> Option<AccessListCheck<'a>> {
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let client = if !self.from.is_host {
-            // The host masquerades its containers as its own end of the uplink.
-            let [own, _] = names::uplink_address_pair(
-                wiring.managed_network_of(record)?.router?,
-                inner.is_ipv6(),
+            // The host masquerades its containers behind its own end of the tenant's uplink.
+            let [uplink_address, _] = names::uplink_address_pair(
+                topology.managed_network_of(record)?.router?,
+                IpFamily::from_ip(inner.ip()),
             );
-            own.ip()
+            uplink_address.ip()
         } else if source.is_loopback() {
             HOST_LOOPBACK_SNAT_ADDRESS.into()
         } else {
             source
         };
-        let member = wiring
+
+        let attachment = topology
             .members
             .find_by_address(record.tenant.as_ref()?, inner.ip())?;
-        Some(build_published_port_check(member, client, inner, lan))
+        Some(build_published_port_check(attachment, client, inner, lan))
     }
 
-    /// The list behind a port that another host of the fabric publishes. That host sees this host as the client.
+    /// Finds the access list behind a port that another host of the fabric publishes. That host
+    /// sees this host as the client.
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
-        let wiring = self.wiring;
+        let topology = self.wiring;
         let ip = self.address;
         self.ctx.fabric_overlay()?;
         let mut hosts = mesh::read_fabric_hosts(self.ctx).ok()?.0.into_iter();
         let (host, (_, vtep)) = hosts.find(|(name, (_, vtep))| {
             *name != self.ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;
-        let client = wiring.host.look_up_route(ip, None, wiring).ok()?.source?;
-        let mut members = wiring.members.all.iter().filter(|it| it.host() == host);
+
+        let client = topology
+            .host
+            .look_up_route(ip, None, topology)
+            .ok()?
+            .source?;
+        let mut attachments = topology
+            .members
+            .all
+            .iter()
+            .filter(|attachment| attachment.host() == host);
         let outer = SocketAddr::new(ip, port);
-        let (member, inner) =
-            members.find_map(|it| Some((it, attachment_dnat_address(&it.record, outer)?)))?;
+        let (attachment, inner) = attachments.find_map(|attachment| {
+            Some((
+                attachment,
+                attachment_dnat_address(&attachment.record, outer)?,
+            ))
+        })?;
         Some(build_published_port_check(
-            member,
+            attachment,
             client,
             inner,
             &HostLanAddresses::new(vtep.subnets),
@@ -378,13 +425,13 @@ impl<'a> PathWalker<'a> {
 }
 
 fn build_published_port_check<'a>(
-    member: &'a AttachmentWithAccessLists,
+    attachment: &'a AttachmentWithAccessLists,
     client: IpAddr,
     inner: SocketAddr,
     lan: &HostLanAddresses,
 ) -> AccessListCheck<'a> {
     AccessListCheck {
-        member,
+        member: attachment,
         peer: FlowClientOrDestination::external_client(
             client,
             &ExternalClientZone::all_containing(lan, client),
@@ -394,32 +441,36 @@ fn build_published_port_check<'a>(
     }
 }
 
-/// A name as a list `out` has it.
+/// Normalises a DNS name to the form used in outbound lists. Returns `None` for a name without a
+/// dot.
 fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     name.parse().ok().filter(|_| name.contains('.'))
 }
 
-/// Resolves a name that the source's list `out` names as the source itself would, because only the agent's answer
-/// opens its addresses. The result is empty for other names.
+/// Resolves a name from the source's outbound list through the tenant's DNS server, as the source
+/// would: only a lookup there opens the name's addresses in the firewall. Returns nothing for other
+/// names.
 pub(super) fn resolve_listed_name_via_tenant_dns(
     topology: &HostTopology<'_>,
     name: &str,
     from: &TraceEndpointNetns,
 ) -> Vec<IpAddr> {
-    let server = |name: &DnsAlias| {
+    let find_server = |name: &DnsAlias| {
         topology.attachments_of(from).find_map(|record| {
             let spec = &topology.managed_network_of(record)?.spec;
             let list = record.effective_outbound_list(spec)?;
             let mut domains = list.domains();
             let is_listed = domains.any(|domain| domain.matches_name(name.as_str()));
-            let own = record.static_and_leased_addresses().first()?.ip();
+            let source_ip = record.static_and_leased_addresses().first()?.ip();
             let mut gateways = spec.gateways.iter().copied();
-            let gateway = gateways.find(|ip| ip.is_ipv4() == own.is_ipv4())?;
+            let gateway = gateways.find(|ip| ip.is_ipv4() == source_ip.is_ipv4())?;
             is_listed.then_some(gateway)
         })
     };
-    let Some((server, name)) = normalize_dns_name(name).and_then(|it| Some((server(&it)?, it)))
+
+    let Some((server, name)) =
+        normalize_dns_name(name).and_then(|name| Some((find_server(&name)?, name)))
     else {
         return Vec::new();
     };
