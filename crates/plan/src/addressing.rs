@@ -1,4 +1,4 @@
-//! Addresses, routes and settings of a link inside the target.
+//! Plans the addresses, routes and sysctls of a link inside the target.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -11,7 +11,7 @@ use netpipe_registry::record::{AttachmentRecord, LO_DISABLE_IPV6_SYSCTL};
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, RouteSpec, Sysctl, sysctl_values_equal};
 use netpipe_sys::route::Route;
 
-/// The planned addresses, routes and settings of a link in the target.
+/// The desired addresses, routes and sysctls of a link in the target.
 #[derive(Debug)]
 pub struct DesiredIpConfig<'a> {
     pub dev: &'a IfName,
@@ -19,19 +19,22 @@ pub struct DesiredIpConfig<'a> {
     pub mtu: u32,
     pub addresses: &'a [IpNetwork],
     pub families: IpFamilySet,
-    /// The default routes it is to carry: a gateway, or none for the link itself.
+    /// The next hops of the default routes that the link should have.
     pub defaults: &'a [DefaultRouteNextHop],
     pub metric: DefaultRouteMetrics,
-    /// Whether these stand beside other default routes, and replace none but of their metric.
+    /// Whether the default routes coexist with other default routes, and replace only those with an
+    /// equal metric.
     pub beside: bool,
     pub routes: &'a [RouteSpec],
     pub sysctls: &'a [Sysctl],
     pub announce: bool,
-    /// Whether `accept_ra` keeps the namespace's default.
+    /// Whether the link may accept router advertisements. If true, `accept_ra` keeps the
+    /// namespace's default.
     pub follows_routers: bool,
 }
 
-/// The metrics of default routes, by family; none for the kernel's usual one.
+/// The metric of the default route for each address family. `None` means the kernel's default
+/// metric.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct DefaultRouteMetrics {
     pub v4: Option<u32>,
@@ -54,16 +57,18 @@ impl DefaultRouteNextHop {
         }
     }
 
-    /// The route this stands for, on a link whose index is not known yet.
+    /// Builds the default route through this next hop. The route's link index is 0, because it is
+    /// not known yet.
     pub fn to_route(self, metrics: DefaultRouteMetrics) -> Result<Route> {
         let metric = if self.is_v4() { metrics.v4 } else { metrics.v6 };
-        let everywhere: IpAddr = if self.is_v4() {
+        let unspecified: IpAddr = if self.is_v4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        let destination = IpNetwork::new(everywhere, 0)
+        let destination = IpNetwork::new(unspecified, 0)
             .or_fail_with(|| "cannot create a default route".into())?;
+
         let gateway = match self {
             Self::Via(ip) => Some(ip),
             Self::OnLinkV4 | Self::OnLinkV6 => None,
@@ -72,7 +77,7 @@ impl DefaultRouteNextHop {
     }
 }
 
-/// The families of addresses that a plan is about: each has settings of its own.
+/// The IP address families that a plan covers. Each family has its own sysctls.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct IpFamilySet {
     pub v4: bool,
@@ -80,7 +85,7 @@ pub struct IpFamilySet {
 }
 
 impl IpFamilySet {
-    /// Those of the addresses that servers or routers give an attachment.
+    /// Returns the families for which an attachment requests addresses by DHCP or SLAAC.
     pub fn from_lease_requests(record: &AttachmentRecord) -> Self {
         Self {
             v4: record.leasing.requests_ipv4(),
@@ -89,9 +94,9 @@ impl IpFamilySet {
     }
 
     pub fn from_addresses(addresses: impl Iterator<Item = IpNetwork>) -> Self {
-        addresses.fold(Self::default(), |seen, address| Self {
-            v4: seen.v4 || address.is_ipv4(),
-            v6: seen.v6 || address.is_ipv6(),
+        addresses.fold(Self::default(), |families, address| Self {
+            v4: families.v4 || address.is_ipv4(),
+            v6: families.v6 || address.is_ipv6(),
         })
     }
 }
@@ -107,109 +112,129 @@ impl std::ops::BitOr for IpFamilySet {
     }
 }
 
-/// The settings [`ip_config_steps`] must know the values of.
+/// Whether the link to configure already exists in the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TargetLinkPresence {
+    Exists,
+    /// The link will be created, and so starts with the namespace's default sysctls.
+    ToBeCreated,
+}
+
+impl TargetLinkPresence {
+    pub fn in_netns(dev: &IfName, netns_state: &NetnsSnapshot) -> Self {
+        match netns_state.link(dev) {
+            Some(_) => Self::Exists,
+            None => Self::ToBeCreated,
+        }
+    }
+}
+
+/// Lists the sysctls whose current values [`ip_config_steps`] needs.
 pub fn sysctl_keys_to_read(
     dev: &IfName,
     families: IpFamilySet,
     sysctls: &[Sysctl],
     netns_state: &NetnsSnapshot,
-    link_is_there: bool,
+    presence: TargetLinkPresence,
 ) -> Vec<String> {
-    // A link that is not there yet will start with the namespace's defaults.
-    let of_link = if link_is_there {
-        dev.as_str()
-    } else {
-        "default"
-    };
+    let link_exists = presence == TargetLinkPresence::Exists;
+
+    // A link that does not exist yet will start with the namespace's defaults.
+    let conf_name = if link_exists { dev.as_str() } else { "default" };
+
     let mut keys = Vec::new();
-    if link_is_there || !netns_state.has_ipv6() {
-        keys.push(format!("net/ipv6/conf/{of_link}/accept_ra"));
+    if link_exists || !netns_state.has_ipv6() {
+        keys.push(format!("net/ipv6/conf/{conf_name}/accept_ra"));
     }
     if families.v6 {
-        keys.push(format!("net/ipv6/conf/{of_link}/disable_ipv6"));
+        keys.push(format!("net/ipv6/conf/{conf_name}/disable_ipv6"));
         keys.push(LO_DISABLE_IPV6_SYSCTL.into());
     }
     if families.v4 {
-        keys.push(format!("net/ipv4/conf/{of_link}/rp_filter"));
+        keys.push(format!("net/ipv4/conf/{conf_name}/rp_filter"));
         keys.push("net/ipv4/conf/all/rp_filter".into());
     }
     keys.extend(
         sysctls
             .iter()
-            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, link_is_there)),
+            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, link_exists)),
     );
     keys
 }
 
-/// Where the value of `key` stands now: a setting of a link that is to be made has the
-/// value of the namespace's default.
-fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_is_there: bool) -> String {
-    if link_is_there {
+/// Returns the key from which to read the current value of the sysctl `key`. For a link that does
+/// not exist yet, this is the namespace's default.
+fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_exists: bool) -> String {
+    if link_exists {
         return key.to_owned();
     }
     key.replace(&format!("/conf/{dev}/"), "/conf/default/")
         .replace(&format!("/neigh/{dev}/"), "/neigh/default/")
 }
 
-/// The steps that configure a link: settings, addresses, up, routes, announcement. The
-/// default routes it replaces are deleted first; they are what a later detach restores.
+/// Plans configuring a link, in this order: sysctls, addresses, link up, routes, announcement.
+/// Default routes that the link replaces are deleted first; a later detach restores them.
 ///
 /// # Errors
-/// A conflict if a default route cannot be replaced so that it could be restored, or a
-/// setting that the kernel does not have.
+/// Returns a conflict if a replaced default route could not be restored later, and "not found" for
+/// a sysctl that the kernel does not have.
 pub fn ip_config_steps(
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let link_is_there = netns_state.link(wanted.dev).is_some();
-    let mut steps = ipv6_and_rp_filter_sysctl_steps(wanted, netns_state, link_is_there);
-    steps.extend(requested_sysctl_steps(wanted, netns_state, link_is_there)?);
-    let dev = || wanted.dev.clone();
-    let addresses = wanted.addresses.iter();
-    steps.extend(addresses.map(|ip| Step::new_add_address(NetnsSide::Target, wanted.dev, *ip)));
-    if !netns_state.link(wanted.dev).is_some_and(|link| link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Target, wanted.dev));
+    let link_exists = netns_state.link(desired.dev).is_some();
+    let mut steps = ipv6_and_rp_filter_sysctl_steps(desired, netns_state, link_exists);
+    steps.extend(requested_sysctl_steps(desired, netns_state, link_exists)?);
+
+    let dev = || desired.dev.clone();
+    let addresses = desired.addresses.iter();
+    steps.extend(addresses.map(|ip| Step::new_add_address(NetnsSide::Target, desired.dev, *ip)));
+    if !netns_state.link(desired.dev).is_some_and(|link| link.up) {
+        steps.push(Step::new_link_up(NetnsSide::Target, desired.dev));
     }
-    // Routes on the link itself come first, because a gateway may need them.
-    let in_main = wanted.routes.iter().filter(|spec| spec.table.is_none());
-    let (on_link, beyond): (Vec<_>, Vec<_>) = in_main.partition(|spec| spec.via.is_none());
-    let add = |spec: &RouteSpec| {
+
+    // Add on-link routes first, because a gateway may only be reachable through them.
+    let main_table_routes = desired.routes.iter().filter(|spec| spec.table.is_none());
+    let (on_link, via_gateway): (Vec<_>, Vec<_>) =
+        main_table_routes.partition(|spec| spec.via.is_none());
+    let add_route_step = |spec: &RouteSpec| {
         let route = Route::from(*spec);
         Step::AddRoute(RouteWithIfName { dev: dev(), route })
     };
-    steps.extend(on_link.into_iter().map(add));
-    for default in wanted.defaults {
-        let route = default.to_route(wanted.metric)?;
-        if netns_state.is_self_managed && would_override_other_default(&route, wanted, netns_state)
+    steps.extend(on_link.into_iter().map(add_route_step));
+    for default in desired.defaults {
+        let route = default.to_route(desired.metric)?;
+        if netns_state.is_self_managed && would_override_other_default(&route, desired, netns_state)
         {
             continue;
         }
-        let rivals = default_routes_to_replace(&route, wanted, netns_state)?;
-        steps.extend(rivals.into_iter().map(Step::DelRoute));
+        let replaced_routes = default_routes_to_replace(&route, desired, netns_state)?;
+        steps.extend(replaced_routes.into_iter().map(Step::DelRoute));
         steps.push(Step::AddRoute(RouteWithIfName { dev: dev(), route }));
     }
-    steps.extend(beyond.into_iter().map(add));
-    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|ip| ip.ip()).collect();
-    if wanted.announce && !addresses.is_empty() {
+    steps.extend(via_gateway.into_iter().map(add_route_step));
+
+    let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
+    if desired.announce && !addresses.is_empty() {
         steps.push(Step::Announce {
             dev: dev(),
             port: None,
-            mac: wanted.mac,
+            mac: desired.mac,
             addresses,
         });
     }
     Ok(steps)
 }
 
-/// The steps that change the settings that the user named.
+/// Plans setting the sysctls that the user requested.
 fn requested_sysctl_steps(
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
-    link_is_there: bool,
+    link_exists: bool,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    for setting in wanted.sysctls {
-        let key = sysctl_key_for_link_or_default(&setting.key, wanted.dev, link_is_there);
+    for setting in desired.sysctls {
+        let key = sysctl_key_for_link_or_default(&setting.key, desired.dev, link_exists);
         let before = netns_state.sysctls.get(&key).ok_or_else(|| {
             Error::not_found(format!("the kernel has no setting `{}`", setting.key))
                 .with_hint("see /proc/sys/net for those it has")
@@ -225,22 +250,22 @@ fn requested_sysctl_steps(
     Ok(steps)
 }
 
-/// Settings that the kernel needs before a link can have its addresses.
+/// Plans the sysctl changes that the kernel needs before a link can use its addresses.
 fn ipv6_and_rp_filter_sysctl_steps(
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
-    link_is_there: bool,
+    link_exists: bool,
 ) -> Vec<Step> {
-    let mut steps: Vec<Step> = disable_accept_ra_step(wanted, netns_state, link_is_there)
+    let mut steps: Vec<Step> = disable_accept_ra_step(desired, netns_state, link_exists)
         .into_iter()
         .collect();
-    let dev = wanted.dev;
-    let mut want = |key: String, value: &str, bad: &dyn Fn(&str) -> bool| {
-        let now =
+    let dev = desired.dev;
+    let mut set_if = |key: String, value: &str, needs_change: &dyn Fn(&str) -> bool| {
+        let current =
             netns_state
                 .sysctls
-                .get(&sysctl_key_for_link_or_default(&key, dev, link_is_there));
-        if let Some(before) = now.filter(|now| bad(now)) {
+                .get(&sysctl_key_for_link_or_default(&key, dev, link_exists));
+        if let Some(before) = current.filter(|current| needs_change(current)) {
             steps.push(Step::new_set_sysctl(
                 NetnsSide::Target,
                 Sysctl::new(key, value),
@@ -248,44 +273,56 @@ fn ipv6_and_rp_filter_sysctl_steps(
             ));
         }
     };
-    if wanted.families.v6 {
-        want(format!("net/ipv6/conf/{dev}/disable_ipv6"), "0", &|now| {
-            now != "0"
+
+    if desired.families.v6 {
+        set_if(
+            format!("net/ipv6/conf/{dev}/disable_ipv6"),
+            "0",
+            &|current| current != "0",
+        );
+        set_if(LO_DISABLE_IPV6_SYSCTL.into(), "0", &|current| {
+            current != "0"
         });
-        want(LO_DISABLE_IPV6_SYSCTL.into(), "0", &|now| now != "0");
     }
-    if wanted.families.v4 {
-        // The kernel takes the larger of `all` and the link's own: strict (1) drops what
-        // arrives on a link that is not the way back, loose (2) does not.
-        let all = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
-        let all_strict = all.is_some_and(|all| all == "1");
-        want(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|now| {
-            now == "1" || (all_strict && now == "0")
+    if desired.families.v4 {
+        // The kernel uses the larger of `all/rp_filter` and the link's value. Strict mode (1) drops
+        // packets that arrive on a link other than the reverse route; loose mode (2) does not.
+        let all_rp_filter = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
+        let all_strict = all_rp_filter.is_some_and(|all_rp_filter| all_rp_filter == "1");
+        set_if(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|current| {
+            current == "1" || (all_strict && current == "0")
         });
     }
     steps
 }
 
-/// The step after which the link follows no router, whatever addresses it has: the kernel
-/// makes itself one of any prefix that somebody on the bridge advertises, and a default route
-/// through them. None if it follows none, or the user has a say in that.
+/// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and a
+/// default route from any router advertisement on the bridge. Returns `None` if `accept_ra` is
+/// already off, if the link should accept advertisements, or if the user sets the sysctl.
 fn disable_accept_ra_step(
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
-    link_is_there: bool,
+    link_exists: bool,
 ) -> Option<Step> {
-    let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
-    let has_ipv6 = link_is_there || wanted.mtu >= IPV6_MIN_MTU;
-    if !has_ipv6 || wanted.follows_routers || wanted.sysctls.iter().any(|asked| asked.key == key) {
+    let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
+    let has_ipv6 = link_exists || desired.mtu >= IPV6_MIN_MTU;
+    if !has_ipv6
+        || desired.follows_routers
+        || desired.sysctls.iter().any(|setting| setting.key == key)
+    {
         return None;
     }
-    let before = if link_is_there || !netns_state.has_ipv6() {
-        let now = sysctl_key_for_link_or_default(&key, wanted.dev, link_is_there);
-        netns_state.sysctls.get(&now).filter(|now| *now != "0")?
+
+    let before = if link_exists || !netns_state.has_ipv6() {
+        let current_key = sysctl_key_for_link_or_default(&key, desired.dev, link_exists);
+        netns_state
+            .sysctls
+            .get(&current_key)
+            .filter(|value| *value != "0")?
     } else {
-        // The default, which a new link starts with, is 1 in every namespace unless it was changed;
-        // to make sure would cost more than to write a 0 over a 0. It need not be put back, for the
-        // link goes with the undo.
+        // A new link starts with the default, which is 1 in every namespace unless it was changed,
+        // and reading it would cost more than writing 0 regardless. No old value needs restoring,
+        // because an undo deletes the link.
         "0"
     };
     Some(Step::new_set_sysctl(
@@ -295,46 +332,51 @@ fn disable_accept_ra_step(
     ))
 }
 
-/// Whether a default route could take traffic from one on another link, which may be a container's VPN.
+/// Returns whether a new default route could take traffic from a default route on another link,
+/// which may be a container's VPN.
 fn would_override_other_default(
     route: &Route,
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> bool {
-    let own_link = netns_state.link(wanted.dev).map(|link| link.index);
+    let own_link = netns_state.link(desired.dev).map(|link| link.index);
     netns_state.routes.iter().any(|other| {
-        let ranks_first = wanted.beside && other.metric < route.metric;
-        other.destination == route.destination && Some(other.link) != own_link && !ranks_first
+        let other_takes_precedence = desired.beside && other.metric < route.metric;
+        other.destination == route.destination
+            && Some(other.link) != own_link
+            && !other_takes_precedence
     })
 }
 
-/// The default routes that would win over `route`, or have its very metric.
+/// Returns the existing default routes that would take precedence over `route` or have the same
+/// metric.
 fn default_routes_to_replace(
     route: &Route,
-    wanted: &DesiredIpConfig<'_>,
+    desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<RouteWithIfName>> {
-    let rivals = netns_state.routes.iter().filter(|other| {
+    let competing_routes = netns_state.routes.iter().filter(|other| {
         other.is_default()
             && other.destination.is_ipv4() == route.destination.is_ipv4()
-            && if wanted.beside {
+            && if desired.beside {
                 other.metric == route.metric
             } else {
                 other.metric <= route.metric
             }
     });
-    rivals
-        .map(|rival| {
+
+    competing_routes
+        .map(|other_route| {
             let dev = netns_state
-                .link_name(rival.link)
+                .link_name(other_route.link)
                 .and_then(|name| name.parse().ok());
             match dev {
-                Some(dev) if !rival.multipath => Ok(RouteWithIfName {
+                Some(dev) if !other_route.multipath => Ok(RouteWithIfName {
                     dev,
-                    route: rival.clone(),
+                    route: other_route.clone(),
                 }),
                 _ => Err(Error::conflict(format!(
-                    "the default route `{rival}` has several next hops or a next-hop object, and could not be restored"
+                    "the default route `{other_route}` has several next hops or a next-hop object, and could not be restored"
                 ))
                 .with_hint("pass --metric to add a default route beside it")),
             }
@@ -342,7 +384,7 @@ fn default_routes_to_replace(
         .collect()
 }
 
-/// The settings that planning a recorded attachment must know.
+/// Lists the sysctls whose current values are needed to plan a recorded attachment.
 pub fn sysctl_keys_to_read_for_attachment(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -350,11 +392,14 @@ pub fn sysctl_keys_to_read_for_attachment(
     let dev = &record.owner.ifname;
     let families = IpFamilySet::from_addresses(record.addresses.iter().copied())
         | IpFamilySet::from_lease_requests(record);
-    let of = |is_there| sysctl_keys_to_read(dev, families, &record.sysctls, netns_state, is_there);
-    let mut keys = of(false);
+
+    let keys_for =
+        |presence| sysctl_keys_to_read(dev, families, &record.sysctls, netns_state, presence);
+    let mut keys = keys_for(TargetLinkPresence::ToBeCreated);
     if netns_state.link(dev).is_some() {
-        // Mended in place it has its own; made anew it starts with the defaults.
-        keys.extend(of(true));
+        // A link repaired in place has its own sysctls, but a recreated link starts with the
+        // defaults, so read both.
+        keys.extend(keys_for(TargetLinkPresence::Exists));
     }
     keys
 }

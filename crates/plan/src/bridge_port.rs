@@ -15,17 +15,20 @@ use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
 #[derive(Debug, Default)]
 pub struct BridgeAndNicSnapshot {
-    /// The bridge, if it exists.
+    /// The bridge's link. `None` if the bridge does not exist.
     pub bridge: Option<Link>,
-    /// The NIC, if it exists.
+    /// The NIC's link. `None` if the NIC does not exist.
     pub nic: Option<Link>,
+    /// The addresses of the bridge and the NIC, each with its link's index.
     pub addresses: Vec<(u32, RawAddress)>,
-    /// The routes of all links.
+    /// The routes of all links, each with its link's index.
     pub routes: Vec<(u32, RawRoute)>,
+    /// The current values of the bridge's IPv6 sysctls that may be copied from the NIC.
     pub settings: Vec<Sysctl>,
-    /// Routes that have their own record. They use whichever of the two links has the addresses.
+    /// The direct routes, which have their own records. They move to whichever of the two links has
+    /// the addresses.
     pub follow: Vec<RawRoute>,
-    /// Whether a network manager gives the bridge addresses.
+    /// Whether a network manager configures the bridge's addresses.
     pub is_bridge_managed: bool,
 }
 
@@ -34,36 +37,39 @@ impl BridgeAndNicSnapshot {
         filter_by_link(link, &self.addresses)
     }
 
-    /// The NIC's addresses, except link-local ones.
+    /// Returns the NIC's addresses, except IPv6 link-local ones.
     pub fn nic_addresses_to_move(&self) -> Vec<&RawAddress> {
-        let mut all = self.addresses_on_link(self.nic.as_ref());
-        all.retain(|address| !address.is_ipv6_link_local());
-        all
+        let mut addresses = self.addresses_on_link(self.nic.as_ref());
+        addresses.retain(|address| !address.is_ipv6_link_local());
+        addresses
     }
 
     pub fn routes_on_link(&self, link: Option<&Link>) -> Vec<&RawRoute> {
         filter_by_link(link, &self.routes)
     }
 
-    fn find_address(&self, link: Option<&Link>, wanted: &RawAddress) -> Option<&RawAddress> {
-        let own = self.addresses_on_link(link);
-        own.into_iter().find(|address| address.is_same(wanted))
+    fn find_address(&self, link: Option<&Link>, needle: &RawAddress) -> Option<&RawAddress> {
+        let addresses = self.addresses_on_link(link);
+        addresses
+            .into_iter()
+            .find(|address| address.is_same(needle))
     }
 
-    fn has_route(&self, link: Option<&Link>, wanted: &RawRoute) -> bool {
-        let own = self.routes_on_link(link);
-        own.iter().any(|route| route.is_same(wanted))
+    fn has_route(&self, link: Option<&Link>, needle: &RawRoute) -> bool {
+        let routes = self.routes_on_link(link);
+        routes.iter().any(|route| route.is_same(needle))
     }
 
-    /// Whether a route has its own record, and so moves with the addresses.
+    /// Returns whether a route has its own record, and so moves with the addresses.
     pub fn is_separately_recorded_route(&self, route: &RawRoute) -> bool {
-        self.follow.iter().any(|own| own.is_same(route))
+        self.follow.iter().any(|recorded| recorded.is_same(route))
     }
 
-    /// The routes through a link that move with the addresses.
+    /// Returns a link's routes that have their own record, and so move with the addresses.
     fn separately_recorded_routes(&self, link: Option<&Link>) -> impl Iterator<Item = &RawRoute> {
-        let own = self.routes_on_link(link).into_iter();
-        own.filter(|route| self.is_separately_recorded_route(route))
+        self.routes_on_link(link)
+            .into_iter()
+            .filter(|route| self.is_separately_recorded_route(route))
     }
 
     pub fn is_nic_in_bridge(&self) -> bool {
@@ -72,16 +78,17 @@ impl BridgeAndNicSnapshot {
     }
 }
 
-/// The items that belong to a link.
-fn filter_by_link<'a, T>(link: Option<&Link>, all: &'a [(u32, T)]) -> Vec<&'a T> {
-    let own = all
+/// Returns the items whose link index is that of `link`.
+fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a T> {
+    items
         .iter()
-        .filter(|(index, _)| link.is_some_and(|link| link.index == *index));
-    own.map(|(_, thing)| thing).collect()
+        .filter(|(index, _)| link.is_some_and(|link| link.index == *index))
+        .map(|(_, item)| item)
+        .collect()
 }
 
-/// The steps from the current state to the recorded one. After the routes have moved, `confirm` checks that the
-/// gateways are reachable.
+/// Plans making the NIC a port of the bridge as recorded. `confirm` has the gateways to probe after
+/// the routes have moved, and the timeout in seconds.
 pub fn add_nic_to_bridge_steps(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
@@ -90,22 +97,28 @@ pub fn add_nic_to_bridge_steps(
     let bridge = &record.bridge;
     let nic = &record.nic;
     let mut steps = Vec::new();
-    let left = record.moved.as_ref().filter(|_| snapshot.is_bridge_managed);
-    let left = left.map(|moved| addresses_and_routes_still_on_nic(moved, snapshot));
-    let moved = left.as_ref().or(record.moved.as_ref());
+
+    let remaining_on_nic = record
+        .moved
+        .as_ref()
+        .filter(|_| snapshot.is_bridge_managed)
+        .map(|moved| addresses_and_routes_still_on_nic(moved, snapshot));
+    let moved = remaining_on_nic.as_ref().or(record.moved.as_ref());
     if let Some(moved) = moved {
         steps.extend(copy_mac_ips_sysctls_to_bridge_steps(
             record, moved, snapshot,
         ));
     }
-    let found = snapshot.nic.as_ref();
-    if !found.is_some_and(|nic| nic.up) {
+
+    let nic_link = snapshot.nic.as_ref();
+    if !nic_link.is_some_and(|nic| nic.up) {
         let name = nic.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
     if !snapshot.is_nic_in_bridge() {
         steps.push(Step::new_set_master(nic, Some(bridge), None));
     }
+
     if let Some(moved) = moved {
         steps.extend(move_config_to_bridge_steps(
             record, moved, snapshot, confirm,
@@ -114,7 +127,7 @@ pub fn add_nic_to_bridge_steps(
     steps
 }
 
-/// The steps that move the NIC's addresses and routes to the bridge. The NIC is already a port.
+/// Plans moving the NIC's addresses and routes to the bridge, once the NIC is a port.
 fn move_config_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -123,38 +136,43 @@ fn move_config_to_bridge_steps(
 ) -> Vec<Step> {
     let bridge = &record.bridge;
     let nic = &record.nic;
-    let found = snapshot.nic.as_ref();
+    let nic_link = snapshot.nic.as_ref();
     let mut steps: Vec<_> = limit_bridge_mtu_step(bridge, snapshot)
         .into_iter()
         .collect();
+
     let to = (bridge, snapshot.bridge.as_ref());
-    let is_due = |route: &&RawRoute| {
-        snapshot.has_route(found, route)
+    let should_move = |route: &&RawRoute| {
+        snapshot.has_route(nic_link, route)
             || !is_route_expired_or_replaced(record, moved, snapshot, route)
     };
-    let routes = moved.routes.iter().filter(is_due);
-    for route in routes.chain(snapshot.separately_recorded_routes(found)) {
-        push_move_route_steps(&mut steps, snapshot, route, (nic, found), to);
+    let routes = moved.routes.iter().filter(should_move);
+    for route in routes.chain(snapshot.separately_recorded_routes(nic_link)) {
+        push_move_route_steps(&mut steps, snapshot, route, (nic, nic_link), to);
     }
     for route in &moved.connected {
-        if snapshot.has_route(found, route) {
+        if snapshot.has_route(nic_link, route) {
             let dev = nic.clone();
             let route = route.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
         }
     }
-    if let (Some((questions, seconds)), Some(mac)) = (confirm, record.nic_mac) {
+
+    if let (Some((queries, seconds)), Some(mac)) = (confirm, record.nic_mac) {
         steps.push(Step::Lan(HostIpConfigStep::Confirm {
             dev: bridge.clone(),
             mac,
-            questions,
+            questions: queries,
             seconds,
         }));
     }
+
     // Delete secondary addresses first: deleting the primary one would remove them too.
     for address in moved.addresses.iter().rev() {
-        let own = snapshot.find_address(found, address);
-        if own.is_some_and(|own| !was_readded_to_nic_by_dhcp(record, snapshot, own)) {
+        let nic_address = snapshot.find_address(nic_link, address);
+        if nic_address
+            .is_some_and(|nic_address| !was_readded_to_nic_by_dhcp(record, snapshot, nic_address))
+        {
             let dev = nic.clone();
             let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
@@ -163,67 +181,80 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-/// Whether an address was leased, and neither link has it any more. Only its DHCP client or router knows whether it
-/// still belongs to this host. Some clients set no lifetime.
+/// Returns whether an address was leased and is now on neither the NIC nor the bridge. Only its
+/// DHCP client or router knows whether it still belongs to this host. Some clients set no lifetime,
+/// so a DHCP route with the address as its source also marks a lease.
 fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
     address: &RawAddress,
 ) -> bool {
-    let sends = |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
-    let is_leased = address.lifetime.is_some() || moved.routes.iter().any(sends);
+    let is_dhcp_route_from_address =
+        |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
+    let is_leased =
+        address.lifetime.is_some() || moved.routes.iter().any(is_dhcp_route_from_address);
     let mut links = [&snapshot.bridge, &snapshot.nic].into_iter();
     is_leased
         && record.lifecycle.is_active()
         && links.all(|link| snapshot.find_address(link.as_ref(), address).is_none())
 }
 
-/// Whether a recorded route must not be restored, because it expired with a lease or another route has replaced it.
+/// Returns whether a recorded route must not be restored, because it expired with a lease or
+/// another route has replaced it.
 fn is_route_expired_or_replaced(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
     route: &RawRoute,
 ) -> bool {
-    let all = moved.addresses.iter();
-    let (lapsed, kept): (Vec<_>, Vec<_>) =
-        all.partition(|it| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, it));
-    let reaches = |address: &&RawAddress| route.gateway.is_some_and(|it| address.ip.contains(it));
-    let is_its = |address: &&RawAddress| {
+    let (expired, valid): (Vec<_>, Vec<_>) = moved
+        .addresses
+        .iter()
+        .partition(|address| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
+    let reaches_gateway = |address: &&RawAddress| {
+        route
+            .gateway
+            .is_some_and(|gateway| address.ip.contains(gateway))
+    };
+    let provides_route = |address: &&RawAddress| {
         let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
         route.source == Some(address.ip.ip()) || route.is_proto_dhcp() && same_family
     };
-    let is_cut_off = lapsed.iter().any(reaches) && !kept.iter().any(reaches);
-    let is = |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
-    let replaces = |(link, other): &(u32, RawRoute)| {
+    let is_cut_off = expired.iter().any(reaches_gateway) && !valid.iter().any(reaches_gateway);
+
+    let has_index =
+        |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
+    let replaces_route = |(link, other): &(u32, RawRoute)| {
         // A backup route has another metric, and a route from a router advertisement coexists with any other.
-        let is_in_place = other.metric == route.metric && !other.is_proto_ra();
+        let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
         let is_next_lease =
-            is(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
+            has_index(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
         (other.destination, other.table) == (route.destination, route.table)
-            && !moved.routes.iter().any(|own| own.is_same(other))
-            && !is(&snapshot.nic, *link)
-            && (is_in_place || is_next_lease)
+            && !moved.routes.iter().any(|recorded| recorded.is_same(other))
+            && !has_index(&snapshot.nic, *link)
+            && (has_same_rank || is_next_lease)
     };
-    let is_replaced = record.lifecycle.is_active() && snapshot.routes.iter().any(replaces);
-    lapsed.iter().any(is_its) || is_cut_off || is_replaced
+    let is_replaced = record.lifecycle.is_active() && snapshot.routes.iter().any(replaces_route);
+
+    expired.iter().any(provides_route) || is_cut_off || is_replaced
 }
 
-/// The step that limits the bridge's MTU to the NIC's.
+/// Plans lowering the bridge's MTU to the NIC's, if it is larger.
 fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Option<Step> {
-    let held = snapshot.bridge.as_ref()?;
+    let bridge_link = snapshot.bridge.as_ref()?;
     let port = snapshot.nic.as_ref()?;
-    (held.mtu > port.mtu).then(|| {
+    (bridge_link.mtu > port.mtu).then(|| {
         Step::Lan(HostIpConfigStep::LimitMtu {
             bridge: bridge.clone(),
             mtu: port.mtu,
-            before: held.mtu,
+            before: bridge_link.mtu,
         })
     })
 }
 
-/// The steps that prepare the bridge before it takes over.
+/// Plans preparing the bridge before it takes over from the NIC: copies the sysctls, MAC and
+/// addresses, and sets the bridge up.
 fn copy_mac_ips_sysctls_to_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -231,23 +262,25 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     let name = &record.bridge;
-    let held = snapshot.bridge.as_ref();
+    let bridge_link = snapshot.bridge.as_ref();
     for setting in &moved.settings {
         steps.extend(set_sysctl_step(snapshot, setting));
     }
-    let before = held.and_then(|bridge| bridge.mac);
+
+    let before = bridge_link.and_then(|bridge| bridge.mac);
     if let (Some(mac), Some(before)) = (record.nic_mac, before)
         && mac != before
     {
         let name = name.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
     }
-    if !held.is_some_and(|bridge| bridge.up) {
+    if !bridge_link.is_some_and(|bridge| bridge.up) {
         let name = name.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
+
     for address in moved.addresses.iter().chain(&moved.copied) {
-        if snapshot.find_address(held, address).is_none()
+        if snapshot.find_address(bridge_link, address).is_none()
             && !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address)
         {
             // A DHCP client on the NIC may have renewed the address with another lifetime.
@@ -267,13 +300,18 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
     steps
 }
 
-/// The step that sets a sysctl, unless it has that value or does not exist.
-fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, wanted: &Sysctl) -> Option<Step> {
-    let now = snapshot.settings.iter().find(|now| now.key == wanted.key)?;
-    (now != wanted).then(|| Step::new_set_sysctl(NetnsSide::Host, wanted.clone(), &now.value))
+/// Plans setting a sysctl. Returns `None` if it already has that value or does not exist.
+fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, desired: &Sysctl) -> Option<Step> {
+    let current = snapshot
+        .settings
+        .iter()
+        .find(|current| current.key == desired.key)?;
+    (current != desired)
+        .then(|| Step::new_set_sysctl(NetnsSide::Host, desired.clone(), &current.value))
 }
 
-/// Adds the new route before it deletes the old one.
+/// Appends the steps that move a route between two links. The new route is added before the old one
+/// is deleted.
 fn push_move_route_steps(
     steps: &mut Vec<Step>,
     snapshot: &BridgeAndNicSnapshot,
@@ -281,40 +319,44 @@ fn push_move_route_steps(
     (from, from_link): (&IfName, Option<&Link>),
     (to, to_link): (&IfName, Option<&Link>),
 ) {
-    let gone = route.expires.is_some() && !snapshot.has_route(from_link, route);
-    if !snapshot.has_route(to_link, route) && !gone {
+    let has_expired = route.expires.is_some() && !snapshot.has_route(from_link, route);
+    if !snapshot.has_route(to_link, route) && !has_expired {
         let dev = to.clone();
         let route = route.clone();
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
-    let mut present = snapshot.routes_on_link(from_link).into_iter();
-    if let Some(present) = present.find(|it| it.is_same(route)) {
+
+    let mut old_link_routes = snapshot.routes_on_link(from_link).into_iter();
+    if let Some(old_route) = old_link_routes.find(|candidate| candidate.is_same(route)) {
         let dev = from.clone();
         let route = RawRoute {
-            next_hop_id: present.next_hop_id,
+            next_hop_id: old_route.next_hop_id,
             ..route.clone()
         };
         steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
     }
 }
 
-/// The steps that move the addresses and routes back to the NIC. With `leave`, the NIC also leaves the bridge.
+/// Plans moving the addresses and routes back to the NIC. With `leave_bridge`, the NIC also leaves
+/// the bridge.
 pub fn move_ip_config_back_to_nic_steps(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
-    leave: bool,
+    leave_bridge: bool,
 ) -> Vec<Step> {
     let bridge = &record.bridge;
     let nic = &record.nic;
     let mut steps = Vec::new();
-    let found = snapshot.nic.as_ref();
-    if let (Some(moved), Some(_)) = (&record.moved, found) {
+    let nic_link = snapshot.nic.as_ref();
+
+    if let (Some(moved), Some(_)) = (&record.moved, nic_link) {
         for address in nic_addresses_to_restore(moved, snapshot) {
             let dev = nic.clone();
             steps.push(Step::Lan(HostIpConfigStep::AddAddress { dev, address }));
         }
     }
-    if leave && snapshot.is_nic_in_bridge() {
+
+    if leave_bridge && snapshot.is_nic_in_bridge() {
         steps.push(Step::new_set_master(nic, None, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
@@ -322,39 +364,42 @@ pub fn move_ip_config_back_to_nic_steps(
             record, moved, snapshot,
         ));
     }
-    if leave && !record.nic_up && found.is_some_and(|nic| nic.up) {
+
+    if leave_bridge && !record.nic_up && nic_link.is_some_and(|nic| nic.up) {
         let name = nic.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
     }
     steps
 }
 
-/// The addresses that the NIC lacks. An address with a lifetime is copied from the bridge, if it has not expired.
+/// Returns the recorded addresses that the NIC lacks. An address with a lifetime gets the remaining
+/// lifetime from the bridge, and is left out if it has expired.
 fn nic_addresses_to_restore(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Vec<RawAddress> {
-    let lacking = moved.addresses.iter().filter(|address| {
+    let missing = moved.addresses.iter().filter(|address| {
         snapshot
             .find_address(snapshot.nic.as_ref(), address)
             .is_none()
     });
-    let returned = lacking.filter_map(|address| {
-        let now = snapshot.find_address(snapshot.bridge.as_ref(), address);
-        match (address.lifetime, now) {
+
+    let to_restore = missing.filter_map(|address| {
+        let on_bridge = snapshot.find_address(snapshot.bridge.as_ref(), address);
+        match (address.lifetime, on_bridge) {
             (Some(_), None) => None,
-            (Some(_), Some(now)) => {
+            (Some(_), Some(on_bridge)) => {
                 let mut address = address.clone();
-                address.lifetime = now.lifetime;
+                address.lifetime = on_bridge.lifetime;
                 Some(address)
             }
             (None, _) => Some(address.clone()),
         }
     });
-    returned.collect()
+    to_restore.collect()
 }
 
-/// The steps that restore the NIC's routes, and move those that have their own record.
+/// Plans restoring the NIC's routes, and moving back the routes that have their own record.
 fn restore_nic_route_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -363,37 +408,50 @@ fn restore_nic_route_steps(
     let mut steps = Vec::new();
     let bridge = &record.bridge;
     let nic = &record.nic;
-    let held = snapshot.bridge.as_ref();
-    let found = snapshot.nic.as_ref();
-    if found.is_some() {
+    let bridge_link = snapshot.bridge.as_ref();
+    let nic_link = snapshot.nic.as_ref();
+
+    if nic_link.is_some() {
         for route in &moved.connected {
-            // The kernel creates this route when the address is restored.
-            let mut own = snapshot.addresses_on_link(found).into_iter();
-            let there = own.any(|address| address.implies_prefix_route(route.destination));
-            if there && !snapshot.has_route(found, route) {
+            // Add a connected route only if the NIC already has its address. Otherwise the kernel
+            // creates the route when the address is restored.
+            let mut nic_addresses = snapshot.addresses_on_link(nic_link).into_iter();
+            let has_subnet_address =
+                nic_addresses.any(|address| address.implies_prefix_route(route.destination));
+            if has_subnet_address && !snapshot.has_route(nic_link, route) {
                 let dev = nic.clone();
                 let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
             }
         }
     }
+
     // Routes that the kernel removed meanwhile, such as when the address of a lease expired, may be
     // impossible to restore.
     let is_lost = |route: &RawRoute| {
-        let told = held.is_some_and(|bridge| bridge.up) && found.is_some();
-        told && !snapshot.has_route(held, route) && !snapshot.has_route(found, route)
+        let are_links_present = bridge_link.is_some_and(|bridge| bridge.up) && nic_link.is_some();
+        are_links_present
+            && !snapshot.has_route(bridge_link, route)
+            && !snapshot.has_route(nic_link, route)
     };
-    let own = moved.routes.iter().filter(|route| !is_lost(route));
-    let following = match found {
+    let restorable_routes = moved.routes.iter().filter(|route| !is_lost(route));
+    let recorded_routes = match nic_link {
         Some(_) => recorded_routes_to_move_back(moved, snapshot),
         None => Vec::new(),
     };
-    for route in own.chain(following) {
-        match found {
+
+    for route in restorable_routes.chain(recorded_routes) {
+        match nic_link {
             Some(_) => {
-                push_move_route_steps(&mut steps, snapshot, route, (bridge, held), (nic, found));
+                push_move_route_steps(
+                    &mut steps,
+                    snapshot,
+                    route,
+                    (bridge, bridge_link),
+                    (nic, nic_link),
+                );
             }
-            None if snapshot.has_route(held, route) => {
+            None if snapshot.has_route(bridge_link, route) => {
                 let dev = bridge.clone();
                 let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
@@ -404,29 +462,43 @@ fn restore_nic_route_steps(
     steps
 }
 
-/// The bridge's routes that move with the addresses. Routes through next hops in the bridge's own subnets stay.
+/// Returns the bridge's separately recorded routes that move back with the addresses. Routes
+/// through next hops in the bridge's own subnets stay.
 fn recorded_routes_to_move_back<'a>(
     moved: &MovedNicConfig,
     snapshot: &'a BridgeAndNicSnapshot,
 ) -> Vec<&'a RawRoute> {
-    let held = snapshot.bridge.as_ref();
-    let near = |route: &RawRoute, address: &RawAddress| {
+    let bridge_link = snapshot.bridge.as_ref();
+    let reaches_gateway = |route: &RawRoute, address: &RawAddress| {
         let gateway = route.gateway;
         gateway.is_some_and(|gateway| address.ip.contains(gateway))
     };
-    let taken = |address: &RawAddress| moved.addresses.iter().any(|own| own.is_same(address));
-    let kept = snapshot.addresses_on_link(held);
-    let goes = |route: &&RawRoute| {
-        let stays = kept.iter().any(|own| !taken(own) && near(route, own));
-        !stays && moved.addresses.iter().any(|own| near(route, own))
+    let is_from_nic = |address: &RawAddress| {
+        moved
+            .addresses
+            .iter()
+            .any(|moved_address| moved_address.is_same(address))
+    };
+    let bridge_addresses = snapshot.addresses_on_link(bridge_link);
+
+    let moves_back = |route: &&RawRoute| {
+        let stays = bridge_addresses
+            .iter()
+            .any(|address| !is_from_nic(address) && reaches_gateway(route, address));
+        !stays
+            && moved
+                .addresses
+                .iter()
+                .any(|address| reaches_gateway(route, address))
     };
     snapshot
-        .separately_recorded_routes(held)
-        .filter(goes)
+        .separately_recorded_routes(bridge_link)
+        .filter(moves_back)
         .collect()
 }
 
-/// The steps that remove the NIC's addresses and routes from the bridge.
+/// Plans returning the routes to the NIC, removing the NIC's addresses from the bridge, and
+/// restoring the bridge's own settings.
 fn return_routes_and_reset_bridge_steps(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -434,19 +506,21 @@ fn return_routes_and_reset_bridge_steps(
 ) -> Vec<Step> {
     let mut steps = restore_nic_route_steps(record, moved, snapshot);
     let bridge = &record.bridge;
-    let Some(held) = &snapshot.bridge else {
+    let Some(bridge_link) = &snapshot.bridge else {
         return steps;
     };
+
     for address in moved.addresses.iter().chain(&moved.copied).rev() {
-        if snapshot.find_address(Some(held), address).is_some() {
+        if snapshot.find_address(Some(bridge_link), address).is_some() {
             let dev = bridge.clone();
             let address = address.clone();
             steps.push(Step::Lan(HostIpConfigStep::DelAddress { dev, address }));
         }
     }
-    if let (Some(mac), Some(before)) = (moved.bridge_mac, held.mac)
+
+    if let (Some(mac), Some(before)) = (moved.bridge_mac, bridge_link.mac)
         && mac != before
-        && held.mac == record.nic_mac
+        && bridge_link.mac == record.nic_mac
     {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
@@ -458,32 +532,37 @@ fn return_routes_and_reset_bridge_steps(
             before: moved.bridge_mtu,
         }));
     }
+
     for setting in moved.saved.iter().rev() {
         steps.extend(set_sysctl_step(snapshot, setting));
     }
-    if !moved.bridge_up && held.up {
+    if !moved.bridge_up && bridge_link.up {
         let name = bridge.clone();
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: false }));
     }
     steps
 }
 
-/// The NIC's connected routes, and its other routes in the order in which to add them to the bridge.
+/// Returns the NIC's connected routes, and its other routes in the order in which to add them to
+/// the bridge.
 pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
     let addresses = snapshot.nic_addresses_to_move();
-    let makes = |subnet| {
+    let has_address_in = |subnet| {
         addresses
             .iter()
             .any(|address| address.implies_prefix_route(subnet))
     };
-    let all = snapshot
+
+    let nic_routes = snapshot
         .routes_on_link(snapshot.nic.as_ref())
         .into_iter()
         .cloned();
     let (connected, mut routes): (Vec<_>, Vec<_>) =
-        all.partition(|route| route.is_proto_kernel() && makes(route.destination));
+        nic_routes.partition(|route| route.is_proto_kernel() && has_address_in(route.destination));
     routes.retain(|route| !snapshot.is_separately_recorded_route(route));
-    // The record does not keep the next-hop object, and the copy has none.
+
+    // Drop the next-hop object's ID: the record does not store it, and the copy on the bridge has
+    // none.
     for route in &mut routes {
         route.next_hop_id = None;
     }
@@ -492,73 +571,87 @@ pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Ve
     (connected, routes)
 }
 
-/// The record with the addresses and routes that the NIC has got since; none if there are none.
-/// Ended leases leave the record then, so that it does not grow.
+/// Returns the record extended by the addresses and routes that the NIC has acquired since it was
+/// written, or `None` if there are none. Also drops expired leases, so that the record does not
+/// keep growing.
 pub fn port_record_with_new_nic_config(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Option<NicPortRecord> {
     let moved = record.moved.as_ref()?;
     let mut addresses = snapshot.nic_addresses_to_move();
-    addresses.retain(|new| !moved.addresses.iter().any(|own| own.is_same(new)));
+    addresses.retain(|new| !moved.addresses.iter().any(|recorded| recorded.is_same(new)));
     let (mut connected, mut routes) = nic_routes_to_move(snapshot);
-    routes.retain(|new| !new.shared && !moved.routes.iter().any(|own| own.is_same(new)));
-    connected.retain(|new| !moved.connected.iter().any(|own| own.is_same(new)));
+    routes.retain(|new| !new.shared && !moved.routes.iter().any(|recorded| recorded.is_same(new)));
+    connected.retain(|new| !moved.connected.iter().any(|recorded| recorded.is_same(new)));
     if addresses.is_empty() && routes.is_empty() {
         return None;
     }
-    let mut next = moved.clone();
-    let is_there = |route: &_| {
+
+    let mut updated = moved.clone();
+    let route_exists = |route: &_| {
         let mut links = [&snapshot.nic, &snapshot.bridge].into_iter();
         links.any(|link| snapshot.has_route(link.as_ref(), route))
     };
-    next.routes
-        .retain(|it| is_there(it) || !is_route_expired_or_replaced(record, moved, snapshot, it));
-    next.addresses
-        .retain(|it| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, it));
-    next.addresses.extend(addresses.into_iter().cloned());
-    next.routes.extend(routes);
-    next.routes.sort_by_key(|route| route.gateway.is_some());
-    next.connected.extend(connected);
+    updated.routes.retain(|route| {
+        route_exists(route) || !is_route_expired_or_replaced(record, moved, snapshot, route)
+    });
+    updated
+        .addresses
+        .retain(|address| !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
+
+    updated.addresses.extend(addresses.into_iter().cloned());
+    updated.routes.extend(routes);
+    updated.routes.sort_by_key(|route| route.gateway.is_some());
+    updated.connected.extend(connected);
     Some(NicPortRecord {
-        moved: Some(next),
-        // It may have been down at the boot, but must stay up when it gets these back.
+        moved: Some(updated),
+        // The NIC may have been down at boot, but must stay up when it gets these addresses back.
         nic_up: true,
         ..record.clone()
     })
 }
 
-/// Whether the IPv4 lease that the bridge took has ended, and neither link has another.
+/// Returns whether the IPv4 lease that the bridge took over has expired, and neither link has a new
+/// one.
 pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
-    let is_lease = |it: &RawAddress| it.ip.is_ipv4() && it.lifetime.is_some();
+    let is_lease = |address: &RawAddress| address.ip.is_ipv4() && address.lifetime.is_some();
     record.moved.as_ref().is_some_and(|moved| {
         moved.addresses.iter().any(is_lease)
-            && !snapshot.addresses.iter().any(|(_, it)| is_lease(it))
+            && !snapshot
+                .addresses
+                .iter()
+                .any(|(_, address)| is_lease(address))
     })
 }
 
-/// The part of `moved` that is netpipe's to keep on a bridge that a manager configures: only what
-/// is still on the NIC. Restoring the rest would undo the manager's changes.
+/// Returns the part of `moved` that is still on the NIC. On a bridge that a network manager
+/// configures, netpipe moves only this part, because restoring the rest would undo the manager's
+/// changes.
 fn addresses_and_routes_still_on_nic(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
 ) -> MovedNicConfig {
-    let mut left = moved.clone();
+    let mut remaining = moved.clone();
     let nic = snapshot.nic.as_ref();
-    left.addresses
-        .retain(|it| snapshot.find_address(nic, it).is_some());
-    left.routes.retain(|it| snapshot.has_route(nic, it));
-    left.copied.clear();
-    left.settings.clear();
-    left
+    remaining
+        .addresses
+        .retain(|address| snapshot.find_address(nic, address).is_some());
+    remaining
+        .routes
+        .retain(|route| snapshot.has_route(nic, route));
+    remaining.copied.clear();
+    remaining.settings.clear();
+    remaining
 }
 
-/// The address as the NIC has it, if its DHCP client has renewed it there.
+/// Returns the NIC's copy of an address, if a DHCP client has renewed it there beyond the lifetime
+/// on the bridge.
 fn find_address_renewed_on_nic<'a>(
     snapshot: &'a BridgeAndNicSnapshot,
     address: &RawAddress,
 ) -> Option<&'a RawAddress> {
-    /// The kernel rounds the two lifetimes separately.
+    /// The tolerance when comparing the two lifetimes, which the kernel rounds separately.
     const LIFETIME_TOLERANCE_SECS: u32 = 2;
     let on_nic = snapshot.find_address(snapshot.nic.as_ref(), address)?;
     let (_, valid) = snapshot
@@ -567,19 +660,20 @@ fn find_address_renewed_on_nic<'a>(
     (on_nic.lifetime?.1 > valid.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
 }
 
-/// Whether a DHCP client has put a lease back on the port. dhcpcd does so whenever it is deleted,
-/// and without a route it does no harm there.
+/// Returns whether a DHCP client has put a leased address back on the NIC while it is a port.
+/// dhcpcd does so whenever the address is deleted, and without a route the address does no harm
+/// there.
 fn was_readded_to_nic_by_dhcp(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
-    own: &RawAddress,
+    nic_address: &RawAddress,
 ) -> bool {
-    let is_taken = snapshot.is_nic_in_bridge()
+    let is_on_bridge = snapshot.is_nic_in_bridge()
         && snapshot
-            .find_address(snapshot.bridge.as_ref(), own)
+            .find_address(snapshot.bridge.as_ref(), nic_address)
             .is_some();
     record.lifecycle.is_active()
-        && is_taken
-        && own.lifetime.is_some()
-        && !own.implies_prefix_route(own.ip)
+        && is_on_bridge
+        && nic_address.lifetime.is_some()
+        && !nic_address.implies_prefix_route(nic_address.ip)
 }

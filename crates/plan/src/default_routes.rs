@@ -1,39 +1,43 @@
-//! The default routes that attachments of one target have, or take from each other.
+//! Decides which default routes the attachments of one target have, and which of them displace each
+//! other.
 
 use crate::addressing::{DefaultRouteMetrics, DefaultRouteNextHop};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::Route;
 
-/// The metric of default routes in a container, unless one was asked for. Its engine adds its own
-/// without any metric, and without replacing: `docker network connect` would fail half-way if
-/// there were one like that (moby, libnetwork/osl/route_linux.go).
+/// The metric of IPv4 default routes in a container, unless the user requests one. The engine adds
+/// its own default route with metric 0 and without replacing, so `docker network connect` would
+/// fail halfway if such a route existed (moby, libnetwork/osl/route_linux.go).
 const CONTAINER_METRIC_V4: u32 = 1;
-/// The same for IPv6, where the kernel's usual one is 1024 (`IP6_RT_PRIO_USER`).
+/// The metric of IPv6 default routes in a container: one below the kernel's default of 1024
+/// (`IP6_RT_PRIO_USER`), which the engine uses.
 const CONTAINER_METRIC_V6: u32 = 1023;
 
-/// The metrics of the default routes that an attachment carries.
+/// Returns the metrics of an attachment's default routes.
 pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics {
-    let asked = record.metric;
+    let requested = record.metric;
     if record.container.is_none() {
         return DefaultRouteMetrics {
-            v4: asked,
-            v6: asked,
+            v4: requested,
+            v6: requested,
         };
     }
+
     DefaultRouteMetrics {
-        v4: match asked {
+        v4: match requested {
             None => Some(CONTAINER_METRIC_V4),
-            // It is to stand behind those without one.
+            // A requested metric of 1 must rank behind the routes without a requested metric, which
+            // get 1.
             Some(CONTAINER_METRIC_V4) => Some(CONTAINER_METRIC_V4 + 1),
-            asked => asked,
+            requested => requested,
         },
-        v6: asked.or(Some(CONTAINER_METRIC_V6)),
+        v6: requested.or(Some(CONTAINER_METRIC_V6)),
     }
 }
 
-/// Whether a route is in the place of one that this attachment saved: somebody has put it there,
-/// or another attachment has displaced the same.
+/// Returns whether `route` occupies the place of a route that this attachment displaced and saved.
+/// Either someone has added it since, or another attachment has displaced the saved route too.
 pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
     let displaces = record.container.is_some()
         && saved.is_default()
@@ -42,36 +46,43 @@ pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &Attachm
     route.destination == saved.destination && (route.metric == saved.metric || displaces)
 }
 
-/// The default route that the engine has put before this one since. One of another attachment of
-/// the target is where the user wants it.
+/// Finds a default route that the container engine has since added with precedence over this
+/// attachment's. Ignores the routes of the target's other attachments, which the user has ordered
+/// on purpose.
 pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRouteNextHop,
     netns_state: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
-    let wanted = default.to_route(metrics_for_attachment(record)).ok()?;
-    let own = netns_state.link(&record.owner.ifname)?.index;
-    let same_family = |route: &&Route| route.destination == wanted.destination;
-    let mut all = netns_state.routes.iter().filter(same_family);
-    let carried = all.find(|route| route.link == own && route.gateway == wanted.gateway)?;
-    let mut rivals = netns_state.routes.iter().filter(same_family);
-    let is_attached = |link| {
+    let desired = default.to_route(metrics_for_attachment(record)).ok()?;
+    let own_link = netns_state.link(&record.owner.ifname)?.index;
+    let same_family = |route: &&Route| route.destination == desired.destination;
+    let mut candidates = netns_state.routes.iter().filter(same_family);
+    let own_route =
+        candidates.find(|route| route.link == own_link && route.gateway == desired.gateway)?;
+
+    let mut default_routes = netns_state.routes.iter().filter(same_family);
+    let is_attachment_link = |link| {
         let name = netns_state.link_name(link);
         let mut names = others.iter().map(|other| other.owner.ifname.as_str());
         names.any(|other| Some(other) == name)
     };
-    let is_ahead = |route: &&Route| {
-        route.link != own && route.metric < carried.metric && !is_attached(route.link)
+    let takes_precedence = |route: &&Route| {
+        route.link != own_link && route.metric < own_route.metric && !is_attachment_link(route.link)
     };
-    let yields = record.container.is_some() && record.metric.is_none();
-    rivals.find(is_ahead).filter(|_| yields)
+
+    let uses_default_metric = record.container.is_some() && record.metric.is_none();
+    default_routes
+        .find(takes_precedence)
+        .filter(|_| uses_default_metric)
 }
 
 pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRouteNextHop::Via).collect();
-    // A router that is known serves its own family only; without any, the link itself does.
+    // With a gateway, only that gateway's family gets a default route. Without any, each family
+    // with a static address gets an on-link default route.
     if record.default_route && record.gateways.is_empty() {
         if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv4)
             && !record.leasing.requests_ipv4()
@@ -87,33 +98,37 @@ pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteN
     defaults
 }
 
-/// Those of its default routes that no other attachment of the same namespace has taken
-/// the place of: such a one saved the route, and brings it back when it is detached.
+/// Lists an attachment's default routes that no other attachment of the same namespace has
+/// displaced. A displacing attachment saves the route, and restores it when detached.
 pub fn list_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Vec<DefaultRouteNextHop> {
-    let all = list_in_attachment_record(record).into_iter();
-    all.filter(|default| is_not_displaced_by_other_attachment(record, others, *default))
+    list_in_attachment_record(record)
+        .into_iter()
+        .filter(|default| is_not_displaced_by_other_attachment(record, others, *default))
         .collect()
 }
 
-/// Whether no other attachment of the namespace has displaced a default route of it.
+/// Returns whether no other attachment of the namespace has displaced this default route of
+/// `record`.
 pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     default: DefaultRouteNextHop,
 ) -> bool {
-    let beside = |other: &&AttachmentRecord| {
-        other.owner != record.owner && other.netns_cookie == record.netns_cookie
-    };
-    let beside = others.iter().filter(beside);
-    let routes = beside.flat_map(|other| &other.saved.routes);
-    let mut displaced = routes.filter(|saved| saved.dev == record.owner.ifname);
+    let mut displaced = others
+        .iter()
+        .filter(|other| other.owner != record.owner && other.netns_cookie == record.netns_cookie)
+        .flat_map(|other| &other.saved.routes)
+        .filter(|saved| saved.dev == record.owner.ifname);
+
     default
         .to_route(metrics_for_attachment(record))
         .is_ok_and(|route| {
-            let same = (route.destination, route.gateway);
-            !displaced.any(|saved| (saved.route.destination, saved.route.gateway) == same)
+            let destination_and_gateway = (route.destination, route.gateway);
+            !displaced.any(|saved| {
+                (saved.route.destination, saved.route.gateway) == destination_and_gateway
+            })
         })
 }

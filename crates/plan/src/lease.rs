@@ -1,4 +1,4 @@
-//! From what an attachment asks servers and routers for, and what they gave, to steps.
+//! Plans the steps that request, apply and release an attachment's DHCP leases and SLAAC addresses.
 
 use std::net::IpAddr;
 
@@ -15,61 +15,71 @@ use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::lease::{AddressLease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, LinkKind, RouteSpec, Target};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::Route;
 
-/// The DHCP client of an attachment. Its identity depends on the owner alone, so servers recognise
-/// it after any restart.
+/// Returns the identity of an attachment's DHCP client. It is derived from the attachment's ID
+/// alone, so that servers recognise the client after any restart.
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
-    let digest = |what: &str| Md5::digest(format!("{what} {owner}").as_bytes());
-    let told = &record.leasing.told;
-    let id = told.client_id.clone();
+    let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
+    let options = &record.leasing.told;
+    let id = options.client_id.clone();
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
-    let name = match &owner.target {
+
+    let target_hostname = match &owner.target {
         Target::Container(name) | Target::Netns(name) => DhcpHostname::from_text_lossy(name),
         Target::Cgroup(name) => name
             .rsplit('/')
             .next()
             .and_then(DhcpHostname::from_text_lossy),
-        Target::Path(path) => path
-            .file_name()
-            .and_then(|name| DhcpHostname::from_text_lossy(&name.to_string_lossy())),
+        Target::Path(path) => path.file_name().and_then(|target_hostname| {
+            DhcpHostname::from_text_lossy(&target_hostname.to_string_lossy())
+        }),
         Target::Pid(_) | Target::Host => None,
     };
+
     DhcpClientIdentity {
         dev: owner.ifname.clone(),
         mac: record.mac,
         id: id.unwrap_or_else(|| DhcpClientId::from_opaque_bytes(&digest("client"))),
         duid: digest("duid").into(),
         iaid: u32::from_be_bytes([a, b, c, d]),
-        hostname: told
+        hostname: options
             .hostname
             .clone()
             .or_else(|| record.leasing.hostname.clone())
-            .or(name),
+            .or(target_hostname),
         by_nic: (record.kind == LinkKind::Ipvlan).then(|| record.parent_link().clone()),
     }
 }
 
-/// Whether an attachment accepts the default routes that servers offer, for IPv4 and for IPv6. It does if the user asked
-/// for that, or if the target has no other default route of that family. An explicit gateway takes precedence.
+/// Returns whether an attachment accepts the default routes that servers offer, for IPv4 and for
+/// IPv6. It does if the user requested that, or if the target has no other default route of that
+/// family. An explicit gateway takes precedence.
 pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> (bool, bool) {
-    let own = netns_state
+    let own_link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
-    let takes = |v4: bool| {
-        let named = record.gateways.iter().any(|ip| ip.is_ipv4() == v4);
-        let other = netns_state.routes.iter().any(|route| {
-            route.is_default() && route.destination.is_ipv4() == v4 && Some(route.link) != own
+    let accepts = |family: IpFamily| {
+        let v4 = family == IpFamily::V4;
+        let has_explicit_gateway = record.gateways.iter().any(|ip| ip.is_ipv4() == v4);
+        let has_other_default = netns_state.routes.iter().any(|route| {
+            route.is_default() && route.destination.is_ipv4() == v4 && Some(route.link) != own_link
         });
         let mut leases = record.leasing.leases.iter();
-        let had = leases.any(|lease| lease.kind.is_v4() == v4 && lease.default_via.is_some());
-        !named && (record.default_route || record.metric.is_some() || !other || had)
+        let had_offered_default =
+            leases.any(|lease| lease.kind.is_v4() == v4 && lease.default_via.is_some());
+        !has_explicit_gateway
+            && (record.default_route
+                || record.metric.is_some()
+                || !has_other_default
+                || had_offered_default)
     };
-    (takes(true), takes(false))
+    (accepts(IpFamily::V4), accepts(IpFamily::V6))
 }
 
 pub fn dhcp_or_slaac_request_steps(
@@ -79,10 +89,11 @@ pub fn dhcp_or_slaac_request_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
-        steps.push(Step::Dhcp(DhcpStep::Follow(build_accept_ra_config(
-            record,
-            accepts_offered_default_routes(record, netns_state).1,
-        ))));
+        let (_, accepts_ipv6_default) = accepts_offered_default_routes(record, netns_state);
+        steps.push(Step::Dhcp(DhcpStep::Follow(AcceptRaConfig {
+            default_route: accepts_ipv6_default,
+            ..build_accept_ra_config(record)
+        })));
     }
     steps.extend(kinds.iter().map(|kind| {
         let before = record.leasing.leases_of_kind(*kind).next().cloned();
@@ -93,7 +104,8 @@ pub fn dhcp_or_slaac_request_steps(
     steps
 }
 
-/// A question for a lease, the one of `before` first.
+/// Builds a request for a lease. If `before` is given, the client asks for that lease's address
+/// first.
 pub fn build_dhcp_or_slaac_request(
     record: &AttachmentRecord,
     kind: LeaseKind,
@@ -113,29 +125,30 @@ pub fn build_dhcp_or_slaac_request(
     }
 }
 
-/// Whether the link has the address of a lease.
+/// Returns whether the attachment's link has the address of a lease.
 pub fn is_leased_address_on_link(
     record: &AttachmentRecord,
     lease: &AddressLease,
     netns_state: &NetnsSnapshot,
 ) -> bool {
     netns_state.link(&record.owner.ifname).is_some_and(|link| {
-        let mut held = netns_state.addresses_on_link(link.index);
-        held.any(|address| address.ip == lease.address)
+        let mut addresses = netns_state.addresses_on_link(link.index);
+        addresses.any(|address| address.ip == lease.address)
     })
 }
 
-/// How the attachment's link follows routers.
-pub fn build_accept_ra_config(record: &AttachmentRecord, default_route: bool) -> AcceptRaConfig {
+/// Returns the settings with which the attachment's link accepts router advertisements, without a
+/// default route.
+pub fn build_accept_ra_config(record: &AttachmentRecord) -> AcceptRaConfig {
     AcceptRaConfig {
         dev: record.owner.ifname.clone(),
         autoconf: record.leasing.asks.contains(&LeaseKind::Slaac),
-        default_route,
+        default_route: false,
         metric: record.metric,
     }
 }
 
-/// The replacement of an attachment's leases of one kind.
+/// An attachment's old and new leases of one kind, with the state of the target's namespace.
 pub struct OldAndNewLeases<'a> {
     pub record: &'a AttachmentRecord,
     pub old: &'a [AddressLease],
@@ -144,142 +157,169 @@ pub struct OldAndNewLeases<'a> {
 }
 
 impl OldAndNewLeases<'_> {
-    /// The steps from the old leases to the new ones. The kernel itself handles addresses from routers.
-    pub fn plan_steps(&self, at: u64) -> Result<Vec<Step>> {
+    /// Plans the change from the old leases to the new ones. The kernel itself handles SLAAC
+    /// addresses.
+    pub fn plan_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let dev = &self.record.owner.ifname;
         let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
-        steps.extend(self.address_steps(at)?);
-        let wanted = self.add_new_route_steps()?;
-        let stale = self.delete_old_route_steps()?;
-        let kept = |step: &Step| match step {
-            Step::DelRoute(route) => wanted.contains(&Step::AddRoute(route.clone())),
+        steps.extend(self.address_steps(now_secs)?);
+
+        let new_route_steps = self.add_new_route_steps()?;
+        let old_route_steps = self.delete_old_route_steps()?;
+        let is_readded = |step: &Step| match step {
+            Step::DelRoute(route) => new_route_steps.contains(&Step::AddRoute(route.clone())),
             _ => false,
         };
-        let already = |step: &Step| steps.contains(step);
-        let mut more: Vec<_> = stale
+
+        let is_planned = |step: &Step| steps.contains(step);
+        let mut route_steps: Vec<_> = old_route_steps
             .into_iter()
-            .filter(|step| !kept(step) && !already(step))
+            .filter(|step| !is_readded(step) && !is_planned(step))
             .collect();
-        more.extend(wanted.into_iter().filter(|step| match step {
+        route_steps.extend(new_route_steps.into_iter().filter(|step| match step {
             Step::AddRoute(route) => {
-                let deleted = |one: &Step| matches!(one, Step::DelRoute(gone) if gone == route);
-                !self.link_has_route(&route.route) || steps.iter().any(deleted)
+                let deletes_route = |step: &Step| matches!(step, Step::DelRoute(deleted_route) if deleted_route == route);
+                !self.link_has_route(&route.route) || steps.iter().any(deletes_route)
             }
-            Step::DelRoute(rival) => rival.dev != *dev,
+            Step::DelRoute(other_route) => other_route.dev != *dev,
             _ => false,
         }));
-        steps.extend(more);
+        steps.extend(route_steps);
         Ok(steps)
     }
 
-    /// The steps that extend the lifetimes of the new leases' addresses, on whichever link has them by now.
-    pub fn extend_lifetime_steps(&self, at: u64) -> Vec<Step> {
-        let extend = |lease: &AddressLease| {
+    /// Plans extending the lifetimes of the new leases' addresses, on whichever link has them now.
+    pub fn extend_lifetime_steps(&self, now_secs: u64) -> Vec<Step> {
+        let extend_step = |lease: &AddressLease| {
             let mut addresses = self.inside.addresses.iter();
-            let held = addresses.find(|held| held.ip == lease.address)?;
-            let dev = self.inside.link_name(held.link)?.parse().ok()?;
-            Some(Step::Dhcp(set_address_step(&dev, lease, true, at)))
+            let address = addresses.find(|address| address.ip == lease.address)?;
+            let dev = self.inside.link_name(address.link)?.parse().ok()?;
+            Some(Step::Dhcp(set_address_step(
+                &dev,
+                lease,
+                LeaseAddressAction::Extend,
+                now_secs,
+            )))
         };
-        let leased = self.new.iter().filter(|it| it.kind != LeaseKind::Slaac);
-        leased.filter_map(extend).collect()
+        let leased = self
+            .new
+            .iter()
+            .filter(|lease| lease.kind != LeaseKind::Slaac);
+        leased.filter_map(extend_step).collect()
     }
 
     fn link_has_route(&self, route: &Route) -> bool {
         self.inside.has_route(&self.record.owner.ifname, route)
     }
 
-    /// The step to the MTU of the new lease, or back to the recorded MTU.
+    /// Plans setting the MTU of the new lease, or restoring the recorded MTU if only the old lease
+    /// had one.
     fn mtu_step(&self) -> Option<Step> {
         let dev = &self.record.owner.ifname;
         let recorded = self.record.mtu;
-        let given = |all: &[AddressLease]| all.iter().find_map(|lease| lease.mtu);
-        let wanted = given(self.new).or(given(self.old).map(|_| recorded))?;
-        let now = self.inside.link(dev).map_or(recorded, |link| link.mtu);
-        (now != wanted).then(|| Step::new_set_mtu(NetnsSide::Target, dev, wanted, now))
+        let offered_mtu = |leases: &[AddressLease]| leases.iter().find_map(|lease| lease.mtu);
+        let desired_mtu = offered_mtu(self.new).or(offered_mtu(self.old).map(|_| recorded))?;
+        let current_mtu = self.inside.link(dev).map_or(recorded, |link| link.mtu);
+        (current_mtu != desired_mtu)
+            .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
 
-    fn address_steps(&self, at: u64) -> Result<Vec<Step>> {
+    fn address_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
-        let held =
-            |all: &[AddressLease], ip: IpNetwork| all.iter().any(|lease| lease.address == ip);
-        let ours = |lease: &&AddressLease| lease.kind != LeaseKind::Slaac;
+        let has_address =
+            |leases: &[AddressLease], ip: IpNetwork| leases.iter().any(|lease| lease.address == ip);
+        let is_dhcp_lease = |lease: &&AddressLease| lease.kind != LeaseKind::Slaac;
+
         // Remove the old lease first: the deletion of an address also deletes others of its subnet that
         // are secondary to it (`__inet_del_ifa` in net/ipv4/devinet.c).
-        let gone = self.old.iter().filter(ours);
-        for lease in gone.filter(|lease| !held(self.new, lease.address)) {
+        let old_leases = self.old.iter().filter(is_dhcp_lease);
+        for lease in old_leases.filter(|lease| !has_address(self.new, lease.address)) {
             steps.extend(remove_lease_from_link_steps(
                 self.record,
                 lease,
                 self.inside,
             )?);
         }
-        for lease in self.new.iter().filter(ours) {
-            let had = held(self.old, lease.address);
+
+        for lease in self.new.iter().filter(is_dhcp_lease) {
+            let action = if has_address(self.old, lease.address) {
+                LeaseAddressAction::Extend
+            } else {
+                LeaseAddressAction::Add
+            };
             steps.push(Step::Dhcp(set_address_step(
                 &self.record.owner.ifname,
                 lease,
-                had,
-                at,
+                action,
+                now_secs,
             )));
         }
         Ok(steps)
     }
 
-    /// The steps that add the routes of the new leases, including routes that already exist.
+    /// Plans adding the routes of the new leases, including routes that already exist.
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let record = self.record;
-        let inside = self.inside;
-        let mut wanted = add_or_replace_route_steps(
+        let netns_state = self.inside;
+        let mut steps = add_or_replace_route_steps(
             record,
             &classless_routes_from_leases(self.new),
             &[],
-            inside,
+            netns_state,
         )?;
-        let (own_routes, mut own_defaults) =
-            lease_dependent_routes::user_routes_enabled_by_new_leases(
-                record, self.old, self.new, inside,
-            );
-        own_defaults.extend(ipv4_default_routes_from_leases(self.new));
-        wanted.extend(add_or_replace_route_steps(
+
+        let (user_routes, mut defaults) = lease_dependent_routes::user_routes_enabled_by_new_leases(
             record,
-            &own_routes,
-            &own_defaults,
-            inside,
+            self.old,
+            self.new,
+            netns_state,
+        );
+        defaults.extend(ipv4_default_routes_from_leases(self.new));
+        steps.extend(add_or_replace_route_steps(
+            record,
+            &user_routes,
+            &defaults,
+            netns_state,
         )?);
-        Ok(wanted)
+        Ok(steps)
     }
 
-    /// The steps that delete the routes of the old leases, including routes that the new leases have too.
+    /// Plans deleting the routes of the old leases, including routes that the new leases have too.
     fn delete_old_route_steps(&self) -> Result<Vec<Step>> {
         let routes = classless_routes_from_leases(self.old);
         let defaults = ipv4_default_routes_from_leases(self.old);
-        let given = add_or_replace_route_steps(self.record, &routes, &defaults, self.inside)?;
-        let stale = given.into_iter().filter_map(|step| match step {
+        let add_steps = add_or_replace_route_steps(self.record, &routes, &defaults, self.inside)?;
+        let delete_steps = add_steps.into_iter().filter_map(|step| match step {
             Step::AddRoute(route) if self.link_has_route(&route.route) => {
                 Some(Step::DelRoute(route))
             }
             _ => None,
         });
-        Ok(stale.chain(self.delete_old_default_route_steps()).collect())
+        Ok(delete_steps
+            .chain(self.delete_old_default_route_steps())
+            .collect())
     }
 
-    /// The steps that delete the default routes through routers that only the old leases name. Any metric matches,
-    /// because earlier releases used another metric.
+    /// Plans deleting the default routes through routers that only the old leases name. Routes of
+    /// any metric match, because earlier releases used another metric.
     fn delete_old_default_route_steps(&self) -> Vec<Step> {
         let dev = &self.record.owner.ifname;
-        let own = self.inside.link(dev).map(|link| link.index);
-        let via =
-            |all: &[AddressLease], gateway| all.iter().any(|lease| lease.default_via == gateway);
-        let is_gone = |route: &&Route| {
-            let by = route.gateway;
-            Some(route.link) == own
-                && route.is_default()
-                && by.is_some_and(|by| by.is_ipv4())
-                && via(self.old, by)
-                && !via(self.new, by)
+        let own_link = self.inside.link(dev).map(|link| link.index);
+        let offers_gateway = |leases: &[AddressLease], gateway| {
+            leases.iter().any(|lease| lease.default_via == gateway)
         };
-        let gone = self.inside.routes.iter().filter(is_gone);
-        gone.map(|route| delete_route_step(dev, route.clone()))
+        let is_stale = |route: &&Route| {
+            let gateway = route.gateway;
+            Some(route.link) == own_link
+                && route.is_default()
+                && gateway.is_some_and(|gateway| gateway.is_ipv4())
+                && offers_gateway(self.old, gateway)
+                && !offers_gateway(self.new, gateway)
+        };
+
+        let stale_routes = self.inside.routes.iter().filter(is_stale);
+        stale_routes
+            .map(|route| delete_route_step(dev, route.clone()))
             .collect()
     }
 }
@@ -290,18 +330,23 @@ fn delete_route_step(dev: &IfName, route: Route) -> Step {
 }
 
 fn classless_routes_from_leases(leases: &[AddressLease]) -> Vec<RouteSpec> {
-    let each = leases.iter().flat_map(|lease| lease.routes.iter().copied());
-    each.collect()
+    leases
+        .iter()
+        .flat_map(|lease| lease.routes.iter().copied())
+        .collect()
 }
 
 fn ipv4_default_routes_from_leases(leases: &[AddressLease]) -> Vec<DefaultRouteNextHop> {
-    let each = leases.iter().filter_map(|lease| lease.default_via);
-    each.filter(IpAddr::is_ipv4)
+    leases
+        .iter()
+        .filter_map(|lease| lease.default_via)
+        .filter(IpAddr::is_ipv4)
         .map(DefaultRouteNextHop::Via)
         .collect()
 }
 
-/// The steps that are known before there is a lease: the user's own routes.
+/// Plans, for a dry run, the routes that are known before there is a lease: those that the user
+/// requested.
 pub fn dry_run_user_route_steps(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -319,29 +364,44 @@ pub fn dry_run_user_route_steps(
     Ok(steps)
 }
 
-/// The step that gives the link a lease's address, or that keeps it for longer.
-fn set_address_step(dev: &IfName, lease: &AddressLease, had: bool, at: u64) -> DhcpStep {
-    let valid = lease.remaining_secs(at);
+/// What to do with a leased address on its link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeaseAddressAction {
+    /// Add an address that the link did not lease before.
+    Add,
+    /// Extend the lifetimes of an address that the link leased before.
+    Extend,
+}
+
+/// Plans adding a lease's address to the link, or extending its lifetimes.
+fn set_address_step(
+    dev: &IfName,
+    lease: &AddressLease,
+    action: LeaseAddressAction,
+    now_secs: u64,
+) -> DhcpStep {
+    let valid = lease.remaining_secs(now_secs);
     let preferred = lease
         .preferred
-        .map(|length| lease.remaining_secs_of(length, at));
+        .map(|length| lease.remaining_secs_of(length, now_secs));
     DhcpStep::SetAddress(AddressWithLifetimes {
         dev: dev.clone(),
         ip: lease.address,
         valid,
         preferred: preferred.map_or(valid, |preferred| preferred.min(valid)),
-        kept: had,
+        kept: action == LeaseAddressAction::Extend,
     })
 }
 
-/// The steps that add and replace routes, of those that configure a link.
+/// Plans adding routes and replacing competing default routes, by keeping only the route steps of
+/// `ip_config_steps`.
 fn add_or_replace_route_steps(
     record: &AttachmentRecord,
     routes: &[RouteSpec],
     defaults: &[DefaultRouteNextHop],
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let wanted = DesiredIpConfig {
+    let desired = DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
         mtu: record.mtu,
@@ -355,40 +415,45 @@ fn add_or_replace_route_steps(
         announce: false,
         follows_routers: false,
     };
-    let mut steps = addressing::ip_config_steps(&wanted, netns_state)?;
+    let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
     steps.retain(|step| matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     Ok(steps)
 }
 
-/// The steps that remove a lease from the link. Routes come first, because the kernel deletes some with the address.
+/// Plans removing a lease from the link. Routes are deleted first, because the kernel deletes some
+/// of them with the address.
 fn remove_lease_from_link_steps(
     record: &AttachmentRecord,
     lease: &AddressLease,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
-    let default = lease.default_via.filter(IpAddr::is_ipv4);
+    let lease_gateway = lease.default_via.filter(IpAddr::is_ipv4);
     let v4 = lease.kind.is_v4();
-    let mut others = record.leasing.leases.iter().filter(|one| *one != lease);
-    let (own_routes, own_defaults) = if others.any(|other| {
+    let mut others = record.leasing.leases.iter().filter(|other| *other != lease);
+    let (user_routes, user_defaults) = if others.any(|other| {
         other.kind.is_v4() == v4 && is_leased_address_on_link(record, other, netns_state)
     }) {
-        // The other lease still reaches the gateways of the user's routes.
+        // Keep the user's routes: another lease of this family still reaches their gateways.
         Default::default()
     } else {
         lease_dependent_routes::list_for_family(record, v4)
     };
-    let defaults = default.map(DefaultRouteNextHop::Via).into_iter();
-    let defaults = defaults.chain(own_defaults);
-    let defaults =
-        defaults.map(|default| default.to_route(default_routes::metrics_for_attachment(record)));
-    let mut routes: Vec<Route> = defaults.collect::<Result<_>>()?;
-    let specs = own_routes.iter().chain(&lease.routes).rev();
-    routes.extend(specs.map(|spec| Route::from(*spec)));
-    let there = routes
+
+    let mut routes: Vec<Route> = lease_gateway
+        .map(DefaultRouteNextHop::Via)
         .into_iter()
-        .filter(|route| netns_state.has_route(dev, route));
-    let mut steps: Vec<Step> = there.map(|route| delete_route_step(dev, route)).collect();
+        .chain(user_defaults)
+        .map(|default| default.to_route(default_routes::metrics_for_attachment(record)))
+        .collect::<Result<_>>()?;
+    let specs = user_routes.iter().chain(&lease.routes).rev();
+    routes.extend(specs.map(|spec| Route::from(*spec)));
+
+    let mut steps: Vec<Step> = routes
+        .into_iter()
+        .filter(|route| netns_state.has_route(dev, route))
+        .map(|route| delete_route_step(dev, route))
+        .collect();
     if is_leased_address_on_link(record, lease, netns_state) {
         steps.push(Step::new_delete_address(
             NetnsSide::Target,
@@ -399,34 +464,38 @@ fn remove_lease_from_link_steps(
     Ok(steps)
 }
 
-/// The steps that release the leases of these kinds. Each release precedes the deletion of its address, which may also
-/// delete the route to the server.
+/// Plans releasing the leases of the given kinds. Each release precedes the deletion of its
+/// address, which may also delete the route to the server.
 pub fn release_and_delete_address_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Vec<Step> {
-    let leases = record.leasing.leases.iter();
-    let given =
-        leases.filter(|lease| kinds.contains(&lease.kind) && lease.kind != LeaseKind::Slaac);
-    given
+    record
+        .leasing
+        .leases
+        .iter()
+        .filter(|lease| kinds.contains(&lease.kind) && lease.kind != LeaseKind::Slaac)
         .flat_map(|lease| {
-            let address =
+            let delete_address =
                 Step::new_delete_address(NetnsSide::Target, &record.owner.ifname, lease.address);
-            let held = Box::new((dhcp_client_identity(record), lease.clone()));
-            [Step::Dhcp(DhcpStep::Release(held)), address]
+            let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));
+            [
+                Step::Dhcp(DhcpStep::Release(client_and_lease)),
+                delete_address,
+            ]
         })
         .collect()
 }
 
-/// The steps that roll back a request for further leases that a crash interrupted.
+/// Plans rolling back a request for additional leases that a crash interrupted.
 pub fn undo_interrupted_request_steps(record: &AttachmentRecord) -> Vec<Step> {
     let adding = &record.leasing.adding;
     let mut steps = release_and_delete_address_steps(record, adding);
-    let stays_v6 = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
-    if adding.iter().any(|kind| !kind.is_v4()) && !record.leasing.asks.iter().any(stays_v6) {
-        steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(
-            record, false,
-        ))));
+    let is_remaining_ipv6_kind = |kind: &LeaseKind| !kind.is_v4() && !adding.contains(kind);
+    if adding.iter().any(|kind| !kind.is_v4())
+        && !record.leasing.asks.iter().any(is_remaining_ipv6_kind)
+    {
+        steps.push(Step::Dhcp(DhcpStep::Ignore(build_accept_ra_config(record))));
     }
     steps
 }

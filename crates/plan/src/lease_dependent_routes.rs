@@ -1,5 +1,5 @@
-//! Routes and gateways of the user's own that the link can have only with a lease: they are added
-//! once that is there, and go with it.
+//! Handles the user's routes and gateways that only work with a lease. They are added when the
+//! lease arrives, and removed with it.
 
 use std::net::IpAddr;
 
@@ -13,27 +13,29 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{RouteSpec, check_gateway_in_subnet, has_onlink_route_to};
 
-/// Whether a link has addresses of IPv4 only while it has a lease: with its last one, the kernel
-/// drops all of its routes (`fib_inetaddr_event` in net/ipv4/fib_frontend.c).
+/// Returns whether a link's only IPv4 addresses are leased. The kernel deletes all of a link's IPv4
+/// routes with its last address (`fib_inetaddr_event` in net/ipv4/fib_frontend.c).
 fn has_only_leased_ipv4(record: &AttachmentRecord) -> bool {
     record.leasing.requests_ipv4() && !record.addresses.iter().any(IpNetwork::is_ipv4)
 }
 
-/// Whether a gateway is reached by what servers or routers give, and by nothing else.
+/// Returns whether a gateway is reachable only through an address from DHCP or SLAAC.
 fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
-    let asks = if gateway.is_ipv4() {
+    let requests_lease = if gateway.is_ipv4() {
         record.leasing.requests_ipv4()
     } else {
         record.leasing.requests_ipv6()
     };
-    let mut fixed = record.addresses.iter();
-    let by_address = fixed.any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
-    let is_lasting = gateway.is_ipv6() || !has_only_leased_ipv4(record);
-    let by_route = is_lasting && has_onlink_route_to(&record.routes, gateway);
-    asks && !by_address && !by_route
+
+    let mut static_addresses = record.addresses.iter();
+    let is_in_static_subnet =
+        static_addresses.any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
+    let routes_outlive_lease = gateway.is_ipv6() || !has_only_leased_ipv4(record);
+    let has_onlink_route = routes_outlive_lease && has_onlink_route_to(&record.routes, gateway);
+    requests_lease && !is_in_static_subnet && !has_onlink_route
 }
 
-/// Whether a route of the user's own comes and goes with leases.
+/// Returns whether one of the user's routes can exist only while the link has a lease.
 fn route_needs_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
     match route.via {
         Some(via) => gateway_needs_lease(record, via),
@@ -41,8 +43,8 @@ fn route_needs_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
     }
 }
 
-/// The user's own routes and default routes that the link can have now: the others wait for a
-/// lease.
+/// Returns the user's routes and default routes that the link can have now. The others must wait
+/// for a lease.
 pub fn routes_usable_now(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
@@ -54,6 +56,7 @@ pub fn routes_usable_now(
             lease.kind.is_v4() == v4 && is_leased_address_on_link(record, lease, netns_state)
         })
     };
+
     let routes = record.routes.iter().filter(|route| {
         has_lease(route.destination.is_ipv4()) || !route_needs_lease(record, route)
     });
@@ -66,31 +69,39 @@ pub fn routes_usable_now(
     (routes.copied().collect(), defaults.copied().collect())
 }
 
-/// The user's own routes and default routes that come with a lease of that family, those on the
-/// link first.
+/// Returns the user's routes and default routes that depend on a lease of one address family, with
+/// on-link routes first.
 pub(super) fn list_for_family(
     record: &AttachmentRecord,
     v4: bool,
 ) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
-    let routes = record.routes.iter().copied();
-    let mut routes: Vec<_> = routes
+    let mut routes: Vec<_> = record
+        .routes
+        .iter()
+        .copied()
         .filter(|route| route.destination.is_ipv4() == v4 && route_needs_lease(record, route))
         .collect();
     routes.sort_by_key(|route| route.via.is_some());
-    let gateways = record.gateways.iter().copied();
-    let gateways = gateways.filter(|ip| ip.is_ipv4() == v4 && gateway_needs_lease(record, *ip));
-    (routes, gateways.map(DefaultRouteNextHop::Via).collect())
+
+    let defaults = record
+        .gateways
+        .iter()
+        .copied()
+        .filter(|ip| ip.is_ipv4() == v4 && gateway_needs_lease(record, *ip))
+        .map(DefaultRouteNextHop::Via)
+        .collect();
+    (routes, defaults)
 }
 
-/// Refuses a gateway that no new lease leads to. Only the kernel knows the subnets of IPv6
-/// addresses.
+/// Fails if an IPv4 gateway is not reachable through the new lease. IPv6 gateways are not checked,
+/// because only the kernel knows their subnets.
 fn check_gateway_on_link(
     record: &AttachmentRecord,
-    new: &[AddressLease],
+    new_leases: &[AddressLease],
     gateway: IpAddr,
 ) -> Result<()> {
-    let mut new = new.iter().filter(|lease| lease.kind.is_v4());
-    let Some(lease) = new.next().filter(|_| gateway.is_ipv4()) else {
+    let ipv4_lease = new_leases.iter().find(|lease| lease.kind.is_v4());
+    let Some(lease) = ipv4_lease.filter(|_| gateway.is_ipv4()) else {
         return Ok(());
     };
     if has_onlink_route_to(&lease.routes, gateway) || has_onlink_route_to(&record.routes, gateway) {
@@ -100,40 +111,53 @@ fn check_gateway_on_link(
     }
 }
 
-/// The errors in the user's own gateways, now that there are leases.
-pub fn unreachable_gateway_errors(record: &AttachmentRecord, new: &[AddressLease]) -> Vec<Error> {
-    let vias = record.routes.iter().filter_map(|route| route.via);
-    let all = record.gateways.iter().copied().chain(vias);
-    let leased = all.filter(|gateway| gateway_needs_lease(record, *gateway));
-    leased
-        .filter_map(|gateway| check_gateway_on_link(record, new, gateway).err())
+/// Returns an error for each of the user's gateways that the new leases do not reach.
+pub fn unreachable_gateway_errors(
+    record: &AttachmentRecord,
+    new_leases: &[AddressLease],
+) -> Vec<Error> {
+    let route_gateways = record.routes.iter().filter_map(|route| route.via);
+    record
+        .gateways
+        .iter()
+        .copied()
+        .chain(route_gateways)
+        .filter(|gateway| gateway_needs_lease(record, *gateway))
+        .filter_map(|gateway| check_gateway_on_link(record, new_leases, gateway).err())
         .collect()
 }
 
-/// The user's own routes to add with the new leases. A family that keeps a lease has its routes already.
+/// Returns the user's routes and default routes to add with the new leases. An address family that
+/// keeps a lease already has its routes.
 pub(super) fn user_routes_enabled_by_new_leases(
     record: &AttachmentRecord,
-    old: &[AddressLease],
-    new: &[AddressLease],
+    old_leases: &[AddressLease],
+    new_leases: &[AddressLease],
     netns_state: &NetnsSnapshot,
 ) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
-    let stays = |lease: &AddressLease| {
-        let is_kept = new.iter().any(|other| other.address == lease.address);
-        (!old.contains(lease) || is_kept) && is_leased_address_on_link(record, lease, netns_state)
+    let lease_stays = |lease: &AddressLease| {
+        let is_kept = new_leases
+            .iter()
+            .any(|other| other.address == lease.address);
+        (!old_leases.contains(lease) || is_kept)
+            && is_leased_address_on_link(record, lease, netns_state)
     };
-    let mut all = (Vec::new(), Vec::new());
+
+    let mut routes = Vec::new();
+    let mut defaults = Vec::new();
     for v4 in [true, false] {
-        let of_family = |lease: &&AddressLease| lease.kind.is_v4() == v4;
-        let mut leases = record.leasing.leases.iter().filter(of_family);
-        if new.iter().any(|lease| of_family(&lease)) && !leases.any(stays) {
-            let (routes, defaults) = list_for_family(record, v4);
-            all.0.extend(routes);
-            all.1.extend(defaults);
+        let is_of_family = |lease: &&AddressLease| lease.kind.is_v4() == v4;
+        let mut leases = record.leasing.leases.iter().filter(is_of_family);
+        if new_leases.iter().any(|lease| is_of_family(&lease)) && !leases.any(lease_stays) {
+            let (family_routes, family_defaults) = list_for_family(record, v4);
+            routes.extend(family_routes);
+            defaults.extend(family_defaults);
         }
     }
-    let is_reached = |gateway| check_gateway_on_link(record, new, gateway).is_ok();
-    all.0.retain(|route| route.via.is_none_or(is_reached));
-    all.1
-        .retain(|default| !matches!(default, DefaultRouteNextHop::Via(via) if !is_reached(*via)));
-    all
+
+    let is_reachable = |gateway| check_gateway_on_link(record, new_leases, gateway).is_ok();
+    routes.retain(|route| route.via.is_none_or(is_reachable));
+    defaults
+        .retain(|default| !matches!(default, DefaultRouteNextHop::Via(via) if !is_reachable(*via)));
+    (routes, defaults)
 }

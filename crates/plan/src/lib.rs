@@ -1,5 +1,8 @@
-//! Pure functions from the wanted and the current state to the steps between them. It must not do I/O, so plans are
-//! tested without root and shown by `--dry-run`.
+//! Pure functions that compute the steps from the current state to the desired state. This crate
+//! must not do I/O, so that plans can be tested without root and shown by `--dry-run`.
+//!
+//! Start reading at `link_kind::create_link_steps`, which plans the link of a new attachment.
+//! `step::Step` lists every change that a plan can make.
 
 pub mod addressing;
 pub mod bridge_port;

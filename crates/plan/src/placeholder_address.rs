@@ -1,8 +1,8 @@
 //! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real ones.
 //!
-//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address. And when the first
-//! IPv4 address of a subnet goes, the routes of all others are missing for a moment (`__inet_del_ifa` in
-//! net/ipv4/devinet.c).
+//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address.
+//! Also, when the primary IPv4 address of a subnet is deleted, the routes of all others are missing
+//! for a moment (`__inet_del_ifa` in net/ipv4/devinet.c).
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -17,10 +17,12 @@ use netpipe_spec::IfName;
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::route::Route;
 
-/// The seconds after which the kernel deletes an address that a killed change has left behind.
+/// The lifetime of a placeholder address, after which the kernel deletes one that a killed change
+/// has left behind.
 pub const PLACEHOLDER_LIFETIME_SECS: u32 = 60;
 
-/// Identifies a stand-in route, and lets the real route win.
+/// The metric that identifies a placeholder route. It is very high, so that the real route takes
+/// precedence.
 pub(crate) const PLACEHOLDER_ROUTE_METRIC: u32 = 0x7fff_6e70;
 
 /// `LOOPBACK_IFINDEX` in include/net/flow.h.
@@ -33,7 +35,7 @@ pub(crate) struct PlaceholderAddressesAndRoutes {
 }
 
 impl PlaceholderAddressesAndRoutes {
-    /// Keeps an address and its subnet reachable.
+    /// Adds placeholders that keep an address and its subnet reachable.
     pub fn include_address(&mut self, dev: &IfName, address: IpNetwork) {
         if !self.addresses.contains(&address.ip()) {
             self.addresses.push(address.ip());
@@ -48,12 +50,12 @@ impl PlaceholderAddressesAndRoutes {
         self.include_route(dev, route);
     }
 
-    /// Only the first route to a destination counts.
+    /// Adds a placeholder for a route, unless there already is one for that destination.
     pub fn include_route(&mut self, dev: &IfName, mut route: Route) {
         if self
             .routes
             .iter()
-            .all(|it| it.route.destination != route.destination)
+            .all(|existing| existing.route.destination != route.destination)
         {
             route.metric = PLACEHOLDER_ROUTE_METRIC;
             self.routes.push(RouteWithIfName {
@@ -63,7 +65,8 @@ impl PlaceholderAddressesAndRoutes {
         }
     }
 
-    /// The steps that add the stand-ins of `dev`, and those that delete them and any that a killed change has left.
+    /// Returns the steps that add the placeholders of `dev`, and the steps that delete them
+    /// together with any that a killed change has left.
     pub fn into_add_and_delete_steps(
         mut self,
         dev: &IfName,
@@ -72,7 +75,9 @@ impl PlaceholderAddressesAndRoutes {
         let Some(link) = netns_state.link(dev) else {
             return Default::default();
         };
-        // A link cannot have one IPv6 address twice.
+
+        // Put IPv6 placeholders on the loopback, because a link cannot have the same IPv6 address
+        // twice.
         let choose_link = |ip: IpAddr| {
             if ip.is_ipv4() {
                 link.index
@@ -82,60 +87,66 @@ impl PlaceholderAddressesAndRoutes {
         };
         let find_name = |index| netns_state.link_name(index)?.parse::<IfName>().ok();
 
-        let mut adding = Vec::new();
+        let mut add_steps = Vec::new();
         for ip in self.addresses {
-            let mut present = netns_state.addresses_on_link(choose_link(ip));
-            let has_copy = present.any(|it| {
-                it.ip.ip() == ip
-                    && (ip.is_ipv6() || it.ip == ip.into())
-                    && !is_short_lived_copy_of_address(it)
+            let mut link_addresses = netns_state.addresses_on_link(choose_link(ip));
+            let has_copy = link_addresses.any(|address| {
+                address.ip.ip() == ip
+                    && (ip.is_ipv6() || address.ip == ip.into())
+                    && !is_short_lived_copy_of_address(address)
             });
             if !has_copy && (ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state)) {
-                adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
+                add_steps
+                    .extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
             }
         }
 
-        // A wide route must not take the traffic of a narrow one that is yet to come.
+        // Add the most specific routes first, so that a wide route never takes the traffic of a
+        // narrow one.
         self.routes
-            .sort_by_key(|it| Reverse(it.route.destination.prefix()));
-        let left = Vec::from_iter(
+            .sort_by_key(|placeholder| Reverse(placeholder.route.destination.prefix()));
+        let leftover_routes = Vec::from_iter(
             netns_state
                 .routes
                 .iter()
-                .filter(|it| it.metric == PLACEHOLDER_ROUTE_METRIC),
+                .filter(|route| route.metric == PLACEHOLDER_ROUTE_METRIC),
         );
-        self.routes.retain(|new| {
-            left.iter()
-                .all(|it| it.destination != new.route.destination)
+        self.routes.retain(|placeholder| {
+            leftover_routes
+                .iter()
+                .all(|route| route.destination != placeholder.route.destination)
         });
         if link.up {
-            adding.extend(self.routes.into_iter().map(Step::AddRoute));
+            add_steps.extend(self.routes.into_iter().map(Step::AddRoute));
         }
 
-        let mut deleting = Vec::new();
-        for route in left.into_iter().cloned() {
-            deleting.extend(
+        let mut delete_steps = Vec::new();
+        for route in leftover_routes.into_iter().cloned() {
+            delete_steps.extend(
                 find_name(route.link).map(|dev| Step::DelRoute(RouteWithIfName { dev, route })),
             );
         }
-        deleting.extend(adding.iter().rev().filter_map(Step::inverse));
+        delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
+
         for address in netns_state
             .addresses
             .iter()
-            .filter(|it| is_short_lived_copy_of_address(it))
+            .filter(|address| is_short_lived_copy_of_address(address))
         {
             let ip = address.ip.ip();
             if address.link == choose_link(ip) {
-                deleting.extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
+                delete_steps
+                    .extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
             }
         }
-        (adding, deleting)
+        (add_steps, delete_steps)
     }
 }
 
 pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapshot) -> bool {
     let disabled = netns_state.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
-    netns_state.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
+    netns_state.link(dev).is_some_and(|link| link.carrier)
+        && disabled.is_none_or(|value| value == "0")
 }
 
 fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {

@@ -1,5 +1,5 @@
-//! Traffic shaping: turns a shape into queueing disciplines, with the defaults that one would compute by hand, and
-//! into the equal commands.
+//! Traffic shaping: converts a `TrafficShape` into queueing disciplines (qdiscs) with sensible
+//! defaults, and into the equivalent `tc` commands.
 
 use crate::Step;
 use crate::step::veth_step;
@@ -12,25 +12,25 @@ use netpipe_sys::qdisc::{
     Netem, PSCHED_TICK_NANOS, RootQdiscOwnership, ShapingQdiscs, Tbf, burst_to_ticks,
 };
 
-/// The frame around what the MTU counts: Ethernet's header and two VLAN tags.
+/// The bytes that a frame has beyond its MTU: the Ethernet header and two VLAN tags.
 const FRAME_OVERHEAD_BYTES: u32 = 14 + 2 * 4;
 
-/// How often in a second a kernel that has nothing better looks at its clock. A bucket that
-/// holds less than comes in between runs over, and the rate is never reached (tc-tbf(8),
-/// section PARAMETERS, burst). 100 is the lowest that kernels are built with.
+/// The lowest timer frequency that kernels are built with. A token bucket that holds less than one
+/// tick's worth of traffic overflows, and the rate is never reached (tc-tbf(8), section PARAMETERS,
+/// burst).
 const MIN_KERNEL_HZ: u64 = 100;
 
-/// How long a packet may wait at a rate: long enough for what TCP sends at once, and not so
-/// long that everything else on the link feels it.
+/// How long a packet may wait in a rate limiter by default: long enough for TCP's bursts, but not
+/// so long that other traffic on the link suffers.
 const DEFAULT_TBF_LATENCY: Nanoseconds = Nanoseconds(50_000_000);
 
-/// The speed that a delayed link is thought to have if none is given: of 10 gbit a second,
-/// what is on its way must fit. tc's own 1000 packets are 120 mbit a second at 100 ms.
+/// The speed assumed for a delayed link without a rate, 10 Gbit/s. The netem queue must hold
+/// everything in flight; tc's default of 1000 packets allows only 120 Mbit/s at 100 ms.
 const ASSUMED_LINK_BYTES_PER_SEC: u64 = 1_250_000_000;
 const MIN_NETEM_QUEUE_PACKETS: u64 = 1000;
 const MAX_NETEM_QUEUE_PACKETS: u64 = 1_000_000;
 
-/// The disciplines of a link with that MTU.
+/// Computes the qdiscs that implement a shape on a link with the given MTU.
 pub fn shape_to_qdiscs(shape: &TrafficShape, mtu: u32) -> Result<ShapingQdiscs> {
     Ok(ShapingQdiscs {
         netem: shape
@@ -44,47 +44,51 @@ pub fn shape_to_qdiscs(shape: &TrafficShape, mtu: u32) -> Result<ShapingQdiscs> 
 }
 
 fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
-    let time = |time: Option<Nanoseconds>| time.map_or(0, |time| time.0);
-    let share = |percent: Option<Percent>| percent.map_or(0, Percent::to_netem_probability);
-    let delay = time(shape.delay);
-    let jitter = time(shape.jitter);
+    let to_nanos = |time: Option<Nanoseconds>| time.map_or(0, |time| time.0);
+    let to_probability =
+        |percent: Option<Percent>| percent.map_or(0, Percent::to_netem_probability);
+    let delay = to_nanos(shape.delay);
+    let jitter = to_nanos(shape.jitter);
+
     let speed = shape.rate.map_or(ASSUMED_LINK_BYTES_PER_SEC, |rate| {
         rate.0.min(ASSUMED_LINK_BYTES_PER_SEC)
     });
-    let bytes = u128::from(speed) * u128::from(delay + jitter) / 1_000_000_000;
-    // Half as many again, for not all packets are as large as may be.
-    let packets = bytes * 3 / 2 / u128::from(mtu.max(1));
+    let bytes_in_flight = u128::from(speed) * u128::from(delay + jitter) / 1_000_000_000;
+    // Allow 50% more packets, because not all packets are full-sized.
+    let packets = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
     let packets = u64::try_from(packets).unwrap_or(MAX_NETEM_QUEUE_PACKETS);
     let packets = packets.clamp(MIN_NETEM_QUEUE_PACKETS, MAX_NETEM_QUEUE_PACKETS);
+
     Netem {
         limit: u32::try_from(packets).unwrap_or(u32::MAX),
         delay,
         jitter,
-        loss: share(shape.loss),
-        duplicate: share(shape.duplicate),
-        corrupt: share(shape.corrupt),
-        reorder: share(shape.reorder),
-        // Any packet may overtake: as tc does.
+        loss: to_probability(shape.loss),
+        duplicate: to_probability(shape.duplicate),
+        corrupt: to_probability(shape.corrupt),
+        reorder: to_probability(shape.reorder),
+        // A gap of 1 lets any packet be reordered, which is also tc's default.
         gap: u32::from(shape.reorder.is_some()),
         odd: false,
     }
 }
 
 fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> Result<Tbf> {
-    let least = mtu.saturating_add(FRAME_OVERHEAD_BYTES);
+    let min_burst = mtu.saturating_add(FRAME_OVERHEAD_BYTES);
     let burst = match shape.burst {
-        Some(ByteSize(burst)) if burst < least => {
+        Some(ByteSize(burst)) if burst < min_burst => {
             return Err(Error::usage(format!(
                 "a burst of {} holds no packet of the link's MTU, {mtu}: none would be sent",
                 ByteSize(burst)
             ))
-            .with_hint(format!("specify at least {least}b")));
+            .with_hint(format!("specify at least {min_burst}b")));
         }
         Some(ByteSize(burst)) => burst,
         None => u32::try_from(rate.0 / MIN_KERNEL_HZ)
             .unwrap_or(u32::MAX)
-            .max(least),
+            .max(min_burst),
     };
+
     if burst_to_ticks(rate.0, burst) > u64::from(u32::MAX) {
         return Err(Error::usage(format!(
             "{} at {rate} last longer than the kernel can count, {} seconds",
@@ -93,9 +97,10 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
         ))
         .with_hint("specify a higher rate or a smaller burst"));
     }
+
     let latency = shape.latency.unwrap_or(DEFAULT_TBF_LATENCY);
-    let waiting = u128::from(rate.0) * u128::from(latency.0) / 1_000_000_000;
-    let limit = waiting + u128::from(burst);
+    let queued_bytes = u128::from(rate.0) * u128::from(latency.0) / 1_000_000_000;
+    let limit = queued_bytes + u128::from(burst);
     Ok(Tbf {
         rate: rate.0,
         burst,
@@ -103,7 +108,7 @@ fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> R
     })
 }
 
-/// The disciplines for the shape in a record.
+/// Returns the qdiscs for the shape in an attachment's record. Empty if it has no shape.
 pub fn desired_qdiscs(record: &AttachmentRecord) -> Result<ShapingQdiscs> {
     match &record.shape {
         Some(shape) => shape_to_qdiscs(shape, record.mtu),
@@ -111,45 +116,52 @@ pub fn desired_qdiscs(record: &AttachmentRecord) -> Result<ShapingQdiscs> {
     }
 }
 
-/// The root discipline of an interface whose shape differs from the record, and the recorded one.
-/// Disciplines that netpipe did not create do not matter if the record has no shape.
+/// Returns an interface's root qdisc and the recorded qdiscs, if they differ. A qdisc that netpipe
+/// did not create is no mismatch if the record has no shape.
 pub fn find_qdisc_mismatch(
     record: &AttachmentRecord,
     link: &Link,
     netns_state: &NetnsSnapshot,
 ) -> Option<Box<(RootQdiscOwnership, ShapingQdiscs)>> {
-    let wanted = desired_qdiscs(record).ok()?;
+    let desired = desired_qdiscs(record).ok()?;
     let root = netns_state.root_qdisc(link.index);
-    let foreign = matches!(root, RootQdiscOwnership::Foreign(..)) && !wanted.is_empty();
-    let differs = foreign || !wanted.matches_within_rounding(&root.netpipe_shaping());
-    differs.then(|| Box::new((root, wanted)))
+    let is_foreign = matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty();
+    let differs = is_foreign || !desired.matches_within_rounding(&root.netpipe_shaping());
+    differs.then(|| Box::new((root, desired)))
 }
 
-pub fn set_qdiscs_step(name: &IfName, wanted: ShapingQdiscs, before: ShapingQdiscs) -> Step {
+pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdiscs) -> Step {
     Step::Shape(Box::new(ShapingStep {
         dev: name.clone(),
-        wanted,
+        wanted: desired,
         before,
     }))
 }
 
-/// The steps that shape a new link. `far` is what runs a program at the other end of a wire.
-pub fn new_link_qdisc_steps(record: &AttachmentRecord, far: Option<&str>) -> Result<Vec<Step>> {
+/// Plans shaping a new link. `enter_peer` is the command prefix that runs a program in the
+/// namespace at the other end of a veth pair.
+pub fn new_link_qdisc_steps(
+    record: &AttachmentRecord,
+    enter_peer: Option<&str>,
+) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    let new = |record: &AttachmentRecord| {
-        let wanted = desired_qdiscs(record)?;
-        let step = || set_qdiscs_step(&record.owner.ifname, wanted, ShapingQdiscs::default());
-        Ok::<_, Error>((!wanted.is_empty()).then(step))
+    let plan_shaping = |record: &AttachmentRecord| {
+        let desired = desired_qdiscs(record)?;
+        let step = || set_qdiscs_step(&record.owner.ifname, desired, ShapingQdiscs::default());
+        Ok::<_, Error>((!desired.is_empty()).then(step))
     };
-    steps.extend(new(record)?);
-    if let (Some(enter), Some(end)) = (far, record.peer_view()) {
-        steps.extend(new(&end)?.map(|step| veth_step::step_in_peer_netns(enter, step)));
+
+    steps.extend(plan_shaping(record)?);
+    if let (Some(enter), Some(peer_record)) = (enter_peer, record.peer_view()) {
+        steps.extend(
+            plan_shaping(&peer_record)?.map(|step| veth_step::step_in_peer_netns(enter, step)),
+        );
     }
     Ok(steps)
 }
 
-/// Gives a link these disciplines in the place of those before: up to three messages. Its root
-/// discipline must be the kernel's default or netpipe's, known by its handle.
+/// A step that replaces a link's qdiscs, with up to three netlink messages. The current root qdisc
+/// must be the kernel's default or netpipe's, which is recognised by its handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShapingStep {
     pub dev: IfName,
@@ -166,57 +178,65 @@ impl ShapingStep {
         }
     }
 
-    /// The equal commands. `enter` is what runs a program in the target.
+    /// Returns the equivalent `tc` commands. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
             dev,
-            wanted,
+            wanted: desired,
             before,
         } = self;
-        let tc = |verb: &str, rest: String| format!("{enter} tc qdisc {verb} dev {dev} {rest}");
-        let other_root = before.netem.is_some() != wanted.netem.is_some();
+        let tc = |verb: &str, arguments: String| {
+            format!("{enter} tc qdisc {verb} dev {dev} {arguments}")
+        };
+        let root_changes = before.netem.is_some() != desired.netem.is_some();
+
         let mut lines = Vec::new();
-        if wanted.is_empty() || other_root && !before.is_empty() {
+        if desired.is_empty() || root_changes && !before.is_empty() {
             lines.push(tc("del", "root".into()));
         }
-        if let Some(netem) = &wanted.netem {
-            let rest = format!("root handle 6e70: netem {}", format_netem_args(netem));
-            lines.push(tc("replace", rest));
-            if wanted.tbf.is_none() && before.tbf.is_some() && !other_root {
+        if let Some(netem) = &desired.netem {
+            let arguments = format!("root handle 6e70: netem {}", format_netem_args(netem));
+            lines.push(tc("replace", arguments));
+            if desired.tbf.is_none() && before.tbf.is_some() && !root_changes {
                 lines.push(tc("del", "parent 6e70:1".into()));
             }
         }
-        if let Some(tbf) = &wanted.tbf {
-            let place = match wanted.netem {
+
+        if let Some(tbf) = &desired.tbf {
+            let parent = match desired.netem {
                 Some(_) => "parent 6e70:1",
                 None => "root",
             };
-            let rest = format!("{place} handle 6e71: tbf {}", format_tbf_args(tbf));
-            lines.push(tc("replace", rest));
+            let arguments = format!("{parent} handle 6e71: tbf {}", format_tbf_args(tbf));
+            lines.push(tc("replace", arguments));
         }
         lines.join("\n")
     }
 }
 
 fn format_netem_args(netem: &Netem) -> String {
-    let mut words = vec![format!("limit {}", netem.limit)];
+    let mut arguments = vec![format!("limit {}", netem.limit)];
     if netem.delay != 0 {
-        words.push(format!("delay {}", Nanoseconds(netem.delay)));
+        arguments.push(format!("delay {}", Nanoseconds(netem.delay)));
     }
     if netem.jitter != 0 {
-        words.push(Nanoseconds(netem.jitter).to_string());
+        arguments.push(Nanoseconds(netem.jitter).to_string());
     }
-    let shares = [
+
+    let probabilities = [
         ("loss", netem.loss),
         ("duplicate", netem.duplicate),
         ("corrupt", netem.corrupt),
         ("reorder", netem.reorder),
     ];
-    let shares = shares.iter().filter(|(_, share)| *share != 0);
-    words.extend(
-        shares.map(|(word, share)| format!("{word} {}", Percent::from_netem_probability(*share))),
-    );
-    words.join(" ")
+    let probabilities = probabilities
+        .iter()
+        .filter(|(_, probability)| *probability != 0);
+    arguments.extend(probabilities.map(|(name, probability)| {
+        format!("{name} {}", Percent::from_netem_probability(*probability))
+    }));
+    arguments.join(" ")
 }
 
 fn format_tbf_args(tbf: &Tbf) -> String {
@@ -245,17 +265,19 @@ mod tests {
                 .tbf
                 .unwrap()
         };
-        // A hundredth of a second; 50 ms more may wait.
-        let found = tbf(r#"{"rate":"10mbit"}"#, 1500);
+
+        // The burst is a hundredth of a second of traffic, and another 50 ms of traffic may queue.
+        let params = tbf(r#"{"rate":"10mbit"}"#, 1500);
         assert_eq!(
-            (found.rate, found.burst, found.limit),
+            (params.rate, params.burst, params.limit),
             (1_250_000, 12_500, 75_000)
         );
-        // Never less than one frame.
+
+        // The burst is never less than one frame.
         assert_eq!(tbf(r#"{"rate":"100kbit"}"#, 1500).burst, 1522);
         assert_eq!(tbf(r#"{"rate":"100kbit"}"#, 9000).burst, 9022);
-        let found = tbf(r#"{"rate":"8mbit","burst":"32kb","latency":"10ms"}"#, 1500);
-        assert_eq!((found.burst, found.limit), (32_768, 42_768));
+        let params = tbf(r#"{"rate":"8mbit","burst":"32kb","latency":"10ms"}"#, 1500);
+        assert_eq!((params.burst, params.limit), (32_768, 42_768));
     }
 
     #[test]
@@ -276,15 +298,15 @@ mod tests {
 
     #[test]
     fn a_burst_holds_a_packet_and_ends() {
-        let refused = |text: &str, mtu| {
+        let error_message = |text: &str, mtu| {
             shape_to_qdiscs(&parse_shape_json(text), mtu)
                 .unwrap_err()
                 .to_string()
         };
-        let found = refused(r#"{"rate":"10mbit","burst":"1500"}"#, 1500);
-        assert!(found.contains("holds no packet"), "{found}");
-        let found = refused(r#"{"rate":"1kbit"}"#, 65535);
-        assert!(found.contains("274 seconds"), "{found}");
+        let message = error_message(r#"{"rate":"10mbit","burst":"1500"}"#, 1500);
+        assert!(message.contains("holds no packet"), "{message}");
+        let message = error_message(r#"{"rate":"1kbit"}"#, 65535);
+        assert!(message.contains("274 seconds"), "{message}");
     }
 
     fn json_to_qdiscs(text: &str) -> ShapingQdiscs {
@@ -305,21 +327,26 @@ mod tests {
         const DELAY_ONLY_SHAPE: &str = r#"{"delay":"100ms"}"#;
         let netem = "replace dev eth1 root handle 6e70: netem limit";
         let tbf = "handle 6e71: tbf rate 10mbit burst 12500b limit 75000b";
-        let late = format!("{netem} 131250 delay 100ms 5ms reorder 25%");
-        let both = format!(
+        let jitter_commands = format!("{netem} 131250 delay 100ms 5ms reorder 25%");
+        let rate_and_delay_commands = format!(
             "del dev eth1 root\n{netem} 1000 delay 100ms\nreplace dev eth1 parent 6e70:1 {tbf}"
         );
-        let delay = format!("{netem} 125000 delay 100ms\ndel dev eth1 parent 6e70:1");
-        for (before, wanted, commands) in [
+        let delay_commands = format!("{netem} 125000 delay 100ms\ndel dev eth1 parent 6e70:1");
+
+        for (before, desired, commands) in [
             ("", RATE_ONLY_SHAPE, format!("replace dev eth1 root {tbf}")),
-            ("", DELAY_JITTER_REORDER_SHAPE, late),
+            ("", DELAY_JITTER_REORDER_SHAPE, jitter_commands),
             (RATE_ONLY_SHAPE, "", "del dev eth1 root".into()),
-            (RATE_ONLY_SHAPE, RATE_AND_DELAY_SHAPE, both),
-            (RATE_AND_DELAY_SHAPE, DELAY_ONLY_SHAPE, delay),
+            (
+                RATE_ONLY_SHAPE,
+                RATE_AND_DELAY_SHAPE,
+                rate_and_delay_commands,
+            ),
+            (RATE_AND_DELAY_SHAPE, DELAY_ONLY_SHAPE, delay_commands),
         ] {
             let step = ShapingStep {
                 dev: "eth1".parse().unwrap(),
-                wanted: json_to_qdiscs(wanted),
+                wanted: json_to_qdiscs(desired),
                 before: json_to_qdiscs(before),
             };
             let commands = commands.lines().map(|line| format!("in tc qdisc {line}"));

@@ -1,4 +1,4 @@
-//! Taking an attachment down, from its record and what is there.
+//! Plans removing an attachment, from its record and the current state.
 
 use ipnetwork::IpNetwork;
 
@@ -16,7 +16,7 @@ use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::link::Link;
 
-/// The step that deletes the attachment's link. With it go its addresses and routes.
+/// Plans deleting the attachment's link, which also deletes its addresses and routes.
 pub fn delete_link_step(record: &AttachmentRecord) -> Step {
     let (side, name, mac) = record.primary_link();
     Step::DelLink {
@@ -27,9 +27,8 @@ pub fn delete_link_step(record: &AttachmentRecord) -> Step {
     }
 }
 
-/// The steps that take the attachment's link away, from where it is plugged in first: a switch
-/// is not to look for a link that is gone. It is deleted, but for a NIC of the host, which
-/// comes home.
+/// Plans removing the attachment's link. An Open vSwitch port is deleted first, so that the switch
+/// never looks for a missing link. A NIC of the host is moved back instead of being deleted.
 pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     Ok(match record.kind {
         LinkKind::Phys => link_kind::physical_nic::return_to_host_steps(record)?,
@@ -45,10 +44,10 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     })
 }
 
-/// The steps that restore the routes and settings that the attachment replaced in the target. They
-/// follow the deletion of the link. Objects that were changed since stay as they are: a route whose
-/// link is gone, one that somebody put there since, a changed setting, and the settings in
-/// `shared`, which other attachments rely on.
+/// Plans restoring the routes and sysctls that the attachment replaced in the target, after its
+/// link is deleted. Does not restore a route whose link is missing or whose place another route has
+/// taken, a sysctl that has been changed since, or the sysctls in `shared`, which other attachments
+/// rely on.
 pub fn restore_routes_and_sysctls_steps(
     record: &AttachmentRecord,
     shared: &[String],
@@ -56,29 +55,34 @@ pub fn restore_routes_and_sysctls_steps(
 ) -> Vec<Step> {
     let mut steps = policy_routing_step::delete_rule_steps(record, &record.addresses);
     for saved in &record.saved.routes {
-        let occupied = netns_state.routes.iter().any(|route| {
+        let is_occupied = netns_state.routes.iter().any(|route| {
             default_routes::conflicts_with_saved_route(route, &saved.route, record)
                 && netns_state.link_name(route.link) != Some(record.owner.ifname.as_str())
         });
-        if netns_state.link(&saved.dev).is_some_and(|link| link.up) && !occupied {
+        if netns_state.link(&saved.dev).is_some_and(|link| link.up) && !is_occupied {
             steps.push(Step::AddRoute(saved.clone()));
         }
     }
+
     let settings = record.saved.sysctls.iter();
     for saved in settings.filter(|saved| !shared.contains(&saved.key)) {
-        let now = netns_state.sysctls.get(&saved.key);
-        if let (Some(now), Some(wanted)) = (now, record.required_sysctl_value(&saved.key))
-            && sysctl_values_equal(now, wanted)
-            && !sysctl_values_equal(now, &saved.value)
+        let current = netns_state.sysctls.get(&saved.key);
+        if let (Some(current), Some(required)) = (current, record.required_sysctl_value(&saved.key))
+            && sysctl_values_equal(current, required)
+            && !sysctl_values_equal(current, &saved.value)
         {
-            steps.push(Step::new_set_sysctl(NetnsSide::Target, saved.clone(), now));
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Target,
+                saved.clone(),
+                current,
+            ));
         }
     }
     steps
 }
 
-/// The steps that follow when no other attachment uses the link: its firewall rules go,
-/// and so does a bridge that an attachment had made.
+/// Plans the cleanup after the last attachment leaves a bridge: deletes the bridge's firewall
+/// rules, and the bridge itself if an attachment created it.
 pub fn unused_bridge_cleanup_steps(
     record: &AttachmentRecord,
     rules: Vec<BridgeAcceptRule>,
@@ -87,6 +91,7 @@ pub fn unused_bridge_cleanup_steps(
     if record.kind != LinkKind::Bridge {
         return steps;
     }
+
     if !rules.is_empty() {
         steps.push(Step::DelRules(rules));
     }
@@ -99,9 +104,9 @@ pub fn unused_bridge_cleanup_steps(
     steps
 }
 
-/// Whether a bridge was made by an attachment, proved by its mark, or by its MAC where a
-/// crash or an error came before the mark, and has no ports and no addresses of its own.
-/// `links` are the links of its namespace, `addresses` theirs.
+/// Returns whether a bridge was created by an attachment and now has no ports or addresses.
+/// Ownership is shown by the owner mark, or by the MAC if a crash or error came before the mark was
+/// set. `links` and `addresses` are those of the bridge's namespace.
 pub fn is_unused_auto_bridge(
     bridge: &Link,
     mac: Option<Mac>,
@@ -109,32 +114,33 @@ pub fn is_unused_auto_bridge(
     links: &[Link],
     addresses: &[InterfaceAddress],
 ) -> bool {
-    let ours = match bridge.alias.as_deref() {
-        // One of before stores had ids goes with its last port as well.
+    let is_auto_created = match bridge.alias.as_deref() {
+        // A mark without a store ID, from an earlier release, counts too.
         Some(alias) => alias == mark || alias == auto_bridge_owner_mark(None),
         None => bridge.matches_mac_or_owner_mark(mac, Some(mark)),
     };
-    ours && bridge.is_bridge() && !has_dependents_or_addresses(bridge, links, addresses)
+    is_auto_created && bridge.is_bridge() && !has_dependents_or_addresses(bridge, links, addresses)
 }
 
-/// Whether a link has others on it, or addresses of its own.
+/// Returns whether a link has ports or upper links, or any address other than an IPv6 link-local
+/// one.
 fn has_dependents_or_addresses(
     link: &Link,
     links: &[Link],
     addresses: &[InterfaceAddress],
 ) -> bool {
-    let mut own = addresses
+    let mut link_addresses = addresses
         .iter()
         .filter(|address| address.link == link.index);
     links
         .iter()
         .any(|other| other.is_port_or_upper_of(link.index))
-        || own.any(|own| !own.is_ipv6_link_local())
+        || link_addresses.any(|address| !address.is_ipv6_link_local())
 }
 
-/// Whether a VLAN was made by an attachment, proved by its mark or the group it was born
-/// into, and nothing on the host is on it, and it has no addresses of its own. `links` are
-/// the links of its namespace, `addresses` theirs.
+/// Returns whether a VLAN link was created by an attachment and now has no master, dependent links
+/// or addresses. Ownership is shown by the owner mark or the link's creation group. `links` and
+/// `addresses` are those of the link's namespace.
 pub fn is_unused_auto_vlan(
     vlan: &Link,
     mark: &str,
@@ -147,7 +153,7 @@ pub fn is_unused_auto_vlan(
         && !has_dependents_or_addresses(vlan, links, addresses)
 }
 
-/// The steps that take back addresses a crash left behind on a link that stays.
+/// Plans removing the addresses that a crashed command was adding to an existing link.
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
     let mut steps = lease::undo_interrupted_request_steps(record);
@@ -160,7 +166,7 @@ pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     steps
 }
 
-/// The step that deletes the host's link which reaches containers on a NIC.
+/// Plans deleting the shim, the link through which the host reaches containers on a NIC.
 pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     Step::DelLink {
         side: NetnsSide::Host,
@@ -170,7 +176,7 @@ pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     }
 }
 
-/// The steps that take away the host's ways to these addresses.
+/// Plans deleting the host's routes to these container addresses.
 pub fn delete_host_route_steps(
     record: &AttachmentRecord,
     addresses: &[IpNetwork],
@@ -178,7 +184,8 @@ pub fn delete_host_route_steps(
     let Some(shim) = record.host_shim()? else {
         return Ok(Vec::new());
     };
-    let step = |ip: &IpNetwork| {
+
+    let delete_step = |ip: &IpNetwork| {
         Step::Nic(NicSubinterfaceStep::DelHostRoute(HostRouteToContainer {
             dev: shim.name.clone(),
             ip: ip.ip(),
@@ -186,5 +193,5 @@ pub fn delete_host_route_steps(
             mac: shim.mac.is_none().then_some(record.mac),
         }))
     };
-    Ok(addresses.iter().map(step).collect())
+    Ok(addresses.iter().map(delete_step).collect())
 }

@@ -1,5 +1,5 @@
-//! A tunnel from its record and what is there: what is missing is made, and all of it is
-//! taken away again.
+//! Plans creating the missing parts of a kernel tunnel from its record and the current state, and
+//! plans removing the tunnel.
 
 use std::net::IpAddr;
 
@@ -16,62 +16,73 @@ use netpipe_spec::{BridgeOrPortFlag, IPV6_MIN_MTU, PortVlans, TunnelKind, VlanId
 use netpipe_sys::link::Link;
 use netpipe_sys::tunnel::KernelTunnel;
 
-/// The MTU that a bridge has now, if a tunnel with that MTU has to lower it.
+/// Returns the current MTU of a netpipe bridge if it exceeds `mtu`, so that a tunnel with that MTU
+/// has to lower it.
 pub fn bridge_mtu_if_too_large(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
     let bridge = bridge.filter(|bridge| bridge::is_created_by_netpipe(bridge))?;
-    Some(bridge.mtu).filter(|now| *now > mtu)
+    Some(bridge.mtu).filter(|bridge_mtu| *bridge_mtu > mtu)
 }
 
-/// Whether the link that is there is made as the record says; else it has to be made anew.
+/// Returns whether the existing kernel link matches the record. If not, the link must be recreated.
 pub fn link_matches_record(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> bool {
-    kernel_state.tunnel.as_ref().is_some_and(|found| {
-        let mac = record.mac.is_none() || found.link.mac == record.mac;
-        // For a multicast group the kernel reports its own choice; only named values count.
-        let dev = record.dev.is_none() || found.dev == kernel_state.dev;
-        let fragments = found.fragments || !record.fragments;
-        found.encap.to_kernel_form() == record.encap.to_kernel_form() && mac && dev && fragments
+    kernel_state.tunnel.as_ref().is_some_and(|tunnel| {
+        let mac_matches = record.mac.is_none() || tunnel.link.mac == record.mac;
+        // Compare the device only if the record names one: for a multicast group the kernel reports
+        // its own choice.
+        let dev_matches = record.dev.is_none() || tunnel.dev == kernel_state.dev;
+        let fragmentation_matches = tunnel.fragments || !record.fragments;
+        tunnel.encap.to_kernel_form() == record.encap.to_kernel_form()
+            && mac_matches
+            && dev_matches
+            && fragmentation_matches
     })
 }
 
-/// What one link of a tunnel is to be in its bridge.
+/// The desired bridge port settings of one link of a tunnel.
 struct DesiredBridgePort {
-    /// Only the first link's steps change the bridge itself.
+    /// Whether this is the tunnel's first link. Only that link's steps change the bridge itself.
     is_first: bool,
     is_isolated: bool,
     vlans: PortVlans,
 }
 
-/// The steps between what each link has and what the record says; none if that is the same. A port loses
-/// only the VLANs and the isolation that the `earlier` record gave it, also if its link is created anew.
+/// Plans making each link of a tunnel match `record`. Returns no steps if all links already match.
+/// A port loses only the VLANs and isolation that `old_record` gave it, even if its link is
+/// recreated.
 pub fn converge_all_links_steps(
-    earlier: &TunnelRecord,
+    old_record: &TunnelRecord,
     record: &TunnelRecord,
     links: &[TunnelKernelState],
 ) -> Vec<Step> {
-    let of_any = links.iter().find_map(|have| have.vlans.as_ref());
-    let each = record
-        .per_link_records()
-        .into_iter()
-        .zip(links)
-        .flat_map(|(link, have)| {
-            let default = bridge_default_pvid(have);
-            let now = have.vlans.as_ref().or(of_any).cloned();
-            // An access port has no VLANs of somebody else to keep.
-            let now = now
-                .filter(|_| earlier.vlan.is_none())
-                .unwrap_or_else(|| PortVlans::from_default_pvid(default));
-            let edited = record
-                .vlans
-                .applied_to(earlier.vlans.reverted_from(now, default), default);
-            let port = DesiredBridgePort {
-                is_first: link.name == record.name,
-                is_isolated: record.is_mesh()
-                    || !earlier.is_mesh() && is_port_currently_isolated(have),
-                vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
-            };
-            converge_one_link_steps(&link, have, &port)
-        });
-    each.collect()
+    let sibling_vlans = links
+        .iter()
+        .find_map(|kernel_state| kernel_state.vlans.as_ref());
+    let steps =
+        record
+            .per_link_records()
+            .into_iter()
+            .zip(links)
+            .flat_map(|(link, kernel_state)| {
+                let default_pvid = bridge_default_pvid(kernel_state);
+                let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans).cloned();
+                // If the port was an access port, it has no foreign VLANs to keep.
+                let current_vlans = current_vlans
+                    .filter(|_| old_record.vlan.is_none())
+                    .unwrap_or_else(|| PortVlans::from_default_pvid(default_pvid));
+                let edited = record.vlans.applied_to(
+                    old_record.vlans.reverted_from(current_vlans, default_pvid),
+                    default_pvid,
+                );
+
+                let port = DesiredBridgePort {
+                    is_first: link.name == record.name,
+                    is_isolated: record.is_mesh()
+                        || !old_record.is_mesh() && is_port_currently_isolated(kernel_state),
+                    vlans: record.vlan.map_or(edited, PortVlans::for_access_port),
+                };
+                converge_one_link_steps(&link, kernel_state, &port)
+            });
+    steps.collect()
 }
 
 fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
@@ -85,7 +96,7 @@ fn is_port_currently_isolated(kernel_state: &TunnelKernelState) -> bool {
     kernel_state
         .tunnel
         .iter()
-        .any(|found| found.link.flags.contains(&BridgeOrPortFlag::Isolated))
+        .any(|tunnel| tunnel.link.flags.contains(&BridgeOrPortFlag::Isolated))
 }
 
 fn converge_one_link_steps(
@@ -94,59 +105,66 @@ fn converge_one_link_steps(
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
     let mut steps = Vec::new();
-    let found = kernel_state
+    let existing = kernel_state
         .tunnel
         .as_ref()
         .filter(|_| link_matches_record(record, kernel_state));
     let name = &record.name;
-    if found.is_none() && kernel_state.tunnel.is_some() {
+
+    if existing.is_none() && kernel_state.tunnel.is_some() {
         steps.push(delete_link_step(record));
     }
     if port.is_first {
         steps.extend(create_bridge_steps(record, kernel_state));
     }
-    if found.is_none() {
+    if existing.is_none() {
         steps.push(add_link_step(record));
     }
+
     let alias = record.owner_mark();
-    if found.and_then(|found| found.link.alias.as_ref()) != Some(&alias) {
+    if existing.and_then(|existing| existing.link.alias.as_ref()) != Some(&alias) {
         let name = name.clone();
         steps.push(Step::Tunnel(TunnelStep::Mark { name, alias }));
     }
-    if let Some(found) = found.filter(|found| found.link.mtu != record.mtu) {
+    if let Some(existing) = existing.filter(|existing| existing.link.mtu != record.mtu) {
         steps.push(Step::new_set_mtu(
             NetnsSide::Host,
             name,
             record.mtu,
-            found.link.mtu,
+            existing.link.mtu,
         ));
     }
-    steps.extend(join_bridge_steps(record, kernel_state, found, port));
-    let had_ipv6 = found.is_some_and(|found| found.link.mtu >= IPV6_MIN_MTU);
+
+    steps.extend(join_bridge_steps(record, kernel_state, existing, port));
+    let had_ipv6 = existing.is_some_and(|existing| existing.link.mtu >= IPV6_MIN_MTU);
     if record.bridge.is_none() && !had_ipv6 && record.mtu >= IPV6_MIN_MTU {
-        // The far end may be a container's, which would pretend to be a router.
+        // Ignore router advertisements: the remote end may be in a container, which could pose as a
+        // router.
         steps.extend(bridge::disable_accept_ra_step(
             name,
             kernel_state.accept_ra.as_deref(),
         ));
     }
-    if !found.is_some_and(|found| found.link.up) {
+
+    if !existing.is_some_and(|existing| existing.link.up) {
         steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
     steps.extend(address_route_and_peer_steps(
         record,
         kernel_state,
-        found.is_some(),
+        existing.is_some(),
     ));
     steps
 }
 
-/// The steps that make its bridge, or finish one that a command was killed over.
+/// Plans creating the tunnel's bridge, or finishing a bridge that a killed command left half
+/// created.
 fn create_bridge_steps(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> Vec<Step> {
     let accept_ra = kernel_state.accept_ra.as_deref();
     match (&record.bridge, &kernel_state.bridge) {
-        (_, Some(found)) => {
-            bridge::finish_creation_steps(found, Some(record.store), accept_ra).unwrap_or_default()
+        (_, Some(existing_bridge)) => {
+            bridge::finish_creation_steps(existing_bridge, Some(record.store), accept_ra)
+                .unwrap_or_default()
         }
         (Some(name), None) => {
             let store = Some(record.store);
@@ -169,31 +187,37 @@ fn add_link_step(record: &TunnelRecord) -> Step {
     }))
 }
 
-/// The steps that make it a port of its bridge. It is down meanwhile, so that no frame passes in the
-/// bridge's default VLAN, or before the port is isolated.
+/// Plans making the tunnel's link a port of its bridge. The link is down meanwhile, so that no
+/// frame passes in the bridge's default VLAN or before the port is isolated.
 fn join_bridge_steps(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,
-    found: Option<&KernelTunnel>,
+    existing: Option<&KernelTunnel>,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
     let Some(name) = &record.bridge else {
         return Vec::new();
     };
+
     let mut steps = Vec::new();
     let bridge = kernel_state.bridge.as_ref();
     let has_vlans = record.port_vlans().is_some();
     if port.is_first && has_vlans && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
-    let now = found.and(kernel_state.vlans.clone());
-    let is_port = now.is_some();
-    let pauses = !is_port && (has_vlans || port.is_isolated) && found.is_some_and(|it| it.link.up);
-    let set_up = |up| {
-        let name = record.name.clone();
-        pauses.then_some(Step::Lan(HostIpConfigStep::SetAdmin { name, up }))
-    };
-    steps.extend(set_up(false));
+
+    let current_vlans = existing.and(kernel_state.vlans.clone());
+    let is_port = current_vlans.is_some();
+    let must_set_down = !is_port
+        && (has_vlans || port.is_isolated)
+        && existing.is_some_and(|tunnel| tunnel.link.up);
+    if must_set_down {
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
+            name: record.name.clone(),
+            up: false,
+        }));
+    }
+
     if !is_port {
         steps.push(Step::new_set_master(&record.name, Some(name), None));
     }
@@ -204,8 +228,8 @@ fn join_bridge_steps(
             on: port.is_isolated,
         });
     }
-    let before =
-        now.unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(kernel_state)));
+    let before = current_vlans
+        .unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(kernel_state)));
     if before != port.vlans {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: record.name.clone(),
@@ -214,9 +238,17 @@ fn join_bridge_steps(
             before,
         }));
     }
-    steps.extend(set_up(true));
-    // After it has joined: a bridge whose MTU nobody has set follows its ports by itself, and
-    // goes on doing so (`br_mtu_auto_adjust` in net/bridge/br_if.c).
+
+    if must_set_down {
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
+            name: record.name.clone(),
+            up: true,
+        }));
+    }
+
+    // Set the bridge's MTU only after the link has joined: a bridge whose MTU was never set follows
+    // its ports automatically, and should keep doing so (`br_mtu_auto_adjust` in
+    // net/bridge/br_if.c).
     if let Some(before) = bridge_mtu_if_too_large(bridge, record.mtu).filter(|_| port.is_first) {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
@@ -228,42 +260,46 @@ fn join_bridge_steps(
     steps
 }
 
-/// The steps that give it its addresses, routes and peers.
+/// Plans adding the tunnel's missing addresses, routes and peers.
 fn address_route_and_peer_steps(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,
-    is_there: bool,
+    link_exists: bool,
 ) -> Vec<Step> {
     let name = &record.name;
     let mut steps = Vec::new();
-    let lacks = |held: &[IpNetwork], one: &IpNetwork| !is_there || !held.contains(one);
+    let is_missing =
+        |current: &[IpNetwork], network: &IpNetwork| !link_exists || !current.contains(network);
+
     for ip in record
         .addresses
         .iter()
-        .filter(|ip| lacks(&kernel_state.addresses, ip))
+        .filter(|ip| is_missing(&kernel_state.addresses, ip))
     {
         steps.push(Step::new_add_address(NetnsSide::Host, name, *ip));
     }
     for to in record
         .routes
         .iter()
-        .filter(|to| lacks(&kernel_state.routes, to))
+        .filter(|to| is_missing(&kernel_state.routes, to))
     {
         let name = name.clone();
         let to = *to;
         steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
     }
-    // The kernel keeps the other end of a VXLAN tunnel as a peer too, where it can be deleted.
-    let is_entry =
-        |ip: &&IpAddr| is_there && record.encap.kind == TunnelKind::Vxlan && !ip.is_multicast();
+
+    // The kernel also keeps a VXLAN tunnel's remote as a flood entry, which can be deleted and so
+    // may need restoring.
+    let needs_flood_entry =
+        |ip: &&IpAddr| link_exists && record.encap.kind == TunnelKind::Vxlan && !ip.is_multicast();
     for host in record
         .encap
         .remote
         .iter()
-        .filter(is_entry)
+        .filter(needs_flood_entry)
         .chain(&record.peers)
     {
-        if !is_there || !kernel_state.peers.contains(host) {
+        if !link_exists || !kernel_state.peers.contains(host) {
             let name = name.clone();
             let host = *host;
             steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));
@@ -280,13 +316,14 @@ pub fn delete_link_step(record: &TunnelRecord) -> Step {
     })
 }
 
-/// The steps that take a tunnel away. Its addresses, routes and peers go with it, and so
-/// does a bridge that was made for it and that nothing else uses.
+/// Plans removing a tunnel, with its addresses, routes and peers. Also removes a bridge that was
+/// created for the tunnel, if nothing else uses it.
 pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
     let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
     let Some(name) = &record.bridge else {
         return steps;
     };
+
     if let Some(before) = record.bridge_mtu {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),

@@ -1,7 +1,7 @@
-//! The steps that take an existing link from one record to another.
+//! Plans changing an existing attachment's link from one record to another.
 //!
-//! They are right for any state between the two records. So the same plan finishes an interrupted change, and with the
-//! records swapped it undoes one.
+//! The steps are correct for any state between the two records. The same plan therefore finishes an
+//! interrupted change, and undoes a change if the records are swapped.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,8 +21,9 @@ use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::Route;
 
-/// The host's steps for any change of a record. They precede those in the target. Without `before`, the port's filter
-/// is unknown, and is written again.
+/// Plans the host-side steps of an attachment change, which run before the steps in the target. If
+/// `before` is `None`, the state of the port security filter is unknown, so the filter is
+/// rewritten.
 pub fn host_side_update_steps(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
@@ -52,6 +53,7 @@ pub fn host_side_update_steps(
             }
         }
     }
+
     steps.extend(teardown::delete_host_route_steps(
         before,
         &find_freed_addresses(before, after),
@@ -59,14 +61,15 @@ pub fn host_side_update_steps(
     Ok(steps)
 }
 
-/// The fixed addresses that `after` does not have with any prefix length.
+/// Returns the static addresses of `before` that `after` does not have with any prefix length.
 pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpNetwork> {
     let mut freed = before.addresses.clone();
     freed.retain(|old| after.all_addresses().all(|new| new.ip() != old.ip()));
     freed
 }
 
-/// The steps at a router's port, around the change of its access lists. So no address is reachable without its list.
+/// The changes to a container's port on a router, split around the update of its access lists so
+/// that no address is ever reachable without its list.
 #[derive(Debug, Default)]
 pub struct RouterPortUpdateSteps {
     pub before_lists: Vec<Step>,
@@ -79,7 +82,7 @@ pub fn router_port_update_steps(
     port: &IfName,
     router: &RouterAttachPoint,
 ) -> RouterPortUpdateSteps {
-    let within = HostOrRouterNetns::Router(router.netns.clone());
+    let router_netns = HostOrRouterNetns::Router(router.netns.clone());
     let [old, new] = [before, after].map(|record| {
         let addresses = record.routed_addresses();
         let mut items = desired_objects_for_container_port(
@@ -96,39 +99,48 @@ pub fn router_port_update_steps(
     for item in &new - &old {
         steps
             .after_lists
-            .push(within.wrap_step(RouterStep::Add(item)));
+            .push(router_netns.wrap_step(RouterStep::Add(item)));
     }
     for item in &old - &new {
-        let list = match item {
+        let step_list = match item {
             NetnsConfigObject::Route(_) => &mut steps.before_lists,
             NetnsConfigObject::Address(..) => &mut steps.after_lists,
             _ => continue,
         };
-        list.push(within.wrap_step(RouterStep::Del(item)));
+        step_list.push(router_netns.wrap_step(RouterStep::Del(item)));
     }
     steps
 }
 
-/// The default routes that netpipe sets for a record.
+/// Returns the default routes that netpipe sets for an attachment.
 pub fn default_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
     if record.is_routed_by_docker() {
         return Vec::new();
     }
     let metrics = default_routes::metrics_for_attachment(record);
     let defaults = default_routes::list_in_attachment_record(record).into_iter();
-    defaults.flat_map(|it| it.to_route(metrics)).collect()
+    defaults
+        .flat_map(|next_hop| next_hop.to_route(metrics))
+        .collect()
 }
 
 fn main_table_routes_from_record(record: &AttachmentRecord) -> Vec<Route> {
-    let in_main = record.routes.iter().filter(|spec| spec.table.is_none());
-    let routes = in_main.copied().map(Route::from);
-    routes.chain(default_routes_from_record(record)).collect()
+    record
+        .routes
+        .iter()
+        .filter(|spec| spec.table.is_none())
+        .copied()
+        .map(Route::from)
+        .chain(default_routes_from_record(record))
+        .collect()
 }
 
-/// The link's routes that must go before its old addresses do, those with a gateway first.
+/// Returns the link's routes that must be deleted before its old addresses, with gateway routes
+/// first.
 ///
-/// This includes the routes that the kernel would drop silently, so that an undo restores them. It also includes
-/// those whose gateway's subnet goes, so that the kernel checks them when they are added again.
+/// This includes the routes that the kernel would delete silently, so that an undo restores them.
+/// It also includes routes whose gateway's subnet is removed, so that the kernel validates them
+/// when they are added again.
 pub fn find_routes_to_delete_first(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -136,47 +148,55 @@ pub fn find_routes_to_delete_first(
 ) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
     let index = netns_state.link(dev).map(|link| link.index);
-    let [old, new] = [before, after].map(main_table_routes_from_record);
+    let [old_routes, new_routes] = [before, after].map(main_table_routes_from_record);
     let freed = find_freed_addresses(before, after);
-    let [had, has] = [before, after].map(AttachmentRecord::static_and_leased_addresses);
-    let loses_all = |is: &dyn Fn(&IpNetwork) -> bool| had.iter().any(is) && !has.iter().any(is);
-    let loses_subnet = |gateway: IpAddr| loses_all(&|own| own.contains(gateway));
+    let [old_addresses, new_addresses] =
+        [before, after].map(AttachmentRecord::static_and_leased_addresses);
+    let loses_all = |predicate: &dyn Fn(&IpNetwork) -> bool| {
+        old_addresses.iter().any(predicate) && !new_addresses.iter().any(predicate)
+    };
+    let loses_subnet = |gateway: IpAddr| loses_all(&|address| address.contains(gateway));
 
     let is_stale = |route: &&Route| {
-        let is_in = |all: &[Route]| all.iter().any(|it| it.is_same_as(route));
-        is_in(&old) && !is_in(&new)
+        let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
+        is_in(&old_routes) && !is_in(&new_routes)
             || route.gateway.is_some_and(loses_subnet)
-            || freed.iter().any(|own| Some(own.ip()) == route.source)
+            || freed
+                .iter()
+                .any(|address| Some(address.ip()) == route.source)
             || route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4)
     };
-    let own = netns_state
+
+    let address = netns_state
         .routes
         .iter()
         .filter(|route| Some(route.link) == index && !route.is_proto_kernel() && !route.multipath);
-    let mut stale = Vec::from_iter(own.filter(is_stale).map(|route| RouteWithIfName {
+    let mut stale = Vec::from_iter(address.filter(is_stale).map(|route| RouteWithIfName {
         dev: dev.clone(),
         route: route.clone(),
     }));
-    stale.sort_by_key(|it| it.route.gateway.is_none());
+    stale.sort_by_key(|entry| entry.route.gateway.is_none());
     stale
 }
 
-/// The sysctl without which the kernel deletes all IPv4 addresses of a subnet with the first one (`__inet_del_ifa` in
-/// net/ipv4/devinet.c).
+/// Returns the key of the `promote_secondaries` sysctl. If that is off, the kernel deletes all IPv4
+/// addresses of a subnet with the primary one (`__inet_del_ifa` in net/ipv4/devinet.c).
 pub fn promote_secondaries_sysctl_key(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/promote_secondaries")
 }
 
 #[derive(Debug)]
 pub struct AddressUpdateSteps {
-    /// These precede every change of the link's routes.
+    /// The steps that add placeholder addresses and routes. They run before any change to the
+    /// link's routes.
     pub add_stand_ins: Vec<Step>,
     pub changes: Vec<Step>,
-    /// These follow the last new route.
+    /// The steps that delete the placeholders. They run after the last new route is added.
     pub delete_stand_ins: Vec<Step>,
 }
 
-/// Adds the `missing` addresses and then deletes the old ones, because a link without an address loses its routes.
+/// Plans adding the `missing` addresses and then deleting the old ones. The order matters, because
+/// a link without an address loses its routes.
 pub fn address_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -184,82 +204,93 @@ pub fn address_update_steps(
     netns_state: &NetnsSnapshot,
 ) -> AddressUpdateSteps {
     let dev = &after.owner.ifname;
-    let delete = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
-    let old = before.addresses.iter();
-    let old = old.filter(|ip| !after.addresses.contains(ip));
-    // A link cannot have one IPv6 address with two prefix lengths.
+    let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
+    let dropped = before
+        .addresses
+        .iter()
+        .filter(|ip| !after.addresses.contains(ip));
+    // A link cannot have one IPv6 address with two prefix lengths, so such an address must be
+    // deleted before it is added again.
     let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
-        old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
+        dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
     let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
 
-    // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c). It spares those of
-    // other links while the address has a stand-in.
+    // The kernel may strip the preferred source from routes that use a resized address
+    // (`rt6_remove_prefsrc` in net/ipv6/route.c), so recreate them. Routes of other links are
+    // spared while the address has a placeholder.
     let own_link = netns_state.link(dev).map(|link| link.index);
-    let sourced = netns_state.routes.iter().filter(|route| {
+    let routes_with_source = netns_state.routes.iter().filter(|route| {
         !route.multipath
             && (Some(route.link) == own_link
                 || !placeholder_address::can_hold_ipv6_on_loopback(dev, netns_state))
             && !route.is_proto_kernel()
             && route.metric != placeholder_address::PLACEHOLDER_ROUTE_METRIC
-            && resized.iter().any(|own| Some(own.ip()) == route.source)
+            && resized
+                .iter()
+                .any(|address| Some(address.ip()) == route.source)
     });
-    let sourced = Vec::from_iter(sourced.filter_map(|route| {
+    let routes_with_source = Vec::from_iter(routes_with_source.filter_map(|route| {
         Some(RouteWithIfName {
             dev: netns_state.link_name(route.link)?.parse().ok()?,
             route: route.clone(),
         })
     }));
 
-    let mut stand_ins = PlaceholderAddressesAndRoutes::default();
-    for it in &sourced {
-        stand_ins.include_route(&it.dev, it.route.clone());
+    let mut placeholders = PlaceholderAddressesAndRoutes::default();
+    for route in &routes_with_source {
+        placeholders.include_route(&route.dev, route.route.clone());
     }
     for address in &resized {
-        plan_ipv6_prefix_change_placeholder(&mut stand_ins, *address, before, after);
+        plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
     }
     for address in find_addresses_losing_primary(dev, &old, &demoted, netns_state) {
-        // With a second prefix length, the address is its own stand-in.
+        // An address that is also being added as a /32 needs no separate placeholder.
         if !missing.contains(&address.ip().into()) {
-            stand_ins.include_address(dev, address);
+            placeholders.include_address(dev, address);
         }
     }
-    let (add_stand_ins, delete_stand_ins) = stand_ins.into_add_and_delete_steps(dev, netns_state);
+    let (add_placeholders, delete_placeholders) =
+        placeholders.into_add_and_delete_steps(dev, netns_state);
 
-    let mut steps = Vec::from_iter(sourced.iter().cloned().map(Step::DelRoute));
-    steps.extend(resized.iter().map(delete));
+    let mut steps = Vec::from_iter(routes_with_source.iter().cloned().map(Step::DelRoute));
+    steps.extend(resized.iter().map(delete_step));
     steps.extend(
         missing
             .iter()
             .map(|ip| Step::new_add_address(NetnsSide::Target, dev, *ip)),
     );
-    steps.extend(old.iter().map(delete));
+    steps.extend(old.iter().map(delete_step));
     for ip in &demoted {
         steps.extend([
-            delete(ip),
+            delete_step(ip),
             Step::new_add_address(NetnsSide::Target, dev, *ip),
         ]);
     }
-    steps.extend(sourced.into_iter().map(Step::AddRoute));
+    steps.extend(routes_with_source.into_iter().map(Step::AddRoute));
 
     let key = promote_secondaries_sysctl_key(dev.as_str());
     if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
-        && netns_state.sysctls.get(&key).is_some_and(|it| it == "0")
+        && netns_state
+            .sysctls
+            .get(&key)
+            .is_some_and(|value| value == "0")
     {
         let promote = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
         steps.extend(promote.inverse());
         steps.insert(0, promote);
     }
     AddressUpdateSteps {
-        add_stand_ins,
+        add_stand_ins: add_placeholders,
         changes: steps,
-        delete_stand_ins,
+        delete_stand_ins: delete_placeholders,
     }
 }
 
-/// Covers the part of an IPv6 subnet that both records have, with the routes that lead it through a router.
+/// Adds placeholders for the part of an IPv6 subnet that both records have, including the routes
+/// within it that go through a router.
 fn plan_ipv6_prefix_change_placeholder(
-    stand_ins: &mut PlaceholderAddressesAndRoutes,
+    placeholders: &mut PlaceholderAddressesAndRoutes,
     old: IpNetwork,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -271,45 +302,48 @@ fn plan_ipv6_prefix_change_placeholder(
         .find(|new| new.ip() == old.ip() && new.prefix() > old.prefix());
     let (common, record) = narrower.map_or((old, before), |new| (*new, after));
 
-    stand_ins.include_address(dev, common);
+    placeholders.include_address(dev, common);
     for route in main_table_routes_from_record(record) {
         let is_within =
             route.destination.prefix() > common.prefix() && common.contains(route.destination.ip());
         if is_within && route.gateway.is_none_or(|ip| common.contains(ip)) {
-            stand_ins.include_route(dev, route);
+            placeholders.include_route(dev, route);
         }
     }
 }
 
-/// The IPv4 addresses that stay, but are added again or lose the first address of their subnet.
+/// Returns the remaining IPv4 addresses that are added again, or whose subnet loses its primary
+/// address.
 fn find_addresses_losing_primary(
     dev: &IfName,
     deleted: &[IpNetwork],
     demoted: &[IpNetwork],
     netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
-    let present = netns_state
+    let current = netns_state
         .link(dev)
         .into_iter()
         .flat_map(|link| netns_state.addresses_on_link(link.index));
-    let present = Vec::from_iter(present.map(|it| it.ip).filter(IpNetwork::is_ipv4));
+    let current = Vec::from_iter(current.map(|address| address.ip).filter(IpNetwork::is_ipv4));
     let is_disturbed = |ip: &IpNetwork| {
-        let first = find_first_address_in_subnet(&present, *ip);
-        demoted.contains(ip) || first.is_some_and(|it| deleted.contains(it) || demoted.contains(it))
+        let primary = find_first_address_in_subnet(&current, *ip);
+        demoted.contains(ip)
+            || primary.is_some_and(|primary| deleted.contains(primary) || demoted.contains(primary))
     };
 
-    let staying = present.iter().filter(|ip| !deleted.contains(ip));
-    staying.copied().filter(is_disturbed).collect()
+    let remaining = current.iter().filter(|ip| !deleted.contains(ip));
+    remaining.copied().filter(is_disturbed).collect()
 }
 
 fn find_first_address_in_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&IpNetwork> {
     addresses
         .iter()
-        .find(|it| it.prefix() == member.prefix() && it.contains(member.ip()))
+        .find(|address| address.prefix() == member.prefix() && address.contains(member.ip()))
 }
 
-/// The IPv4 addresses that would stay ahead of the one that is to be their subnet's source address. The kernel cannot
-/// reorder addresses, so they are added again, but only by a change of addresses.
+/// Returns the IPv4 addresses that the kernel would keep ahead of the address that should become
+/// their subnet's primary. The kernel cannot reorder addresses, so these are deleted and added
+/// again. Returns none if the set of IPv4 addresses does not change.
 fn find_addresses_to_reorder(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -317,43 +351,50 @@ fn find_addresses_to_reorder(
     netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
     let [old, new] = [before, after]
-        .map(|it| BTreeSet::from_iter(it.addresses.iter().filter(|ip| ip.is_ipv4())));
+        .map(|record| BTreeSet::from_iter(record.addresses.iter().filter(|ip| ip.is_ipv4())));
     let Some(link) = netns_state.link(&after.owner.ifname).filter(|_| old != new) else {
         return Vec::new();
     };
 
-    let present = netns_state.addresses_on_link(link.index).map(|it| it.ip);
-    let order = Vec::from_iter(present.chain(missing.iter().copied()));
+    let current = netns_state
+        .addresses_on_link(link.index)
+        .map(|address| address.ip);
+    let order = Vec::from_iter(current.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
-        let first = find_first_address_in_subnet(&after.addresses, *ip);
-        if first.is_some_and(|first| order[position + 1..].contains(first)) {
+        let primary = find_first_address_in_subnet(&after.addresses, *ip);
+        if primary.is_some_and(|primary| order[position + 1..].contains(primary)) {
             demoted.push(*ip);
         }
     }
     demoted
 }
 
-/// The part of what `before` has displaced in the target that `after` displaces too.
+/// Returns the routes and sysctls that `before` displaced in the target and that `after` displaces
+/// too.
 pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
     let displaces = |record: &AttachmentRecord, other: &Route| {
-        default_routes_from_record(record).iter().any(|own| {
-            let wins = other.metric < own.metric && record.metric.is_none();
-            own.destination == other.destination && (wins || own.metric == other.metric)
-        })
+        default_routes_from_record(record)
+            .iter()
+            .any(|default_route| {
+                let wins = other.metric < default_route.metric && record.metric.is_none();
+                default_route.destination == other.destination
+                    && (wins || default_route.metric == other.metric)
+            })
     };
 
     let mut saved = before.saved.clone();
-    // A route that `before` does not displace has made way for that of a lease.
-    saved
-        .routes
-        .retain(|it| displaces(after, &it.route) || !displaces(before, &it.route));
-    saved.sysctls.retain(|it| {
-        after.required_sysctl_value(&it.key).is_some()
-            || before.required_sysctl_value(&it.key).is_none()
+    // Also keep a saved route that `before` does not displace: a lease's default route displaced
+    // it.
+    saved.routes.retain(|saved_route| {
+        displaces(after, &saved_route.route) || !displaces(before, &saved_route.route)
+    });
+    saved.sysctls.retain(|setting| {
+        after.required_sysctl_value(&setting.key).is_some()
+            || before.required_sysctl_value(&setting.key).is_none()
     });
     saved
 }
@@ -368,7 +409,10 @@ mod tests {
         let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth1","state":"active","boot_id":"b",
             "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500}"#;
         let mut record: AttachmentRecord = serde_json::from_str(text).unwrap();
-        record.addresses = addresses.split(' ').map(|it| it.parse().unwrap()).collect();
+        record.addresses = addresses
+            .split(' ')
+            .map(|address| address.parse().unwrap())
+            .collect();
         record
     }
 
@@ -424,7 +468,7 @@ mod tests {
                 address_update_steps(&before, &after, &missing, &build_netns_snapshot(&before));
             let added = Vec::from_iter(steps.add_stand_ins.iter().map(|step| match step {
                 Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
-                Step::AddRoute(it) => it.route.destination.to_string(),
+                Step::AddRoute(route) => route.route.destination.to_string(),
                 other => panic!("{other:?}"),
             }));
             assert_eq!(added.join(", "), expected, "{old} to {new}");
@@ -435,15 +479,15 @@ mod tests {
     #[test]
     fn a_foreign_route_is_stale_only_if_it_loses_its_gateway_or_source() {
         let before = build_record("10.0.0.5/24");
-        let mut inside = build_netns_snapshot(&before);
+        let mut netns_state = build_netns_snapshot(&before);
         let route = Route::new(
             "10.7.0.0/24".parse().unwrap(),
             "10.0.0.1".parse().ok(),
             2,
             None,
         );
-        inside.routes.push(route.clone());
-        inside.routes.push(Route {
+        netns_state.routes.push(route.clone());
+        netns_state.routes.push(Route {
             source: "10.0.0.5".parse().ok(),
             metric: 1,
             ..route
@@ -451,7 +495,7 @@ mod tests {
 
         for (new, count) in [("10.0.0.5/23", 0), ("10.0.0.7/24", 1), ("10.1.0.5/24", 2)] {
             assert_eq!(
-                find_routes_to_delete_first(&before, &build_record(new), &inside).len(),
+                find_routes_to_delete_first(&before, &build_record(new), &netns_state).len(),
                 count,
                 "{new}"
             );

@@ -1,8 +1,9 @@
-//! The table that keeps bridged VLANs out of the host's connection tracking.
+//! Builds the nftables table that keeps bridged VLANs out of the host's connection tracking.
 //!
-//! br_netfilter shows untagged frames to the host's connection tracking and NAT, whatever their VLAN. Fragments are
-//! then reassembled, and not split again if they leave with a tag (`br_nf_post_routing` in
-//! net/bridge/br_netfilter_hooks.c). The table names ports, because `meta ibrpvid` needs CONFIG_NFT_BRIDGE_META.
+//! br_netfilter passes untagged frames to the host's connection tracking and NAT, whatever their
+//! VLAN. Fragments are then reassembled, and not fragmented again if they leave with a tag
+//! (`br_nf_post_routing` in net/bridge/br_netfilter_hooks.c). The table matches ports by name,
+//! because `meta ibrpvid` needs `CONFIG_NFT_BRIDGE_META`.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,8 @@ use netpipe_sys::firewall::{
     PacketSide, SetElement, SetKeyField,
 };
 
-/// Before br_netfilter (0). Behind the bridge family's own connection tracking (-200), which therefore keeps working.
+/// The chain's priority: before br_netfilter (0), and after the bridge family's own connection
+/// tracking (-200), which therefore keeps working.
 const CHAIN_PRIORITY: i32 = -100;
 
 fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) -> &'static str {
@@ -27,14 +29,16 @@ fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) ->
     }
 }
 
-/// None if no port needs the table.
+/// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
+/// if no port needs it.
 pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
     let mut elements = BTreeSet::new();
     let mut host_macs = BTreeSet::new();
+
     for bridge in bridges {
         for family in IpFamily::ALL
             .into_iter()
-            .filter(|it| !bridge.tracked.contains(it))
+            .filter(|family| !bridge.tracked.contains(family))
         {
             for (port, frames) in &bridge.ports {
                 elements.insert(SetElement::new(
@@ -52,10 +56,11 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         return None;
     }
 
-    let mut base = vec![vec![ToOwnMac, Accept]];
+    let mut base_rules = vec![vec![ToOwnMac, Accept]];
     let mut chains = Vec::new();
     let mut sets = Vec::new();
-    // RFC 791 section 3.1, RFC 8200 section 4.5. A tagged frame has neither EtherType.
+    // The fragment tests follow RFC 791 section 3.1 and RFC 8200 section 4.5. A VLAN-tagged frame
+    // matches neither EtherType.
     for (family, chain, ether_type, is_fragment) in [
         (
             IpFamily::V4,
@@ -65,27 +70,33 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         ),
         (IpFamily::V6, "untagged6", [0x86, 0xdd], Header(6, vec![44])),
     ] {
-        let all = bridge_ports_nft_set_name(NotrackAllOrFragments::All, family);
-        let fragments = bridge_ports_nft_set_name(NotrackAllOrFragments::Fragments, family);
+        let all_frames_set = bridge_ports_nft_set_name(NotrackAllOrFragments::All, family);
+        let fragments_set = bridge_ports_nft_set_name(NotrackAllOrFragments::Fragments, family);
         let port_in = |set: &str| In(set.into(), vec![SetKeyField::Link(PacketSide::Source)]);
 
-        let mut rules = vec![vec![port_in(all), NoTrack, Accept]];
+        let mut rules = vec![vec![port_in(all_frames_set), NoTrack, Accept]];
         rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
-        rules.push(vec![is_fragment, port_in(fragments), NoTrack]);
+        rules.push(vec![is_fragment, port_in(fragments_set), NoTrack]);
 
-        for port in bridges.iter().flat_map(|it| &it.gre6_ports) {
-            let from = NftExpr::Link(PacketSide::Source, port.clone());
-            base.insert(0, vec![from, Frame(12, ether_type.into()), Jump(chain)]);
+        for port in bridges.iter().flat_map(|bridge| &bridge.gre6_ports) {
+            let from_port = NftExpr::Link(PacketSide::Source, port.clone());
+            base_rules.insert(
+                0,
+                vec![from_port, Frame(12, ether_type.into()), Jump(chain)],
+            );
         }
-        base.push(vec![Frame(12, ether_type.into()), Jump(chain)]);
+        base_rules.push(vec![Frame(12, ether_type.into()), Jump(chain)]);
         chains.push(NftChain::new_regular(chain, rules));
-        sets.extend([all, fragments].map(|name| NftSet::new(name, &[NftDataType::Link], &[])));
+        sets.extend(
+            [all_frames_set, fragments_set]
+                .map(|name| NftSet::new(name, &[NftDataType::Link], &[])),
+        );
     }
     chains.push(NftChain::new_base(
         "prerouting",
         NfHook::Prerouting,
         CHAIN_PRIORITY,
-        base,
+        base_rules,
     ));
 
     Some(NftTable {

@@ -1,4 +1,5 @@
-//! A Linux bridge: the target gets one end of a veth pair, the bridge the other.
+//! Plans attaching to a Linux bridge: the target gets one end of a veth pair, and the bridge gets
+//! the other.
 
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::step::vlan_step::VlanStep;
@@ -9,13 +10,14 @@ use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, Mac, PortVlans, StoreId, Sysctl, VlanId};
 use netpipe_sys::link::{Link, MulticastSnooping};
 
-/// Whether a bridge is one that netpipe made, so that its settings are netpipe's to change.
+/// Returns whether netpipe created a bridge, and so may change its settings.
 pub fn is_created_by_netpipe(bridge: &Link) -> bool {
     bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
 }
 
-/// Whether a multicast querier can cut ports off, because the bridge then withholds neighbour discovery from those
-/// that do not hear the queries (`br_multicast_querier_exists` in net/bridge/br_private.h).
+/// Returns whether multicast snooping on the bridge can cut ports off. Once a querier exists, the
+/// bridge withholds neighbour discovery from ports that do not receive the queries
+/// (`br_multicast_querier_exists` in net/bridge/br_private.h).
 pub fn has_risky_mcast_snooping(bridge: &Link) -> bool {
     match bridge.snooping {
         MulticastSnooping::Off | MulticastSnooping::PerVlan => false,
@@ -24,20 +26,21 @@ pub fn has_risky_mcast_snooping(bridge: &Link) -> bool {
     }
 }
 
-/// The step that turns such snooping off, if the bridge is netpipe's. Releases up to 0.5.0 left it on.
+/// Plans turning risky multicast snooping off, if the bridge is netpipe's. Releases up to 0.5.0
+/// left it on.
 pub fn disable_mcast_snooping_step(bridge: &Link) -> Option<Step> {
     let name = bridge.name.parse().ok()?;
     (is_created_by_netpipe(bridge) && has_risky_mcast_snooping(bridge))
         .then_some(Step::SetSnooping { name, on: false })
 }
 
-/// The MAC of a bridge that this attachment has made. It is pinned, for a bridge without
-/// one of its own takes its lowest port's, and changes it when that port goes.
+/// Derives the MAC of a bridge that `owner` creates. The MAC is set explicitly, because otherwise a
+/// bridge takes its lowest port MAC, and changes it when that port is removed.
 pub fn derive_bridge_mac(owner: &str, bridge: &IfName) -> Mac {
     Mac::from_seed(format!("bridge {bridge} {owner}").as_bytes())
 }
 
-/// The steps that make a bridge for an attachment; it goes with its last one.
+/// Plans creating a bridge for an attachment. The bridge is deleted with its last attachment.
 pub fn create_bridge_steps(
     name: &IfName,
     store: Option<StoreId>,
@@ -48,6 +51,7 @@ pub fn create_bridge_steps(
     let mtu = mtu.filter(|mtu| *mtu != DEFAULT_MTU);
     let mac = derive_bridge_mac(owner, name);
     let mark = auto_bridge_owner_mark(store);
+
     let mut steps = vec![Step::AddBridge {
         name: name.clone(),
         mac,
@@ -55,6 +59,7 @@ pub fn create_bridge_steps(
         stp: false,
         birth: Some(mark.clone()),
     }];
+
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
     steps.extend(disable_accept_ra_step(name, accept_ra));
     steps.extend([
@@ -64,13 +69,14 @@ pub fn create_bridge_steps(
     steps
 }
 
-/// Whether a command that was killed had made this bridge for an attachment, and did not come to
-/// its mark.
+/// Returns whether a command created this bridge for an attachment, and was killed before setting
+/// its owner mark.
 pub fn is_half_created(bridge: &Link, store: Option<StoreId>) -> bool {
     bridge.is_unmarked_in_creation_group(Some(&auto_bridge_owner_mark(store)))
 }
 
-/// The steps that such a command did not come to; none for any other bridge.
+/// Plans finishing a bridge that a killed command left half created. Returns no steps for any other
+/// bridge.
 pub fn finish_creation_steps(
     bridge: &Link,
     store: Option<StoreId>,
@@ -79,6 +85,7 @@ pub fn finish_creation_steps(
     if !is_half_created(bridge, store) {
         return Ok(Vec::new());
     }
+
     let name: IfName = bridge.name.parse()?;
     let mut steps: Vec<_> = disable_accept_ra_step(&name, accept_ra)
         .into_iter()
@@ -88,40 +95,42 @@ pub fn finish_creation_steps(
         &name,
         auto_bridge_owner_mark(store),
     ));
-    steps.extend((!bridge.up).then(|| Step::new_link_up(NetnsSide::Host, &name)));
+    if !bridge.up {
+        steps.push(Step::new_link_up(NetnsSide::Host, &name));
+    }
     Ok(steps)
 }
 
-/// The step after which the host itself follows no router that a container of the bridge
-/// pretends to be; none if it would not anyway.
+/// Plans disabling `accept_ra` on a host link, so that a container cannot pose as the host's
+/// router. Returns `None` if `accept_ra` is already 0 or the host has no IPv6.
 pub fn disable_accept_ra_step(name: &IfName, accept_ra: Option<&str>) -> Option<Step> {
     let before = accept_ra.filter(|value| *value != "0")?;
     let setting = Sysctl::new(format!("net/ipv6/conf/{name}/accept_ra"), "0");
     Some(Step::new_set_sysctl(NetnsSide::Host, setting, before))
 }
 
-/// Whether a bridge has VLAN filtering, and a new port's default VLAN, if any.
+/// Returns whether a bridge has VLAN filtering, and the default VLAN of a new port, if any.
 fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<VlanId>) {
     match bridge {
-        // The kernel's own (`br_vlan_init` in net/bridge/br_vlan.c).
+        // A new bridge gets the kernel's defaults (`br_vlan_init` in net/bridge/br_vlan.c).
         ExistingOrMissingBridge::Missing(_) => (false, VlanId::new(1)),
         ExistingOrMissingBridge::Existing(link) => (link.vlan_filtering, link.default_pvid),
     }
 }
 
-/// The steps that give the target a link into the bridge, without addresses yet. The
-/// bridge and its port are up before the target's end is, so that the bridge forwards
-/// what the target announces.
+/// Plans connecting the target to the bridge, without addresses. The bridge and its port come up
+/// before the target's end, so that the bridge forwards the target's announcements.
 ///
 /// # Errors
-/// Never for the record of an attachment to a bridge: it names the host's end.
+/// Fails only if the record names no host end, which a bridge attachment's record always does.
 pub fn attach_steps(
-    wanted: &LinkPlanInput<'_>,
+    input: &LinkPlanInput<'_>,
     bridge: &ExistingOrMissingBridge,
 ) -> Result<Vec<Step>> {
-    let record = wanted.record;
+    let record = input.record;
     let owner = record.owner.to_string();
     let (host_ifname, _) = record.host_end()?;
+
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
@@ -131,25 +140,27 @@ pub fn attach_steps(
                 record.store,
                 &owner,
                 mtu,
-                wanted.accept_ra,
+                input.accept_ra,
             ));
             (name.clone(), None)
         }
         ExistingOrMissingBridge::Existing(link) => {
-            steps.extend(finish_creation_steps(link, record.store, wanted.accept_ra)?);
+            steps.extend(finish_creation_steps(link, record.store, input.accept_ra)?);
             (link.name.parse()?, Some(link.index))
         }
     };
-    let (filters, default_pvid) = vlan_filtering_and_pvid(bridge);
-    if record.vlan.is_some() && !filters {
+
+    let (has_vlan_filtering, default_pvid) = vlan_filtering_and_pvid(bridge);
+    if record.vlan.is_some() && !has_vlan_filtering {
         steps.push(Step::Vlan(VlanStep::new_enable_filtering(&name)));
     }
     if let (ExistingOrMissingBridge::Existing(link), Some(_)) = (bridge, &record.vlan) {
         steps.extend(disable_mcast_snooping_step(link));
     }
-    if !wanted.rules.is_empty() {
-        steps.push(Step::AddRules(wanted.rules.to_vec()));
+    if !input.rules.is_empty() {
+        steps.push(Step::AddRules(input.rules.to_vec()));
     }
+
     steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
         match bridge {
@@ -160,7 +171,8 @@ pub fn attach_steps(
             _ => steps.push(Step::new_enable_bridge_flag(&name, *flag)),
         }
     }
-    // The target's end is still down, so nothing has come through in the default VLAN.
+
+    // The target's end is still down, so no frame has passed in the default VLAN yet.
     if let Some(vlan) = &record.vlan {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: host_ifname.clone(),
@@ -169,6 +181,7 @@ pub fn attach_steps(
             before: PortVlans::from_default_pvid(default_pvid),
         }));
     }
+
     steps.push(Step::new_set_owner_mark(
         NetnsSide::Host,
         host_ifname,

@@ -1,4 +1,4 @@
-//! A macvlan or ipvlan on a NIC of the host, or on a VLAN of it.
+//! Plans attaching with a macvlan or ipvlan link on a host NIC, or on a VLAN of that NIC.
 
 use std::net::IpAddr;
 
@@ -15,49 +15,52 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Mac, Sysctl};
 use netpipe_sys::link::Link;
 
-/// The steps that give the target its link, with the VLANs that it lacks, and the host a way
-/// to it if that is wanted.
+/// Plans creating the target's link and any missing parent VLAN links. If requested, also plans the
+/// shim and routes through which the host reaches the target.
 ///
 /// # Errors
-/// Never for the record of a link on a NIC.
-pub fn attach_steps(wanted: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
-    let record = wanted.record;
-    let Some(on) = &record.nic else {
+/// Fails only if the record names no NIC, which a macvlan or ipvlan record always does.
+pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
+    let record = input.record;
+    let Some(nic_record) = &record.nic else {
         return Err(Error::failed(format!(
             "the record of `{}` names no network interface",
             record.owner
         )));
     };
+
     let mut steps = plan_parent_vlan_link_setup(record, nic)?;
-    let own_mac = !record.shares_parent_mac();
+    let has_own_mac = !record.shares_parent_mac();
     steps.push(Step::AddLink(NewTargetLink {
         ifname: record.owner.ifname.clone(),
-        mac: own_mac.then_some(record.mac),
-        birth: (!own_mac).then(|| record.owner_mark()),
+        mac: has_own_mac.then_some(record.mac),
+        birth: (!has_own_mac).then(|| record.owner_mark()),
         mtu: record.mtu,
         what: DummyOrSubinterfaceSpec::OnNic {
-            parent: on.parent.clone(),
-            mode: on.mode,
-            sources: on.sources.clone(),
+            parent: nic_record.parent.clone(),
+            mode: nic_record.mode,
+            sources: nic_record.sources.clone(),
         },
     }));
     steps.push(set_owner_mark_step(record));
-    if let Some(site) = &nic.shim {
-        steps.extend(plan_host_shim_link_setup(site));
-        steps.extend(add_host_route_steps(record, site, &record.addresses));
+
+    if let Some(shim_state) = &nic.shim {
+        steps.extend(plan_host_shim_link_setup(shim_state));
+        steps.extend(add_host_route_steps(record, shim_state, &record.addresses));
     }
     Ok(steps)
 }
 
-/// The steps that make the VLANs which are not there, and set those up which are down.
+/// Plans creating the missing parent VLAN links, and setting them up if they are down.
 fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut parent: IfName = nic.link.name.parse()?;
     for vlan in &nic.vlans {
         let name = vlan.name.clone();
         let mark = auto_vlan_owner_mark(record.store);
-        let is_newborn =
+        let is_half_created =
             |link: &Link| link.alias.is_none() && link.matches_mac_or_owner_mark(None, Some(&mark));
+
         if vlan.found.is_none() {
             steps.push(Step::Nic(NicSubinterfaceStep::AddVlan(NewVlanLink {
                 name: name.clone(),
@@ -67,8 +70,9 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
                 mark: mark.clone(),
             })));
         }
-        // One that a crash left unfinished is marked as well.
-        if vlan.found.as_ref().is_none_or(is_newborn) {
+
+        // Also mark a VLAN link that a crash left without its owner mark.
+        if vlan.found.as_ref().is_none_or(is_half_created) {
             steps.push(Step::new_mark_created_link(NetnsSide::Host, &name, mark));
         }
         if !vlan.found.as_ref().is_some_and(|link| link.up) {
@@ -79,90 +83,100 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
     Ok(steps)
 }
 
-/// The steps that give the host its link on the NIC, if it is not there. It gets no address
-/// of the network's: packets leave it with the NIC's. So it answers for those as well, but
-/// to containers alone, for whose addresses the route leads to it (arp_filter): others would
-/// come to know the host by an address that goes with the last container.
-pub fn plan_host_shim_link_setup(site: &HostShimKernelState) -> Vec<Step> {
-    let name = &site.shim.name;
+/// Plans creating the shim, the host's own link on the NIC, if it is missing. The shim gets no
+/// address in the network; its packets use the NIC's addresses. It answers ARP for those addresses
+/// only to containers, whose routes lead to it (`arp_filter`). Otherwise other machines would learn
+/// a MAC for the host that disappears with the last container.
+pub fn plan_host_shim_link_setup(shim_state: &HostShimKernelState) -> Vec<Step> {
+    let name = &shim_state.shim.name;
     let mut steps = Vec::new();
-    if !site.is_fully_configured() {
-        // One that a crash left unfinished is made anew.
-        steps.extend(
-            site.found
-                .is_some()
-                .then(|| teardown::delete_host_shim_step(&site.shim)),
-        );
+    if !shim_state.is_fully_configured() {
+        // Recreate a shim that a crash left unfinished.
+        if shim_state.found.is_some() {
+            steps.push(teardown::delete_host_shim_step(&shim_state.shim));
+        }
+
         steps.push(Step::Nic(NicSubinterfaceStep::AddShim {
-            shim: site.shim.clone(),
+            shim: shim_state.shim.clone(),
         }));
-        steps.extend(host_shim_sysctl_steps(site));
+        steps.extend(host_shim_sysctl_steps(shim_state));
         steps.push(Step::new_link_up(NetnsSide::Host, name));
-        steps.extend(site.own.iter().filter_map(|own| match own.ip() {
-            IpAddr::V6(ip) => Some(Step::Nic(NicSubinterfaceStep::AddProxy {
-                dev: name.clone(),
-                ip,
-            })),
-            IpAddr::V4(_) => None,
-        }));
+        steps.extend(
+            shim_state
+                .own
+                .iter()
+                .filter_map(|address| match address.ip() {
+                    IpAddr::V6(ip) => Some(Step::Nic(NicSubinterfaceStep::AddProxy {
+                        dev: name.clone(),
+                        ip,
+                    })),
+                    IpAddr::V4(_) => None,
+                }),
+        );
         steps.push(Step::new_mark_created_link(
             NetnsSide::Host,
             name,
-            site.shim.mark.clone(),
+            shim_state.shim.mark.clone(),
         ));
-    } else if !site.found.as_ref().is_some_and(|link| link.up) {
+    } else if !shim_state.found.as_ref().is_some_and(|link| link.up) {
         steps.push(Step::new_link_up(NetnsSide::Host, name));
     }
     steps
 }
 
-/// The steps by which the host answers on its link for the addresses that it has on the NIC.
-fn host_shim_sysctl_steps(site: &HostShimKernelState) -> Vec<Step> {
-    let set = |key: &str, value: &str, before: &str| {
-        let setting = Sysctl::new(key.replace("NAME", site.shim.name.as_str()), value);
+/// Plans the sysctls with which the host answers on the shim for the addresses that it has on the
+/// NIC.
+fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
+    let sysctl_step = |key: &str, value: &str, before: &str| {
+        let setting = Sysctl::new(key.replace("NAME", shim_state.shim.name.as_str()), value);
         Step::new_set_sysctl(NetnsSide::Host, setting, before)
     };
-    let mut steps = vec![set("net/ipv4/conf/NAME/arp_filter", "1", "0")];
-    if let Some(accept_ra) = &site.accept_ra {
-        steps.push(set("net/ipv6/conf/NAME/accept_ra", "0", accept_ra));
+
+    let mut steps = vec![sysctl_step("net/ipv4/conf/NAME/arp_filter", "1", "0")];
+    if let Some(accept_ra) = &shim_state.accept_ra {
+        steps.push(sysctl_step("net/ipv6/conf/NAME/accept_ra", "0", accept_ra));
     }
-    if site.own.iter().any(IpNetwork::is_ipv6) {
-        // The kernel answers for an address of another link only as a router does on
-        // this one (`ndisc_recv_ns` in net/ipv6/ndisc.c); it forwards nothing more.
-        steps.push(set("net/ipv6/conf/NAME/forwarding", "1", "0"));
-        steps.push(set("net/ipv6/conf/NAME/proxy_ndp", "1", "0"));
-        // Or the host could ask for no neighbour in the first seconds.
-        steps.push(set("net/ipv6/conf/NAME/accept_dad", "0", "1"));
-        steps.push(set("net/ipv6/neigh/NAME/proxy_delay", "0", "80"));
+    if shim_state.own.iter().any(IpNetwork::is_ipv6) {
+        // The kernel answers neighbour solicitations for another link's address only if this link
+        // acts as a router (`ndisc_recv_ns` in net/ipv6/ndisc.c). This sysctl does not enable any
+        // forwarding.
+        steps.push(sysctl_step("net/ipv6/conf/NAME/forwarding", "1", "0"));
+        steps.push(sysctl_step("net/ipv6/conf/NAME/proxy_ndp", "1", "0"));
+        // Without this, the host could not resolve any neighbour during the first seconds.
+        steps.push(sysctl_step("net/ipv6/conf/NAME/accept_dad", "0", "1"));
+        steps.push(sysctl_step("net/ipv6/neigh/NAME/proxy_delay", "0", "80"));
     }
     steps
 }
 
-/// The steps that give the host its ways to these addresses of the target.
+/// Plans adding the host's missing routes to these addresses of the target.
 pub fn add_host_route_steps(
     record: &AttachmentRecord,
-    site: &HostShimKernelState,
+    shim_state: &HostShimKernelState,
     addresses: &[IpNetwork],
 ) -> Vec<Step> {
-    let route = |ip: &IpNetwork| {
+    let add_route_step = |ip: &IpNetwork| {
         Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
-            dev: site.shim.name.clone(),
+            dev: shim_state.shim.name.clone(),
             ip: ip.ip(),
-            source: site.source_address_for(ip.ip()),
-            mac: static_neighbour_mac_if_ipvlan(record, site),
+            source: shim_state.source_address_for(ip.ip()),
+            mac: static_neighbour_mac_if_ipvlan(record, shim_state),
         }))
     };
-    let missing = addresses
+
+    addresses
         .iter()
-        .filter(|ip| !site.reached.contains(&ip.ip()));
-    missing.map(route).collect()
+        .filter(|ip| !shim_state.reached.contains(&ip.ip()))
+        .map(add_route_step)
+        .collect()
 }
 
-/// With ipvlan the answer to the host's question for a MAC comes in by the NIC, which did
-/// not ask (`ipvlan_xmit_mode_l2` in drivers/net/ipvlan/ipvlan_core.c). It is the NIC's.
+/// Returns the MAC for a static neighbour entry, which ipvlan needs: the reply to the shim's ARP
+/// request arrives on the NIC, which did not send it (`ipvlan_xmit_mode_l2` in
+/// drivers/net/ipvlan/ipvlan_core.c). With ipvlan, the container's MAC is the NIC's.
 fn static_neighbour_mac_if_ipvlan(
     record: &AttachmentRecord,
-    site: &HostShimKernelState,
+    shim_state: &HostShimKernelState,
 ) -> Option<Mac> {
-    site.shim.mac.is_none().then_some(record.mac)
+    shim_state.shim.mac.is_none().then_some(record.mac)
 }

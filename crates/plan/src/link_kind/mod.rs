@@ -1,4 +1,5 @@
-//! The steps that give a target its link, before it has addresses. Most kinds of link have a file of their own.
+//! Plans creating a target's link, without its addresses. Most kinds of link have their own
+//! submodule.
 
 pub mod bridge;
 pub mod macvlan_ipvlan;
@@ -20,43 +21,46 @@ use netpipe_sys::firewall::BridgeAcceptRule;
 /// The default MTU of a link, in bytes.
 pub const DEFAULT_MTU: u32 = 1500;
 
-/// The input of the plan for a link.
+/// The inputs for planning an attachment's link.
 #[derive(Debug)]
 pub struct LinkPlanInput<'a> {
     pub record: &'a AttachmentRecord,
     pub attach_point: &'a AttachPoint,
+    /// The firewall rules to add for the bridge's own traffic.
     pub rules: &'a [BridgeAcceptRule],
-    /// The host's `accept_ra` for a new link, if it has IPv6 and a bridge is to be made.
+    /// The host's default `accept_ra` value for new links. `None` if the host has no IPv6, or if no
+    /// bridge needs creating.
     pub accept_ra: Option<&'a str>,
+    /// The second target, for a veth pair between two targets.
     pub far: Option<veth::VethPeerTarget<'a>>,
 }
 
-/// The steps that give the target its link, and mark it.
-pub fn create_link_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+/// Plans creating the target's link and setting its owner mark.
+pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
     use netpipe_spec::LinkKind::{Ipoib, Phys};
-    match wanted.attach_point {
-        AttachPoint::Bridge(bridge) => bridge::attach_steps(wanted, bridge),
-        AttachPoint::Ovs(bridge) => ovs::attach_steps(wanted, bridge),
-        AttachPoint::Nothing => Ok(create_dummy_steps(wanted.record)),
-        AttachPoint::OnNic(nic) => macvlan_ipvlan::attach_steps(wanted, nic),
-        AttachPoint::Router(router) => routed::attach_to_tenant_router_steps(wanted, router),
-        AttachPoint::Veth => veth::create_pair_steps(wanted),
-        AttachPoint::Nic(Phys, _) => physical_nic::move_into_target_steps(wanted),
-        AttachPoint::Nic(Ipoib, _) => Ok(create_ipoib_steps(wanted.record)),
+    match input.attach_point {
+        AttachPoint::Bridge(bridge) => bridge::attach_steps(input, bridge),
+        AttachPoint::Ovs(bridge) => ovs::attach_steps(input, bridge),
+        AttachPoint::Nothing => Ok(create_dummy_steps(input.record)),
+        AttachPoint::OnNic(nic) => macvlan_ipvlan::attach_steps(input, nic),
+        AttachPoint::Router(router) => routed::attach_to_tenant_router_steps(input, router),
+        AttachPoint::Veth => veth::create_pair_steps(input),
+        AttachPoint::Nic(Phys, _) => physical_nic::move_into_target_steps(input),
+        AttachPoint::Nic(Ipoib, _) => Ok(create_ipoib_steps(input.record)),
         AttachPoint::Nic(kind, _) => Err(Error::usage(format!(
             "`{kind}` is not a kind of link on a network interface"
         ))),
     }
 }
 
-/// The MTU in bytes: the one asked for, else that of the link of the host, so that no port
-/// makes a bridge lower its own and no link is larger than the NIC it is on.
-pub fn choose_link_mtu(attach_point: &AttachPoint, asked: Option<u32>) -> u32 {
-    asked.or(attach_point.mtu()).unwrap_or(DEFAULT_MTU)
+/// Returns the MTU for a new link: the requested one, or else that of the host's link. This keeps a
+/// port from lowering its bridge's MTU, and a link from exceeding its parent NIC's.
+pub fn choose_link_mtu(attach_point: &AttachPoint, requested: Option<u32>) -> u32 {
+    requested.or(attach_point.mtu()).unwrap_or(DEFAULT_MTU)
 }
 
-/// The step that makes a veth pair whose other end is the host's, in a bridge of the kernel's
-/// with that index or in none.
+/// Plans creating a veth pair between the target and the host. If `bridge` is given, the host's end
+/// becomes a port of that Linux bridge; `master` is the bridge's index, if it already exists.
 fn add_veth_pair_step(
     record: &AttachmentRecord,
     bridge: Option<IfName>,
@@ -76,7 +80,7 @@ fn add_veth_pair_step(
     }))
 }
 
-/// The step that marks a link which is found and deleted in the target.
+/// Plans setting the owner mark on the attachment's link inside the target.
 fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
     if record.shares_parent_mac() {
         return Step::new_mark_created_link(
@@ -88,7 +92,7 @@ fn set_owner_mark_step(record: &AttachmentRecord) -> Step {
     Step::new_set_owner_mark(NetnsSide::Target, &record.owner.ifname, record.owner_mark())
 }
 
-/// The steps that create a dummy link in the target, for addresses that need no network.
+/// Plans creating a dummy link in the target, for addresses that need no network.
 fn create_dummy_steps(record: &AttachmentRecord) -> Vec<Step> {
     let link = NewTargetLink {
         ifname: record.owner.ifname.clone(),
@@ -110,7 +114,7 @@ pub fn record_to_ipoib_child(record: &AttachmentRecord) -> IpoibChild {
     }
 }
 
-/// The steps that create a child of an InfiniBand NIC in the target.
+/// Plans creating a child interface of an InfiniBand NIC in the target.
 fn create_ipoib_steps(record: &AttachmentRecord) -> Vec<Step> {
     let add = IpoibStep::Add(record_to_ipoib_child(record));
     vec![Step::Ipoib(add), set_owner_mark_step(record)]

@@ -1,5 +1,5 @@
-//! A bridge of Open vSwitch: the target gets one end of a veth pair, and the other is a port
-//! of the bridge, which only the switch's database knows.
+//! Plans attaching to an Open vSwitch bridge: the target gets one end of a veth pair, and the other
+//! end becomes a port of the bridge, which is recorded only in the Open vSwitch database.
 
 use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
@@ -10,14 +10,15 @@ use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
 use netpipe_spec::{IPV6_MIN_MTU, Mac, StoreId};
 use netpipe_sys::ovsdb::{OvsBridgeConfig, OvsPortConfig};
 
-/// The steps that give the target a link into the bridge, without addresses yet. The port
-/// is in the switch before the target's end is up, so that what it announces is switched.
-pub fn attach_steps(wanted: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
-    let record = wanted.record;
+/// Plans connecting the target to the bridge, without addresses. The port is added before the
+/// target's end comes up, so that the bridge forwards the target's announcements.
+pub fn attach_steps(input: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
+    let record = input.record;
     port_security::reject_userspace_ovs(record, bridge)?;
     let (host_ifname, _) = record.host_end()?;
+
     let mut steps = match bridge.found {
-        None => create_attachment_bridge_steps(record, bridge, wanted.accept_ra),
+        None => create_attachment_bridge_steps(record, bridge, input.accept_ra),
         Some(_) => Vec::new(),
     };
     steps.extend([
@@ -29,12 +30,13 @@ pub fn attach_steps(wanted: &LinkPlanInput<'_>, bridge: &OvsBridge) -> Result<Ve
             dev: record.owner.ifname.clone(),
         }));
     }
+
     steps.extend(port_security::secure_and_bring_up_steps(record));
     steps.extend(add_port_step(record));
     Ok(steps)
 }
 
-/// The steps that create a bridge which is deleted with its last port.
+/// Plans creating an Open vSwitch bridge that is deleted with its last port.
 pub fn create_bridge_steps(
     bridge: &OvsBridge,
     store: Option<StoreId>,
@@ -55,13 +57,14 @@ pub fn create_bridge_steps(
             mark: auto_bridge_owner_mark(store),
         },
     })];
+
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= IPV6_MIN_MTU));
     steps.extend(disable_accept_ra_step(name, accept_ra));
     steps.push(Step::new_link_up(NetnsSide::Host, name));
     steps
 }
 
-/// The steps that make the bridge of an attachment.
+/// Plans creating the Open vSwitch bridge for an attachment.
 pub fn create_attachment_bridge_steps(
     record: &AttachmentRecord,
     bridge: &OvsBridge,
@@ -71,7 +74,7 @@ pub fn create_attachment_bridge_steps(
     create_bridge_steps(bridge, record.store, mac, Some(record.mtu), accept_ra)
 }
 
-/// The step that makes the host's end a port of its bridge.
+/// Plans adding the attachment's host-side link to its Open vSwitch bridge.
 pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::AddPort {
@@ -88,7 +91,8 @@ pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
     }))
 }
 
-/// The step that takes the host's end out again, if the switch has it.
+/// Plans removing the attachment's host-side link from Open vSwitch. Returns `None` for other kinds
+/// of attachment.
 pub fn delete_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::DelPort {
@@ -98,7 +102,7 @@ pub fn delete_port_step(record: &AttachmentRecord) -> Option<Step> {
     }))
 }
 
-/// The step that follows when no other attachment uses the bridge.
+/// Plans deleting an automatically created Open vSwitch bridge, once no other attachment uses it.
 pub fn delete_unused_bridge_step(record: &AttachmentRecord) -> Option<Step> {
     Some(Step::Ovs(OvsStep::DelBridge {
         db: record.ovs_db.clone()?,

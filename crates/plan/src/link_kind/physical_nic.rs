@@ -1,4 +1,4 @@
-//! A NIC of the host itself, which moves into the target.
+//! Plans moving a host NIC into the target, and moving it back.
 
 use super::LinkPlanInput;
 use crate::step::physical_nic_step::{NicMovedIntoTarget, PhysicalNicStep};
@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
 
 pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarget> {
-    let Some(home) = &record.home else {
+    let Some(original_state) = &record.home else {
         return Err(Error::failed(format!(
             "the record of `{}` lacks the original state of its network interface",
             record.owner
@@ -17,13 +17,14 @@ pub fn record_to_moved_nic(record: &AttachmentRecord) -> Result<NicMovedIntoTarg
         name: record.link.clone(),
         ifname: record.owner.ifname.clone(),
         mark: record.owner_mark(),
-        home: (**home).clone(),
+        home: (**original_state).clone(),
     })
 }
 
-/// The steps that move it. It is marked first, so that it is known wherever it is.
-pub fn move_into_target_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
-    let record = wanted.record;
+/// Plans moving the NIC into the target. The owner mark is set first, so that the NIC can be
+/// recognised in any namespace.
+pub fn move_into_target_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+    let record = input.record;
     let nic = record_to_moved_nic(record)?;
     let mut steps = vec![Step::SetAlias {
         side: NetnsSide::Host,
@@ -31,19 +32,26 @@ pub fn move_into_target_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
         alias: nic.mark.clone(),
         before: nic.home.alias.clone(),
     }];
+
     let name = &record.owner.ifname;
-    let mtu = nic.home.mtu;
-    let mac = nic.home.mac;
+    let original_mtu = nic.home.mtu;
+    let original_mac = nic.home.mac;
     steps.push(Step::Phys(Box::new(PhysicalNicStep::MoveIn(nic))));
-    if mac != record.mac {
+
+    if original_mac != record.mac {
         steps.push(Step::SetMac {
             name: name.clone(),
             mac: record.mac,
-            before: mac,
+            before: original_mac,
         });
     }
-    if mtu != record.mtu {
-        steps.push(Step::new_set_mtu(NetnsSide::Target, name, record.mtu, mtu));
+    if original_mtu != record.mtu {
+        steps.push(Step::new_set_mtu(
+            NetnsSide::Target,
+            name,
+            record.mtu,
+            original_mtu,
+        ));
     }
     Ok(steps)
 }

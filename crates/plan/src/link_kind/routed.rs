@@ -1,4 +1,5 @@
-//! A routed network: the target gets one end of a veth pair, and the tenant's router the other.
+//! Plans attaching to a routed network: the target gets one end of a veth pair, and the tenant's
+//! router gets the other.
 
 use ipnetwork::IpNetwork;
 
@@ -11,17 +12,19 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::IfName;
 
 fn require_router_port_ifname(record: &AttachmentRecord) -> Result<&IfName> {
-    let missing = || Error::failed(format!("the record of `{}` names no port", record.owner));
-    record.router_port.as_ref().ok_or_else(missing)
+    let missing_port_error =
+        || Error::failed(format!("the record of `{}` names no port", record.owner));
+    record.router_port.as_ref().ok_or_else(missing_port_error)
 }
 
-/// The router has its routes to the target before the target's end is up.
+/// Plans connecting the target to its tenant's router. The router gets its routes to the target
+/// before the target's end comes up.
 pub fn attach_to_tenant_router_steps(
-    wanted: &LinkPlanInput<'_>,
+    input: &LinkPlanInput<'_>,
     router: &RouterAttachPoint,
 ) -> Result<Vec<Step>> {
-    let record = wanted.record;
-    let pair = RouterStep::AddPort {
+    let record = input.record;
+    let add_port = RouterStep::AddPort {
         port: require_router_port_ifname(record)?.clone(),
         port_mac: names::ROUTER_PORT_MAC,
         side: NetnsSide::Target,
@@ -29,8 +32,9 @@ pub fn attach_to_tenant_router_steps(
         mac: record.mac,
         mtu: record.mtu,
     };
+
     let mut steps = vec![
-        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(pair),
+        HostOrRouterNetns::Router(router.netns.clone()).wrap_step(add_port),
         set_owner_mark_step(record),
     ];
     steps.extend(router_to_container_config_steps(
@@ -41,23 +45,24 @@ pub fn attach_to_tenant_router_steps(
     Ok(steps)
 }
 
-/// The steps by which the router reaches these addresses of an attachment.
+/// Plans the router's configuration for reaching these addresses of an attachment.
 pub fn router_to_container_config_steps(
     record: &AttachmentRecord,
     router: &RouterAttachPoint,
     addresses: &[IpNetwork],
 ) -> Result<Vec<Step>> {
-    let within = HostOrRouterNetns::Router(router.netns.clone());
-    let items = desired_objects_for_container_port(
+    let router_netns = HostOrRouterNetns::Router(router.netns.clone());
+    let objects = desired_objects_for_container_port(
         require_router_port_ifname(record)?,
         addresses,
         &router.addresses,
         router.bridge.as_ref(),
-    )
-    .into_iter();
-    // The port is made up.
-    let items = items.filter(|item| !matches!(item, NetnsConfigObject::Up(_)));
-    Ok(items
-        .map(|item| within.wrap_step(RouterStep::Add(item)))
+    );
+
+    // The port is already up when it is created.
+    Ok(objects
+        .into_iter()
+        .filter(|object| !matches!(object, NetnsConfigObject::Up(_)))
+        .map(|object| router_netns.wrap_step(RouterStep::Add(object)))
         .collect())
 }

@@ -1,4 +1,4 @@
-//! A veth pair with one end in the target and the other in a second target.
+//! Plans a veth pair with one end in the target and the other in a second target, the peer.
 
 use super::{LinkPlanInput, set_owner_mark_step};
 use crate::step::veth_step::{TargetToTargetVeth, VethStep, step_in_peer_netns};
@@ -7,75 +7,86 @@ use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::record::AttachmentRecord;
 
-/// The other target, for a plan.
+/// The peer target, which gets the other end of the veth pair.
 #[derive(Debug, Clone, Copy)]
 pub struct VethPeerTarget<'a> {
-    /// The command prefix that runs a program there, for users.
+    /// The command prefix that runs a program in the peer's namespace, for the commands shown to
+    /// users.
     pub enter: &'a str,
     pub inside: &'a NetnsSnapshot,
 }
 
 fn require_peer_end<'a>(
-    wanted: &LinkPlanInput<'a>,
+    input: &LinkPlanInput<'a>,
 ) -> Result<(VethPeerTarget<'a>, AttachmentRecord)> {
-    match (wanted.far, wanted.record.peer_view()) {
-        (Some(end), Some(record)) => Ok((end, record)),
+    match (input.far, input.record.peer_view()) {
+        (Some(peer), Some(peer_record)) => Ok((peer, peer_record)),
         _ => Err(Error::failed(format!(
             "the other end of `{}` is not known",
-            wanted.record.owner
+            input.record.owner
         ))),
     }
 }
 
-/// The steps that make it, with the far end configured; it announces itself later, when the
-/// near end is up ([`peer_announce_steps`]).
-pub fn create_pair_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
-    let (end, record) = require_peer_end(wanted)?;
-    let near = wanted.record;
+/// Plans creating the veth pair and configuring the peer's end. The peer announces its addresses
+/// later, when the target's end is up ([`peer_announce_steps`]).
+pub fn create_pair_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+    let (peer, peer_record) = require_peer_end(input)?;
+    let target_record = input.record;
     let mut steps = vec![
         Step::Veth(VethStep::Add(TargetToTargetVeth {
-            ifname: near.owner.ifname.clone(),
-            mac: near.mac,
-            peer_ifname: record.owner.ifname.clone(),
-            peer_mac: record.mac,
-            mtu: near.mtu,
-            enter: end.enter.to_owned(),
+            ifname: target_record.owner.ifname.clone(),
+            mac: target_record.mac,
+            peer_ifname: peer_record.owner.ifname.clone(),
+            peer_mac: peer_record.mac,
+            mtu: target_record.mtu,
+            enter: peer.enter.to_owned(),
         })),
-        set_owner_mark_step(near),
+        set_owner_mark_step(target_record),
         step_in_peer_netns(
-            end.enter,
-            Step::new_set_owner_mark(NetnsSide::Target, &record.owner.ifname, record.owner_mark()),
+            peer.enter,
+            Step::new_set_owner_mark(
+                NetnsSide::Target,
+                &peer_record.owner.ifname,
+                peer_record.owner_mark(),
+            ),
         ),
     ];
-    let own = peer_ip_config_steps(&record, &record.addresses, end)?;
-    let is_early = |step: &Step| !matches!(step, Step::Announce { .. });
-    let early = own.into_iter().filter(is_early);
-    steps.extend(early.map(|step| step_in_peer_netns(end.enter, step)));
+
+    let peer_steps = peer_ip_config_steps(&peer_record, &peer_record.addresses, peer)?;
+    steps.extend(
+        peer_steps
+            .into_iter()
+            .filter(|step| !matches!(step, Step::Announce { .. }))
+            .map(|step| step_in_peer_netns(peer.enter, step)),
+    );
     Ok(steps)
 }
 
-/// The steps by which the far end, once it can, tells of its addresses.
-pub fn peer_announce_steps(wanted: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
-    let (end, record) = require_peer_end(wanted)?;
-    let own = peer_ip_config_steps(&record, &record.addresses, end)?;
-    let late = own
+/// Plans waiting for the carrier at the peer's end, and then announcing the peer's addresses.
+pub fn peer_announce_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
+    let (peer, peer_record) = require_peer_end(input)?;
+    let announcements = peer_ip_config_steps(&peer_record, &peer_record.addresses, peer)?
         .into_iter()
-        .filter(|step| matches!(step, Step::Announce { .. }));
-    let ready = Step::Veth(VethStep::AwaitCarrier {
-        enter: end.enter.to_owned(),
-        ifname: record.owner.ifname,
+        .filter(|step| matches!(step, Step::Announce { .. }))
+        .map(|step| step_in_peer_netns(peer.enter, step));
+
+    let await_carrier = Step::Veth(VethStep::AwaitCarrier {
+        enter: peer.enter.to_owned(),
+        ifname: peer_record.owner.ifname,
     });
-    let late = late.map(|step| step_in_peer_netns(end.enter, step));
-    Ok(std::iter::once(ready).chain(late).collect())
+    Ok(std::iter::once(await_carrier)
+        .chain(announcements)
+        .collect())
 }
 
-/// The steps that configure the far end, as they are in its own namespace.
+/// Plans configuring the peer's end. The steps are written as if the peer were the target.
 pub fn peer_ip_config_steps(
     record: &AttachmentRecord,
     addresses: &[ipnetwork::IpNetwork],
-    end: VethPeerTarget<'_>,
+    peer: VethPeerTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let wanted = addressing::DesiredIpConfig {
+    let desired = addressing::DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
         mtu: record.mtu,
@@ -89,5 +100,5 @@ pub fn peer_ip_config_steps(
         announce: record.announce,
         follows_routers: false,
     };
-    addressing::ip_config_steps(&wanted, end.inside)
+    addressing::ip_config_steps(&desired, peer.inside)
 }

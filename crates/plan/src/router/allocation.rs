@@ -1,4 +1,5 @@
-//! The choices for a new served network, and its conflicts with the other records.
+//! Chooses the subnet and numbers for a new managed network, and checks it for conflicts with other
+//! networks.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,23 +12,25 @@ use netpipe_base::{Error, Result};
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tenant_numbers::{REUSE_DELAY_SECS, UsedOrRetiredTenantNumbers};
 use netpipe_spec::{NetworkName, NetworkSpec, TenantName, subnets_overlap};
+use netpipe_sys::firewall::IpFamily;
 
-/// A tenant's networks are removed in one transaction, of the 128 operations that etcd allows.
+/// The maximum number of networks per tenant. They are removed in one transaction, and etcd allows
+/// 128 operations in one.
 const MAX_NETWORKS_PER_TENANT: usize = 100;
 
-/// The prefix length of a chosen subnet of IPv4: room for 1,021 containers.
+/// The prefix length of an automatically chosen IPv4 subnet, which has room for 1,021 containers.
 const AUTO_SUBNET_PREFIX_LEN: u8 = 22;
 
-/// Private ranges outside the default pools of Docker, Podman and Kubernetes. The later ones are for hosts
-/// that route all of 10.0.0.0/8 elsewhere.
+/// The ranges from which IPv4 subnets are chosen, all outside the default pools of Docker, Podman
+/// and Kubernetes. The later ranges are for hosts that route all of 10.0.0.0/8 elsewhere.
 const AUTO_SUBNET_POOLS: [(Ipv4Addr, u8); 3] = [
     (Ipv4Addr::new(10, 64, 0, 0), 12),
     (Ipv4Addr::new(172, 16, 0, 0), 16),
     (Ipv4Addr::new(198, 18, 0, 0), 15),
 ];
 
-/// The first subnet that overlaps none of `used`. One of IPv6 is a unique local prefix (RFC 4193), drawn from
-/// `seed`.
+/// Returns the first subnet that overlaps none of `used`. An IPv6 subnet is a unique local prefix
+/// (RFC 4193) derived from `seed`.
 pub fn find_free_subnet_for_new_network(
     ipv6: bool,
     used: &[IpNetwork],
@@ -35,27 +38,30 @@ pub fn find_free_subnet_for_new_network(
 ) -> Option<IpNetwork> {
     let is_free = |subnet: &IpNetwork| !used.iter().any(|used| subnets_overlap(*used, *subnet));
     if ipv6 {
-        let drawn = |nth: u8| {
-            let random = u128::from_be_bytes(Md5::digest(format!("{seed} {nth}")).into());
+        let derive_subnet = |attempt: u8| {
+            let random = u128::from_be_bytes(Md5::digest(format!("{seed} {attempt}")).into());
             let first = Ipv6Addr::from_bits(0xfd << 120 | random >> 88 << 80);
             build_ip_network(first.into(), 64)
         };
-        return (0..u8::MAX).map(drawn).find(is_free);
+        return (0..u8::MAX).map(derive_subnet).find(is_free);
     }
-    // Most of those that are in the way were chosen here, and a set finds them without a search.
-    let same: BTreeSet<_> = used.iter().collect();
-    let of_pool = |(first, length): (Ipv4Addr, u8)| {
-        let nth = move |nth: u32| {
-            Ipv4Addr::from_bits(first.to_bits() + (nth << (32 - AUTO_SUBNET_PREFIX_LEN)))
-        };
-        (0..1 << (AUTO_SUBNET_PREFIX_LEN - length))
-            .map(move |at| build_ip_network(nth(at).into(), AUTO_SUBNET_PREFIX_LEN))
+
+    // Most used subnets were chosen by this function, so a set lookup rejects them without a linear
+    // search.
+    let used_set: BTreeSet<_> = used.iter().collect();
+    let subnets_in_pool = |(first, length): (Ipv4Addr, u8)| {
+        (0..1u32 << (AUTO_SUBNET_PREFIX_LEN - length)).map(move |index| {
+            let start = first.to_bits() + (index << (32 - AUTO_SUBNET_PREFIX_LEN));
+            build_ip_network(Ipv4Addr::from_bits(start).into(), AUTO_SUBNET_PREFIX_LEN)
+        })
     };
-    let mut all = AUTO_SUBNET_POOLS.into_iter().flat_map(of_pool);
-    all.find(|subnet| !same.contains(subnet) && is_free(subnet))
+    AUTO_SUBNET_POOLS
+        .into_iter()
+        .flat_map(subnets_in_pool)
+        .find(|subnet| !used_set.contains(subnet) && is_free(subnet))
 }
 
-/// The usual gateway of a subnet.
+/// Returns the conventional gateway of a subnet: its first address after the network address.
 pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
     match subnet.network() {
         IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits() | 1).into(),
@@ -63,21 +69,25 @@ pub fn default_gateway_for_subnet(subnet: IpNetwork) -> IpAddr {
     }
 }
 
-/// The number of a tenant: the one that its networks have, or else the lowest one that is neither used nor spent.
+/// Returns a tenant's number: the one that its networks already have, or else the lowest that is
+/// neither in use nor retired.
 pub fn choose_tenant_number(
     tenant: &TenantName,
-    all: &[(NetworkName, NetworkRecord)],
-    numbers: &UsedOrRetiredTenantNumbers,
+    networks: &[(NetworkName, NetworkRecord)],
+    tenant_numbers: &UsedOrRetiredTenantNumbers,
 ) -> Result<u16> {
-    let records = || all.iter().map(|(_, record)| record);
-    let mut own = records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
-    if let Some(number) = own.find_map(|record| record.router) {
+    let records = || networks.iter().map(|(_, record)| record);
+    let mut tenant_networks =
+        records().filter(|record| record.spec.tenant.as_ref() == Some(tenant));
+    if let Some(number) = tenant_networks.find_map(|record| record.router) {
         return Ok(number);
     }
+
     let used: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
     let mut unused = (1..=MAX_TENANTS).filter(|number| !used.contains(number));
     let is_full = unused.clone().next().is_none();
-    let free = unused.find(|number| !numbers.is_used(*number));
+    let free = unused.find(|number| !tenant_numbers.is_used(*number));
+
     free.ok_or_else(|| {
         if is_full {
             Error::conflict(format!(
@@ -96,85 +106,96 @@ pub fn choose_tenant_number(
     })
 }
 
-/// The number of a tenant's network of layer 2: the one that it has, or else the lowest free one.
+/// Returns the segment number of a tenant's layer 2 network: its existing number, or else the
+/// lowest free one. Returns `None` for other networks, or if no number is free.
 pub fn choose_layer2_segment_number(
     name: &NetworkName,
     spec: &NetworkSpec,
-    all: &[(NetworkName, NetworkRecord)],
+    networks: &[(NetworkName, NetworkRecord)],
 ) -> Option<u8> {
     if spec.tenant.is_none() || !spec.layer2 && spec.vlan.is_none() {
         return None;
     }
+
     let mut used = BTreeSet::new();
-    for (other, record) in all {
+    for (other_name, record) in networks {
         match record.segment.filter(|_| record.spec.tenant == spec.tenant) {
-            Some(own) if other == name => return Some(own),
+            Some(existing) if other_name == name => return Some(existing),
             number => used.extend(number),
         }
     }
     (1..=names::MAX_SEGMENTS_PER_TENANT).find(|number| !used.contains(number))
 }
 
-/// Refuses a network that would disturb one of the `others`, or the links between routers and host.
+/// Fails if a network's subnets or VLAN conflict with one of `others`, or with the ranges of the
+/// links between routers and the host.
 pub fn reject_subnet_or_vlan_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
 ) -> Result<()> {
-    let link_local = [
+    let reserved_ranges = [
         build_ip_network(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
         build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
-        names::uplink_supernet(true),
+        names::uplink_supernet(IpFamily::V6),
     ];
-    if let Some((own, kept)) =
-        first_overlapping_subnets(&spec.subnets, &link_local).filter(|_| spec.is_managed())
+    if let Some((subnet, reserved)) =
+        first_overlapping_subnets(&spec.subnets, &reserved_ranges).filter(|_| spec.is_managed())
     {
         return Err(Error::usage(format!(
-            "subnet {own} overlaps {kept}, which is kept for links between routers and hosts"
+            "subnet {subnet} overlaps {reserved}, which is kept for links between routers and hosts"
         ))
         .with_hint("pass another --subnet, or none"));
     }
-    let mut siblings = 0;
+
+    let mut tenant_network_count = 0;
     for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
-        let is_beside = spec.bridge.is_some() && spec.bridge == other.bridge;
-        let of_tenant = spec.tenant.as_ref().or(other.tenant.as_ref());
+        let is_on_same_bridge = spec.bridge.is_some() && spec.bridge == other.bridge;
+        let either_tenant = spec.tenant.as_ref().or(other.tenant.as_ref());
         if let (Some(tenant), Some(vlan)) = (
-            of_tenant,
-            spec.vlan.filter(|_| is_beside && spec.vlan == other.vlan),
+            either_tenant,
+            spec.vlan
+                .filter(|_| is_on_same_bridge && spec.vlan == other.vlan),
         ) {
             return Err(Error::conflict(format!(
                 "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the VLAN for one network alone"
             ))
             .with_hint("pass another --vlan, or `auto`"));
         }
-        let is_sibling = spec.tenant.is_some() && spec.tenant == other.tenant;
-        siblings += usize::from(is_sibling);
-        let why = match (spec.nat, other.nat) {
-            _ if is_sibling => "of the same tenant",
+
+        let has_same_tenant = spec.tenant.is_some() && spec.tenant == other.tenant;
+        tenant_network_count += usize::from(has_same_tenant);
+        let relation = match (spec.nat, other.nat) {
+            _ if has_same_tenant => "of the same tenant",
             (true, true) => "which has NAT too",
-            (true, _) | (_, true) if is_beside && of_tenant.is_some() => "on the same bridge",
+            (true, _) | (_, true) if is_on_same_bridge && either_tenant.is_some() => {
+                "on the same bridge"
+            }
             _ => continue,
         };
-        if let Some((own, theirs)) = first_overlapping_subnets(&spec.subnets, &other.subnets) {
+        if let Some((subnet, other_subnet)) =
+            first_overlapping_subnets(&spec.subnets, &other.subnets)
+        {
             return Err(Error::conflict(format!(
-                "subnet {own} overlaps {theirs} of network `{name}`, {why}"
+                "subnet {subnet} overlaps {other_subnet} of network `{name}`, {relation}"
             ))
             .with_hint("pass another --subnet, or none"));
         }
     }
-    if siblings >= MAX_NETWORKS_PER_TENANT {
-        let why = format!("a tenant has at most {MAX_NETWORKS_PER_TENANT} networks");
-        return Err(Error::conflict(why));
+
+    if tenant_network_count >= MAX_NETWORKS_PER_TENANT {
+        let message = format!("a tenant has at most {MAX_NETWORKS_PER_TENANT} networks");
+        return Err(Error::conflict(message));
     }
     Ok(())
 }
 
-/// The first two subnets that overlap.
+/// Returns the first pair of overlapping subnets from the two lists.
 pub fn first_overlapping_subnets(
-    some: &[IpNetwork],
+    subnets: &[IpNetwork],
     others: &[IpNetwork],
 ) -> Option<(IpNetwork, IpNetwork)> {
-    let mut pairs = some
+    let mut pairs = subnets
         .iter()
-        .flat_map(|own| others.iter().map(move |other| (*own, *other)));
-    pairs.find(|(own, other)| subnets_overlap(*own, *other))
+        .flat_map(|subnet| others.iter().map(move |other| (*subnet, *other)));
+    pairs.find(|(subnet, other)| subnets_overlap(*subnet, *other))
 }

@@ -1,4 +1,5 @@
-//! The names, addresses and parts of routers, which the steps and the tenants share.
+//! The names, addresses and configuration objects of tenants' routers, shared by the steps and the
+//! `tenants` crate.
 
 pub mod allocation;
 pub mod names;

@@ -1,4 +1,5 @@
-//! The elements of the sets whose differences are applied.
+//! The individual pieces of a network namespace's configuration. Routers are updated by applying
+//! the difference between two sets of them.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,33 +9,36 @@ use ipnetwork::IpNetwork;
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// One fact about a network namespace. In this order, each can be made after those before it.
+/// One piece of a network namespace's configuration. The variants are ordered so that each depends
+/// only on earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetnsConfigObject {
     Setting {
-        /// The link that it belongs to; none for one of the whole namespace.
+        /// The link that the sysctl belongs to. `None` for a sysctl of the whole namespace.
         link: Option<IfName>,
         key: String,
         value: &'static str,
     },
-    /// A bridge in a router, with the MAC that gateways have on all hosts.
+    /// A bridge in a router, with the gateway MAC that is the same on all hosts.
     Bridge(IfName),
-    /// A bridge has multicast snooping off.
+    /// Multicast snooping is off on this bridge.
     NoSnooping(IfName),
-    /// A link is a port of that bridge.
+    /// The first link is a port of the second, a bridge.
     Master(IfName, IfName),
     Mtu(IfName, u32),
     Up(IfName),
     Address(IfName, IpNetwork),
-    /// A VXLAN link sends the frames for a MAC to that address.
+    /// A forwarding entry: the VXLAN link sends frames for the MAC to the remote address.
     Fdb(IfName, Mac, IpAddr),
     Neighbour(IfName, IpAddr, Mac),
     Route(StaticRoute<IfName>),
-    /// A route for the packets with this mark, in a table of that number, and the rule that leads there.
+    /// A route for packets with this fwmark, in the table of the same number, together with the
+    /// rule that selects that table.
     MarkedRoute(u32, StaticRoute<IfName>),
 }
 
-/// The place of which the kernel has only one item, so that a new one replaces the old.
+/// The key under which the kernel keeps only one object, so that a new object with the same key
+/// replaces the old one.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetnsConfigObjectKey {
     Mtu(IfName),
@@ -45,7 +49,7 @@ pub enum NetnsConfigObjectKey {
 }
 
 impl NetnsConfigObject {
-    /// The MAC of the entries for frames that go to all hosts.
+    /// The MAC of the forwarding entries for frames that are flooded to all hosts.
     pub const FLOOD_MAC: Mac = Mac([0; 6]);
 
     pub fn replacement_key(&self) -> Option<NetnsConfigObjectKey> {
@@ -65,12 +69,13 @@ impl NetnsConfigObject {
         }
     }
 
-    /// Whether it is a setting of the whole namespace.
+    /// Returns whether this object is a sysctl of the whole namespace.
     pub fn is_global_sysctl(&self) -> bool {
         matches!(self, Self::Setting { link: None, .. })
     }
 
-    /// Whether a kernel may lack this setting: it has no IPv6, br_netfilter or connection tracking, or is older.
+    /// Returns whether a kernel may lack this sysctl, because it has no IPv6, br_netfilter or
+    /// connection tracking, or is too old.
     pub fn is_optional_sysctl(key: &str) -> bool {
         matches!(key.split('/').nth(1), Some("ipv6" | "bridge" | "netfilter"))
     }
@@ -81,7 +86,7 @@ impl NetnsConfigObject {
         Self::Setting { link, key, value }
     }
 
-    /// A setting of a link, in a directory such as `ipv4/conf`.
+    /// Creates a per-link sysctl in a directory such as `ipv4/conf`.
     pub fn new_link_sysctl(
         directory: &str,
         link: &IfName,
@@ -93,7 +98,7 @@ impl NetnsConfigObject {
         Self::Setting { link, key, value }
     }
 
-    /// The link with which it goes.
+    /// Returns the link that this object belongs to, and is deleted with.
     pub fn link_name(&self) -> Option<&IfName> {
         match self {
             Self::Setting { link, .. } => link.as_ref(),
@@ -109,7 +114,7 @@ impl NetnsConfigObject {
         }
     }
 
-    /// Says that a namespace lacks it.
+    /// Describes the problem that a namespace lacks this object.
     pub fn format_missing_message(&self) -> String {
         match self {
             Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),

@@ -1,5 +1,5 @@
-//! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a route
-//! for each container.
+//! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a
+//! route for each remote container.
 
 use std::net::IpAddr;
 
@@ -8,87 +8,102 @@ use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
 use netpipe_spec::{
     FabricTransport, IPV6_MIN_MTU, IfName, Mac, StoreId, TunnelEncapParams, TunnelKind,
 };
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// That of the outer packets. An inherited one would end multicast at the first router.
+/// The TTL of the tunnel's outer packets. An inherited TTL would stop multicast at the first
+/// router.
 pub const OUTER_TTL: u8 = 64;
 
-/// That of a link of layer 2. A bridge would drop a larger frame in silence; VXLAN fragments it, or tells
-/// its sender what fits (`skb_tunnel_check_pmtu`, since Linux 5.9).
+/// The MTU of a layer 2 VXLAN link. It is large because a bridge would silently drop a bigger
+/// frame, whereas VXLAN fragments it or reports the path MTU to the sender
+/// (`skb_tunnel_check_pmtu`, since Linux 5.9).
 const LAYER2_VXLAN_MTU: u32 = 9000;
 
-/// This host's end of a fabric.
+/// This host's settings for the fabric's overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalOverlayConfig {
     pub transport: FabricTransport,
-    /// This host's UDP port, and that of the hosts that state none. They differ only with WireGuard.
+    /// This host's UDP port. `None` for GRE.
     pub port: Option<u16>,
+    /// The UDP port of the hosts that announce none. It differs from `port` only with WireGuard.
     pub fabric_port: Option<u16>,
+    /// This host's number in the fabric.
     pub number: u16,
     pub local: IpAddr,
     pub behind_nat: bool,
-    /// That of the paths between the hosts.
+    /// The MTU of the underlay paths between the hosts.
     pub mtu: u32,
 }
 
-/// A link in one of netpipe's namespaces whose packets leave from another namespace.
+/// A tunnel link in one of netpipe's namespaces, whose encapsulated packets leave from another
+/// namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredOverlayLink {
     pub name: IfName,
-    /// None for WireGuard.
+    /// The encapsulation parameters. `None` for WireGuard.
     pub encap: Option<TunnelEncapParams>,
     pub mac: Option<Mac>,
     pub mtu: u32,
-    /// That other namespace; none for the host's.
+    /// The namespace from which the encapsulated packets leave. `None` for the host's.
     pub below: Option<String>,
 }
 
 impl LocalOverlayConfig {
-    /// The MTU of containers.
+    /// Returns the MTU of containers: the underlay MTU minus the encapsulation overhead.
     pub fn inner_mtu(&self) -> u32 {
         self.inner_mtu_to_peer(self.mtu)
     }
 
-    /// The same towards a host whose paths have that MTU.
-    pub fn inner_mtu_to_peer(&self, theirs: u32) -> u32 {
+    /// Returns the containers' MTU towards a host whose underlay MTU is `peer_mtu`.
+    pub fn inner_mtu_to_peer(&self, peer_mtu: u32) -> u32 {
         let overhead = self.transport.total_overhead(self.local.is_ipv6());
-        self.mtu.min(theirs).saturating_sub(overhead)
+        self.mtu.min(peer_mtu).saturating_sub(overhead)
     }
 
-    /// The MTU of a network's containers. Where IPv6 needs more than the path has, the tunnel's packets are split.
+    /// Returns the MTU of a network's containers. If IPv6 needs more than the path allows, the
+    /// tunnel's packets are fragmented.
     pub fn network_mtu(&self, has_ipv6: bool) -> u32 {
-        // The kernel does not split the packets of a tunnel over IPv6. Inside a carrier, VXLAN is over IPv4.
-        let splits = self.transport != FabricTransport::Vxlan || self.local.is_ipv4();
-        if has_ipv6 && splits {
+        // The kernel does not fragment the packets of a tunnel over IPv6. Inside GRE or WireGuard,
+        // VXLAN always runs over IPv4.
+        let can_fragment = self.transport != FabricTransport::Vxlan || self.local.is_ipv4();
+        if has_ipv6 && can_fragment {
             self.routed_vxlan_mtu()
         } else {
             self.inner_mtu()
         }
     }
 
-    /// That of the link for the routes. A narrower one would lose IPv6, and with it the router's whole plan.
+    /// Returns the MTU of the routed VXLAN link. It is at least the IPv6 minimum, or the link would
+    /// lose IPv6 and the router's whole plan would fail.
     fn routed_vxlan_mtu(&self) -> u32 {
         self.inner_mtu().max(IPV6_MIN_MTU)
     }
 
-    /// This host's own records.
+    /// Finds this host's own node and VTEP records.
     pub fn find_own_host_records<'h>(
         &self,
         hosts: &'h FabricHosts,
     ) -> Option<&'h (NodeRecord, VtepRecord)> {
-        let mut all = hosts.0.values();
-        all.find(|(node, _)| node.number == self.number)
+        hosts
+            .0
+            .values()
+            .find(|(node, _)| node.number == self.number)
     }
 
     pub fn peer_hosts<'h>(
         &self,
         hosts: &'h FabricHosts,
     ) -> impl Iterator<Item = &'h (NodeRecord, VtepRecord)> + use<'h> {
-        let own = self.number;
-        hosts.0.values().filter(move |(node, _)| node.number != own)
+        let own_number = self.number;
+        hosts
+            .0
+            .values()
+            .filter(move |(node, _)| node.number != own_number)
     }
 
-    /// The address between which VXLAN runs: the host's, or its address inside the carrier.
+    /// Returns a host's VXLAN endpoint: its underlay address, or its address inside the GRE or
+    /// WireGuard tunnel.
     fn vtep_address(&self, number: u16, address: IpAddr) -> IpAddr {
         match self.transport {
             FabricTransport::Vxlan => address,
@@ -108,6 +123,7 @@ impl LocalOverlayConfig {
         let is_carried = self.transport != FabricTransport::Vxlan;
         let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
         let port = self.port.filter(|_| !is_carried);
+
         DesiredOverlayLink {
             encap: Some(TunnelEncapParams {
                 kind: TunnelKind::Vxlan,
@@ -130,7 +146,8 @@ impl LocalOverlayConfig {
         }
     }
 
-    /// The link for the routes to other hosts, with its state. Tenant 0 is the hub.
+    /// Returns the VXLAN link for routed traffic to other hosts, and the objects that set it up and
+    /// give it its address. Tenant 0 is the hub.
     pub fn desired_routed_vxlan(
         &self,
         tenant: u16,
@@ -142,64 +159,75 @@ impl LocalOverlayConfig {
             names::routed_vxlan_ifname()
         };
         let mac = names::host_overlay_mac(self.number);
-        // It puts the next hops on the link, and is the source of the router's errors.
-        let own = names::build_ip_network(
-            names::overlay_next_hop_ip_of_host(self.number, false),
+
+        // This address makes the other hosts' next hops on-link, and is the source of the router's
+        // ICMP errors.
+        let own_next_hop = names::build_ip_network(
+            names::overlay_next_hop_ip_of_host(self.number, IpFamily::V4),
             names::NEXT_HOP_PREFIX_LEN,
         );
-        let items = [
+
+        let objects = [
             NetnsConfigObject::Up(name.clone()),
-            NetnsConfigObject::Address(name.clone(), own),
+            NetnsConfigObject::Address(name.clone(), own_next_hop),
         ];
         (
             self.desired_vxlan(name, names::tenant_segment_to_vni(tenant, 0), mac, store),
-            items,
+            objects,
         )
     }
 
-    /// The next hop of each other host. Nothing is asked or learnt on that link.
+    /// Returns static forwarding and neighbour entries for the next hop of each other host. The
+    /// routed link does no ARP and no learning.
     pub fn desired_next_hop_entries(
         &self,
         link: &IfName,
         hosts: &FabricHosts,
         has_ipv6: bool,
     ) -> Vec<NetnsConfigObject> {
-        let mut items = Vec::new();
+        let mut objects = Vec::new();
         for (node, vtep) in self.peer_hosts(hosts) {
             let mac = names::host_overlay_mac(node.number);
-            let to = self.vtep_address(node.number, vtep.address);
-            items.push(NetnsConfigObject::Fdb(link.clone(), mac, to));
-            let families = [false].into_iter().chain(has_ipv6.then_some(true));
-            let hops = families.map(|ipv6| names::overlay_next_hop_ip_of_host(node.number, ipv6));
-            items.extend(hops.map(|ip| NetnsConfigObject::Neighbour(link.clone(), ip, mac)));
+            let vtep_address = self.vtep_address(node.number, vtep.address);
+            objects.push(NetnsConfigObject::Fdb(link.clone(), mac, vtep_address));
+
+            let families = [IpFamily::V4]
+                .into_iter()
+                .chain(has_ipv6.then_some(IpFamily::V6));
+            let hops =
+                families.map(|family| names::overlay_next_hop_ip_of_host(node.number, family));
+            objects.extend(hops.map(|ip| NetnsConfigObject::Neighbour(link.clone(), ip, mac)));
         }
-        items
+        objects
     }
 
-    /// The entries by which a link of layer 2 sends to all other hosts the frames for unknown MACs.
+    /// Returns the forwarding entries with which a layer 2 link floods frames for unknown MACs to
+    /// all other hosts.
     pub fn desired_flood_entries(
         &self,
         link: &IfName,
         hosts: &FabricHosts,
     ) -> Vec<NetnsConfigObject> {
-        let ends = self.peer_hosts(hosts);
-        let ends = ends.map(|(node, vtep)| self.vtep_address(node.number, vtep.address));
-        ends.map(|to| NetnsConfigObject::Fdb(link.clone(), NetnsConfigObject::FLOOD_MAC, to))
+        self.peer_hosts(hosts)
+            .map(|(node, vtep)| self.vtep_address(node.number, vtep.address))
+            .map(|remote| {
+                NetnsConfigObject::Fdb(link.clone(), NetnsConfigObject::FLOOD_MAC, remote)
+            })
             .collect()
     }
 
-    /// The route to a container of another host.
+    /// Returns the route to a container on another host.
     pub fn remote_container_route(
         &self,
         ip: IpAddr,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> StaticRoute<IfName> {
-        let least = if ip.is_ipv6() { IPV6_MIN_MTU } else { 0 };
-        let mtu = self.inner_mtu_to_peer(vtep.mtu).max(least);
+        let min_mtu = if ip.is_ipv6() { IPV6_MIN_MTU } else { 0 };
+        let mtu = self.inner_mtu_to_peer(vtep.mtu).max(min_mtu);
         StaticRoute {
             via: Some(names::overlay_next_hop_ip_of_host(
                 node.number,
-                ip.is_ipv6(),
+                IpFamily::from_ip(ip),
             )),
             to: ip.into(),
             link: Some(names::routed_vxlan_ifname()),

@@ -1,4 +1,4 @@
-//! A router's port for a container.
+//! The configuration of a router's port for one container.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,12 +9,13 @@ use super::NetnsConfigObject;
 use netpipe_spec::IfName;
 use netpipe_sys::route::static_route::StaticRoute;
 
-/// The router's port for a container with these addresses, in a network with these gateways.
+/// Returns the configuration of the router's port for a container with `addresses`, in a network
+/// with `gateways`.
 ///
-/// The port has the gateways' addresses too: IPv6 answers only for those of the receiving link, and ARP and
-/// errors then come from the address that the container knows.
+/// The port also gets the gateway addresses, because IPv6 answers only for addresses of the
+/// receiving link, and so that ARP and ICMP errors come from the address that the container knows.
 ///
-/// In a network of layer 2, it is only a port of the network's bridge.
+/// In a layer 2 network, the port is only made a port of the network's bridge.
 pub fn desired_objects_for_container_port(
     port: &IfName,
     addresses: &[IpNetwork],
@@ -24,22 +25,26 @@ pub fn desired_objects_for_container_port(
     if let Some(bridge) = bridge {
         return port_master_and_up_objects(port, bridge).into();
     }
-    let mut items = BTreeSet::from([
+
+    let mut objects = BTreeSet::from([
         NetnsConfigObject::Up(port.clone()),
         NetnsConfigObject::new_link_sysctl("ipv4/conf", port, "proxy_arp", "1"),
         NetnsConfigObject::new_link_sysctl("ipv4/neigh", port, "proxy_delay", "0"),
     ]);
-    let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
-    let used = gateways.iter().filter(is_used);
-    items.extend(used.map(|ip| NetnsConfigObject::Address(port.clone(), (*ip).into())));
-    // A container may still have IPv6 after its network has lost it, and the router has turned it off.
-    items.extend(
+
+    let is_used = |ip: &&IpAddr| addresses.iter().any(|address| address.contains(**ip));
+    let used_gateways = gateways.iter().filter(is_used);
+    objects.extend(used_gateways.map(|ip| NetnsConfigObject::Address(port.clone(), (*ip).into())));
+
+    // Skip IPv6 routes without an IPv6 gateway: a container may keep an IPv6 address after its
+    // network has lost IPv6 and the router has disabled it.
+    objects.extend(
         addresses
             .iter()
-            .filter(|own| own.is_ipv4() || gateways.iter().any(IpAddr::is_ipv6))
-            .map(|own| build_route_object(own.ip().into(), Some(port), None)),
+            .filter(|address| address.is_ipv4() || gateways.iter().any(IpAddr::is_ipv6))
+            .map(|address| build_route_object(address.ip().into(), Some(port), None)),
     );
-    items
+    objects
 }
 
 pub fn port_master_and_up_objects(port: &IfName, bridge: &IfName) -> [NetnsConfigObject; 2] {

@@ -1,4 +1,4 @@
-//! A published port as an element of the kernel's maps.
+//! Represents a published port as an element of an nftables DNAT map.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -11,28 +11,39 @@ use netpipe_sys::firewall::{
     SetKeyField,
 };
 
-/// A map from a protocol and a port to an address and a port.
+/// Identifies one of the nftables DNAT maps, which map a protocol and port to an address and port.
 #[derive(Clone, Copy)]
 pub struct DnatPortMapKind {
     pub family: IpFamily,
-    /// Whether its keys begin with the packet's destination address.
+    /// Whether the map's keys begin with the packet's destination address.
     pub by_address: bool,
 }
 
 impl DnatPortMapKind {
-    /// The maps that the host's table and each router's table have.
+    /// Builds the DNAT maps that the host's table and each router's table have.
     pub fn build_all_nft_maps() -> Vec<NftSet> {
-        let set = |family, by_address| {
-            let map = Self { family, by_address };
-            let key = Vec::from_iter(map.key_fields().into_iter().map(SetKeyField::key_type));
-            NftSet::new(
-                map.nft_map_name(),
-                &key,
-                &[NftDataType::Address(family), NftDataType::Port],
-            )
-        };
-        let both = |family| [set(family, false), set(family, true)];
-        IpFamily::ALL.into_iter().flat_map(both).collect()
+        let kinds = IpFamily::ALL.into_iter().flat_map(|family| {
+            [
+                Self {
+                    family,
+                    by_address: false,
+                },
+                Self {
+                    family,
+                    by_address: true,
+                },
+            ]
+        });
+        kinds
+            .map(|map| {
+                let key = Vec::from_iter(map.key_fields().into_iter().map(SetKeyField::key_type));
+                NftSet::new(
+                    map.nft_map_name(),
+                    &key,
+                    &[NftDataType::Address(map.family), NftDataType::Port],
+                )
+            })
+            .collect()
     }
 
     pub fn dnat_expr(self) -> NftExpr {
@@ -61,10 +72,11 @@ impl DnatPortMapKind {
     }
 }
 
-/// A port whose connections go elsewhere.
+/// A port whose connections are forwarded to another address and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortForward {
-    /// The one destination that is meant, of the family of `to`; none for all of that family.
+    /// The destination address to match, of the same family as `to`. `None` matches all addresses
+    /// of that family.
     pub address: Option<IpAddr>,
     pub transport: L4Protocol,
     pub port: u16,
@@ -79,7 +91,8 @@ impl PortForward {
         }
     }
 
-    /// The same port as it was while its tenant had a link-local address. None if it leads to no tenant's private one.
+    /// Returns this forward as it was when its tenant had a link-local address. Returns `None` if
+    /// it does not lead to a tenant's private address.
     pub fn with_link_local_target(self) -> Option<Self> {
         let to = SocketAddr::new(
             tenant_snat_range::private_to_link_local(self.to.ip())?,
@@ -99,7 +112,7 @@ impl PortForward {
         SetElement::new(self.dnat_map().nft_map_name(), &key, &value)
     }
 
-    /// None for an element of another set.
+    /// Parses an element of a DNAT map. Returns `None` for an element of another set.
     pub fn from_element(element: &SetElement) -> Option<Self> {
         use NftValue::{Address, Port, Protocol};
         let (address, protocol, port) = match element.key[..] {
@@ -110,6 +123,7 @@ impl PortForward {
         let [Address(to), Port(to_port)] = element.value[..] else {
             return None;
         };
+
         let forward = Self {
             address,
             transport: L4Protocol::from_number(protocol)?,

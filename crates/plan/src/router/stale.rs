@@ -1,4 +1,5 @@
-//! The state that a change of a router's table makes stale. A step carries it, so the executor knows no table.
+//! Describes the tracked connections and set elements that a change of a router's nftables table
+//! makes stale. The step carries this data, so that the executor need not know any table.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,46 +15,59 @@ pub enum StaleFlowsAndSetElements {
     Flows(StaleServiceFlows),
 }
 
-/// The addresses that change their holders in the access lists.
+/// The addresses whose owner changes in the access lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VacatedAndTakenAddresses {
-    /// The vacated addresses of this host, and the sets in which they have learnt addresses.
+    /// This host's vacated addresses. Their elements in `resolved_address_sets` are deleted.
     pub ended: BTreeSet<IpAddr>,
+    /// The sets of addresses that were resolved by DNS for each container.
     pub learnt: Vec<NftSet>,
-    /// Their tracked connections are deleted.
+    /// The vacated addresses whose tracked connections are deleted.
     pub vacated: BTreeSet<IpAddr>,
-    /// Their elements in `notes` are deleted.
+    /// The addresses with a new owner. Their elements in `pair_sets` are deleted.
     pub taken: BTreeSet<IpAddr>,
-    /// The sets of denied and watched pairs, whose elements last for `noted_for`.
+    /// The sets of denied and watched address pairs, whose elements expire after `pair_timeout`.
     pub notes: Vec<NftSet>,
     pub noted_for: Duration,
 }
 
-/// The flows that a change of the services leaves with a wrong backend, or with none.
+/// The connections that a change of services leaves with a wrong backend, or with none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleServiceFlows {
-    /// The service addresses that have got their first backend.
+    /// The service addresses that have just got their first backend.
     pub first_served: BTreeSet<IpAddr>,
-    /// Pairs of a service address and a backend that has left it.
+    /// Pairs of a service address and a backend that was removed from it.
     pub left_addresses: BTreeSet<(IpAddr, IpAddr)>,
-    /// Ports, each with a backend that has left it.
+    /// The protocol and port of a service, each with a backend that was removed from it.
     pub left_ports: BTreeSet<(L4Protocol, u16, SocketAddr)>,
 }
 
 impl StaleServiceFlows {
     pub fn affected_ip_families(&self) -> BTreeSet<IpFamily> {
-        let addresses = self.left_addresses.iter().map(|it| it.0);
-        let backends = self.left_ports.iter().map(|it| it.2.ip());
-        let all = addresses.chain(backends).chain(self.first_served.clone());
-        all.map(IpFamily::from_ip).collect()
+        let addresses = self.left_addresses.iter().map(|(address, _)| *address);
+        let backends = self.left_ports.iter().map(|(_, _, backend)| backend.ip());
+        addresses
+            .chain(backends)
+            .chain(self.first_served.clone())
+            .map(IpFamily::from_ip)
+            .collect()
     }
 
-    /// Whether it has the flow to a destination whose answers come from `answerer`.
-    pub fn contains_flow(&self, by: L4Protocol, to: SocketAddr, answerer: SocketAddr) -> bool {
-        if to == answerer {
-            return self.first_served.contains(&to.ip());
+    /// Returns whether the connection to `destination`, whose replies come from `reply_source`, is
+    /// stale.
+    pub fn contains_flow(
+        &self,
+        protocol: L4Protocol,
+        destination: SocketAddr,
+        reply_source: SocketAddr,
+    ) -> bool {
+        if destination == reply_source {
+            return self.first_served.contains(&destination.ip());
         }
-        self.left_addresses.contains(&(to.ip(), answerer.ip()))
-            || self.left_ports.contains(&(by, to.port(), answerer))
+        self.left_addresses
+            .contains(&(destination.ip(), reply_source.ip()))
+            || self
+                .left_ports
+                .contains(&(protocol, destination.port(), reply_source))
     }
 }

@@ -1,5 +1,5 @@
-//! Changes that servers and routers have a say in: to ask for an address, to give it back,
-//! and to have it for as long as it was given.
+//! Steps for DHCP and SLAAC: requesting an address, releasing it, and configuring it with its lease
+//! time.
 
 use std::net::Ipv4Addr;
 
@@ -18,17 +18,17 @@ pub struct DhcpClientIdentity {
     pub id: DhcpClientId,
     /// The client's identity for DHCPv6 servers: the UUID of its DUID (RFC 6355).
     pub duid: [u8; 16],
-    /// The number of the association at a DHCPv6 server.
+    /// The identity association ID (IAID) for DHCPv6.
     pub iaid: u32,
     pub hostname: Option<DhcpHostname>,
-    /// The NIC of the host to ask by: a link that has the NIC's MAC gets no frame before
-    /// it has the address that the frame is for (`ipvlan_addr_lookup` in
+    /// The host NIC on which to send the requests, for ipvlan. An ipvlan link shares the NIC's MAC,
+    /// and receives no frame until it has the frame's destination address (`ipvlan_addr_lookup` in
     /// drivers/net/ipvlan/ipvlan_core.c).
     pub by_nic: Option<IfName>,
 }
 
 impl DhcpClientIdentity {
-    /// The link that sends its requests.
+    /// Returns the namespace and name of the link that sends this client's requests.
     pub fn sending_link(&self) -> (NetnsSide, &IfName) {
         match &self.by_nic {
             Some(nic) => (NetnsSide::Host, nic),
@@ -37,25 +37,26 @@ impl DhcpClientIdentity {
     }
 }
 
-/// One question to a server or to routers.
+/// A request for an address, to a DHCP server or to IPv6 routers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DhcpOrSlaacRequest {
     pub kind: LeaseKind,
     pub client: DhcpClientIdentity,
+    /// The previous lease, whose address is requested again.
     pub before: Option<AddressLease>,
-    /// Whether the lease of `before` is used for the rest of its time if no server answers.
+    /// Whether to use the previous lease for the rest of its time if no server answers.
     pub keeps: bool,
-    /// Whether the link is made without the address if there is none.
+    /// Whether the link is created without the address if none is offered.
     pub optional: bool,
-    /// How many seconds an answer is waited for.
+    /// How many seconds to wait for an answer.
     pub seconds: u32,
-    /// Whether that is the user's own limit: then the wait for the port is part of it.
+    /// Whether the user set the timeout. If so, it includes the wait for the bridge port.
     pub limited: bool,
-    /// The port of a bridge that must forward first: until then, every question is lost.
+    /// The bridge port that must be forwarding first, because until then every request is lost.
     pub port: Option<IfName>,
 }
 
-/// How a link follows routers.
+/// The settings with which a link accepts IPv6 router advertisements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcceptRaConfig {
     pub dev: IfName,
@@ -68,32 +69,36 @@ pub struct AcceptRaConfig {
 pub struct AddressWithLifetimes {
     pub dev: IfName,
     pub ip: IpNetwork,
-    /// How many seconds it is valid.
+    /// The address's valid lifetime in seconds.
     pub valid: u32,
-    /// How many seconds it is preferred.
+    /// The address's preferred lifetime in seconds.
     pub preferred: u32,
-    /// Whether the link keeps it for a new time; it may have it or not.
+    /// Whether this renews an address that the link may already have, instead of adding a new one.
     pub kept: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DhcpStep {
+    /// Requests a lease.
     Ask(Box<DhcpOrSlaacRequest>),
+    /// Undoes a request: releases the lease that it obtained.
     Forget(Box<DhcpOrSlaacRequest>),
     Release(Box<(DhcpClientIdentity, AddressLease)>),
+    /// Makes a link accept router advertisements.
     Follow(AcceptRaConfig),
-    /// Has a link follow routers no more, and drops what it has of them.
+    /// Makes a link ignore router advertisements, and deletes the addresses and routes learned from
+    /// them.
     Ignore(AcceptRaConfig),
-    /// Gives a link an address for a time.
+    /// Gives a link an address with a limited lifetime.
     SetAddress(AddressWithLifetimes),
 }
 
 impl DhcpStep {
     pub fn inverse(&self) -> Option<crate::Step> {
         let step = match self {
-            Self::Ask(question) if question.kind == LeaseKind::Slaac => return None,
-            Self::Ask(question) => Self::Forget(question.clone()),
-            Self::Follow(following) => Self::Ignore(following.clone()),
+            Self::Ask(request) if request.kind == LeaseKind::Slaac => return None,
+            Self::Ask(request) => Self::Forget(request.clone()),
+            Self::Follow(config) => Self::Ignore(config.clone()),
             Self::SetAddress(AddressWithLifetimes { dev, ip, kept, .. }) if !kept => {
                 return Some(crate::Step::new_delete_address(
                     crate::NetnsSide::Target,
@@ -108,15 +113,16 @@ impl DhcpStep {
         Some(crate::Step::Dhcp(step))
     }
 
-    /// The equal command. `enter` is what runs a program in the target.
+    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
-            Self::Ask(question) => format_udhcpc_or_rdisc6_command(question, enter),
-            Self::Forget(question) => {
-                format_release_command(question.kind, &question.client, enter)
+            Self::Ask(request) => format_udhcpc_or_rdisc6_command(request, enter),
+            Self::Forget(request) => format_release_command(request.kind, &request.client, enter),
+            Self::Release(client_and_lease) => {
+                format_release_command(client_and_lease.1.kind, &client_and_lease.0, enter)
             }
-            Self::Release(held) => format_release_command(held.1.kind, &held.0, enter),
-            Self::Follow(following) => format_accept_ra_commands(following, enter),
+            Self::Follow(config) => format_accept_ra_commands(config, enter),
             Self::Ignore(AcceptRaConfig { dev, .. }) => {
                 format!("{enter} sysctl -w net.ipv6.conf.{dev}.accept_ra=0")
             }
@@ -127,13 +133,14 @@ impl DhcpStep {
 
 fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String {
     let AddressWithLifetimes { dev, ip, kept, .. } = address;
-    let time = |seconds| match seconds {
+    let format_lifetime = |seconds| match seconds {
         INFINITE_LEASE_SECS => "forever".to_owned(),
         seconds => seconds.to_string(),
     };
+
     let verb = if *kept { "replace" } else { "add" };
-    let valid = time(address.valid);
-    let preferred = time(address.preferred);
+    let valid = format_lifetime(address.valid);
+    let preferred = format_lifetime(address.preferred);
     let flags = ip_address_add_flags(*ip);
     format!(
         "{enter} ip address {verb} {ip} {flags} dev {dev} valid_lft {valid} \
@@ -141,23 +148,25 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
     )
 }
 
-fn format_udhcpc_or_rdisc6_command(question: &DhcpOrSlaacRequest, enter: &str) -> String {
+fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &str) -> String {
     let DhcpOrSlaacRequest {
         kind,
         client,
         before,
         seconds,
         ..
-    } = question;
+    } = request;
     let (enter, dev) = match &client.by_nic {
         Some(nic) => (String::new(), nic),
         None => (format!("{enter} "), &client.dev),
     };
+
     match kind {
         LeaseKind::Dhcp => {
-            let name = client.hostname.as_ref();
-            let name = name.map_or_else(String::new, |name| format!(" -x hostname:{name}"));
-            let wanted = match before.as_ref().map(|lease| lease.address.ip()) {
+            let hostname = client.hostname.as_ref();
+            let hostname =
+                hostname.map_or_else(String::new, |hostname| format!(" -x hostname:{hostname}"));
+            let requested_ip_option = match before.as_ref().map(|lease| lease.address.ip()) {
                 Some(std::net::IpAddr::V4(ip)) if ip != Ipv4Addr::UNSPECIFIED => {
                     format!(" -r {ip}")
                 }
@@ -165,7 +174,9 @@ fn format_udhcpc_or_rdisc6_command(question: &DhcpOrSlaacRequest, enter: &str) -
             };
             let id = format_colon_hex(&[&[client.id.type_byte()], client.id.value()].concat())
                 .replace(':', "");
-            format!("{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x 0x3d:{id}{name}{wanted}")
+            format!(
+                "{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x 0x3d:{id}{hostname}{requested_ip_option}"
+            )
         }
         LeaseKind::Dhcp6 => format!("{enter}udhcpc6 -i {dev} -n -q -t {seconds} -T 1"),
         LeaseKind::Slaac => format!("{enter}rdisc6 -1 -w {seconds}000 {dev}"),
@@ -178,33 +189,37 @@ fn format_release_command(kind: LeaseKind, client: &DhcpClientIdentity, enter: &
     format!("{enter} dhclient {family} -r {dev}")
 }
 
-fn format_accept_ra_commands(following: &AcceptRaConfig, enter: &str) -> String {
-    let dev = &following.dev;
-    let set = |(key, value): &(&str, String)| {
+fn format_accept_ra_commands(config: &AcceptRaConfig, enter: &str) -> String {
+    let dev = &config.dev;
+    let format_sysctl = |(key, value): &(&str, String)| {
         format!("{enter} sysctl -w net.ipv6.conf.{dev}.{key}={value}")
     };
-    join_lines(following.sysctl_values().iter().map(set))
+    join_lines(config.sysctl_values().iter().map(format_sysctl))
 }
 
 impl AcceptRaConfig {
-    /// The settings of the link for that, in this order.
+    /// Returns the link's IPv6 sysctls for this configuration, in the order in which to write them.
     pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
         let flag = |on: bool| u8::from(on).to_string();
         let mut settings = vec![
             ("autoconf", flag(self.autoconf)),
             ("accept_ra_defrtr", flag(self.default_route)),
         ];
-        if let (true, Some(metric)) = (self.default_route, self.metric) {
+        if self.default_route
+            && let Some(metric) = self.metric
+        {
             settings.push(("ra_defrtr_metric", metric.to_string()));
         }
-        // 2: although the target forwards (Documentation/networking/ip-sysctl.rst). Last, for
-        // with it the first advertisement counts.
+
+        // The value 2 accepts advertisements even if the target forwards
+        // (Documentation/networking/ip-sysctl.rst). Write it last, because advertisements take
+        // effect from then on.
         settings.push(("accept_ra", "2".into()));
         settings
     }
 }
 
-/// Octets as `01:02:0a`.
+/// Formats octets like `01:02:0a`.
 pub fn format_colon_hex(octets: &[u8]) -> String {
     let texts: Vec<_> = octets.iter().map(|octet| format!("{octet:02x}")).collect();
     texts.join(":")

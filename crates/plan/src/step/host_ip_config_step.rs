@@ -1,5 +1,5 @@
-//! Changes of the host's own network: an interface's addresses and routes that move to
-//! its bridge, and routes to containers of other hosts.
+//! Steps that change the host's own network: moving a NIC's addresses and routes to its bridge, and
+//! adding routes to other hosts' containers.
 
 use std::net::IpAddr;
 
@@ -13,10 +13,11 @@ use netpipe_sys::arp_probe::NeighbourQuery;
 use netpipe_sys::firewall::RouteAcceptRule;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
-/// One change; all are on the host. Each is one kernel message unless said.
+/// One change to the host's IP configuration. Each variant is one kernel message, unless its
+/// comment says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostIpConfigStep {
-    /// Gives an interface an address as it was on another.
+    /// Adds an address to an interface, with the attributes that it had on another interface.
     AddAddress {
         dev: IfName,
         address: RawAddress,
@@ -25,18 +26,19 @@ pub enum HostIpConfigStep {
         dev: IfName,
         address: RawAddress,
     },
-    /// Gives an address a later end.
+    /// Extends an address's lifetime.
     RenewAddress {
         dev: IfName,
         address: RawAddress,
     },
-    /// Gives an IPv6 address another prefix length, and keeps it the source of its routes: several messages.
+    /// Changes an IPv6 address's prefix length and keeps it the preferred source of its routes,
+    /// with several messages.
     SetPrefix {
         dev: IfName,
         ip: IpNetwork,
         before: IpNetwork,
     },
-    /// Adds a route, before those of the same destination by other interfaces.
+    /// Adds a route ahead of the routes to the same destination through other interfaces.
     AddRoute {
         dev: IfName,
         route: RawRoute,
@@ -54,40 +56,41 @@ pub enum HostIpConfigStep {
         name: IfName,
         up: bool,
     },
-    /// Lowers the MTU of a bridge to that of its new port, unless the kernel did.
+    /// Lowers a bridge's MTU to that of its new port, unless the kernel already has.
     LimitMtu {
         bridge: IfName,
         mtu: u32,
         before: u32,
     },
-    /// Gives a bridge its MTU back that [`HostIpConfigStep::LimitMtu`] lowered, unless the kernel did.
+    /// Restores the bridge MTU that [`HostIpConfigStep::LimitMtu`] lowered, unless the kernel
+    /// already has.
     RestoreMtu {
         bridge: IfName,
-        /// The port's MTU in bytes, which the bridge has if it was lowered.
+        /// The port's MTU in bytes, which is the bridge's MTU if it was lowered.
         limited: u32,
         before: u32,
     },
-    /// Waits for neighbours to answer; changes nothing.
+    /// Waits for neighbours to answer probes. Changes nothing.
     Confirm {
         dev: IfName,
         mac: Mac,
         questions: Vec<NeighbourQuery>,
-        /// How long, in seconds.
+        /// How long to wait, in seconds.
         seconds: u32,
     },
-    /// Tells neighbours of addresses of the host: several frames.
+    /// Announces the host's addresses to its neighbours, with several frames.
     Announce {
         dev: IfName,
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
-    /// Lets packets of a route's subnet pass the host's firewall: one transaction.
+    /// Adds firewall rules that accept the packets of a route's subnet, in one transaction.
     AddRules(Vec<RouteAcceptRule>),
     DelRules(Vec<RouteAcceptRule>),
 }
 
 impl HostIpConfigStep {
-    /// The step that takes this one back, or none if there is nothing to take back.
+    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
             Self::AddAddress { dev, address } => Self::DelAddress { dev, address },
@@ -123,7 +126,7 @@ impl HostIpConfigStep {
         })
     }
 
-    /// The equal commands of iproute2, iptables and arping.
+    /// Returns the equivalent iproute2, iptables or arping commands.
     pub fn to_shell_command(&self) -> String {
         match self {
             Self::AddAddress { dev, address } => format!("ip address add {address} dev {dev}"),
@@ -144,13 +147,13 @@ impl HostIpConfigStep {
             Self::RestoreMtu { bridge, before, .. } => format!("ip link set {bridge} mtu {before}"),
             Self::Confirm {
                 dev,
-                questions,
+                questions: queries,
                 seconds,
                 ..
-            } => join_lines(questions.iter().map(|question| match question.neighbour {
+            } => join_lines(queries.iter().map(|query| match query.neighbour {
                 IpAddr::V4(v4) => format!(
                     "arping -q -f -w {seconds} -I {dev} -s {} {v4}",
-                    question.source
+                    query.source
                 ),
                 IpAddr::V6(v6) => format!("ndisc6 -q -1 -w {seconds}000 {v6} {dev}"),
             })),

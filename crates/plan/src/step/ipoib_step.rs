@@ -1,10 +1,10 @@
-//! Changes to a child of an InfiniBand NIC. Its hardware address is not netpipe's choice and
-//! proves nothing, so before it is marked it is known by its name, its kind and its NIC.
+//! Steps for a child interface of an InfiniBand NIC. netpipe cannot choose its hardware address, so
+//! until it has an owner mark it is identified by its name, kind and parent NIC.
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_spec::{IfName, IpoibOptions};
 
-/// A child of an InfiniBand NIC, in the target.
+/// A child interface of an InfiniBand NIC, in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IpoibChild {
     pub ifname: IfName,
@@ -14,11 +14,12 @@ pub struct IpoibChild {
     pub mark: String,
 }
 
-/// One change to such a child.
+/// One change to an InfiniBand child interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IpoibStep {
     Add(IpoibChild),
-    /// Deletes it, if it has the mark, or none and is this NIC's.
+    /// Deletes the child interface if it has the owner mark, or if it has no mark and belongs to
+    /// this NIC.
     Del(IpoibChild),
 }
 
@@ -30,7 +31,8 @@ impl IpoibStep {
         }
     }
 
-    /// The equal command. `enter` is what runs a program in the target.
+    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::Add(child) => {

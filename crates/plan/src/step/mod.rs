@@ -1,4 +1,4 @@
-//! One change to the system, its inverse, and the command it equals.
+//! Defines `Step`: one change to the system, with its inverse and its equivalent shell command.
 
 pub mod dhcp_step;
 pub mod host_ip_config_step;
@@ -39,17 +39,18 @@ use tunnel_step::TunnelStep;
 use veth_step::VethStep;
 use vlan_step::VlanStep;
 
-/// A veth pair whose far end is in the target.
+/// A veth pair between the host and the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostToTargetVeth {
     pub host_ifname: IfName,
-    /// The host end's MAC: with the alias not set yet, it proves whose link this is.
+    /// The MAC of the host's end. It identifies the link's owner until the alias is set.
     pub host_mac: Mac,
-    /// The bridge the host's end is a port of; none if that is not for the kernel to know.
+    /// The Linux bridge that the host's end joins. `None` if it joins no Linux bridge, as with Open
+    /// vSwitch.
     pub bridge: Option<IfName>,
-    /// That bridge's index when the plan was made, if it was there.
+    /// The bridge's interface index at planning time. `None` if the bridge did not exist yet.
     pub master: Option<u32>,
-    /// Whether the host's end is up from the start.
+    /// Whether the host's end is up as soon as it is created.
     pub up: bool,
     pub mtu: u32,
     pub host_mtu: u32,
@@ -57,44 +58,46 @@ pub struct HostToTargetVeth {
     pub mac: Mac,
 }
 
-/// One change. Each is one kernel message (or one file write) unless said.
+/// One change to the system. Each variant is one kernel message or one file write, unless its
+/// comment says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     AddBridge {
         name: IfName,
         mac: Mac,
-        /// Its MTU in bytes, if not the kernel's default.
+        /// The bridge's MTU in bytes. `None` for the kernel's default.
         mtu: Option<u32>,
         stp: bool,
-        /// Its later mark, if its MAC does not prove the owner.
+        /// The owner mark that the bridge will get, if its MAC does not identify the owner. The
+        /// bridge is created in this mark's interface group.
         birth: Option<String>,
     },
-    /// Deletes a bridge that netpipe made, if it has no ports and no addresses left.
+    /// Deletes a bridge that netpipe created, if it has no ports or addresses left.
     DelUnusedBridge {
         name: IfName,
-        /// The MAC that proves it is netpipe's where the alias is not set yet.
+        /// The MAC that identifies the bridge as netpipe's while its alias is not set.
         mac: Option<Mac>,
         mark: String,
     },
-    /// Makes a veth pair between host and target, the host's end in its bridge.
+    /// Creates a veth pair between the host and the target, with the host's end in its bridge.
     AddVeth(HostToTargetVeth),
     AddLink(NewTargetLink),
-    /// Deletes a link if it is the one that was made: names alone are no proof, for
-    /// another attachment or another program may have the name by now.
+    /// Deletes a link if its MAC or owner mark matches. The name alone is no proof, because another
+    /// attachment or program may be using it by now.
     DelLink {
         side: NetnsSide,
         name: IfName,
         mac: Option<Mac>,
         mark: Option<String>,
     },
-    /// Deletes many links of the host in one go; each has been proved to be netpipe's.
+    /// Deletes many host links at once. Each has already been verified to be netpipe's.
     DelLinks {
         names: Vec<IfName>,
     },
     SetAlias {
         side: NetnsSide,
         name: IfName,
-        /// The mark; empty for none.
+        /// The new alias, normally an owner mark. Empty to clear the alias.
         alias: String,
         before: String,
     },
@@ -102,7 +105,7 @@ pub enum Step {
         side: NetnsSide,
         name: IfName,
     },
-    /// Makes a link of the host a port of a bridge, or of none.
+    /// Makes a host link a port of a bridge, or removes it from its bridge.
     SetMaster {
         name: IfName,
         master: Option<IfName>,
@@ -114,7 +117,7 @@ pub enum Step {
         mtu: u32,
         before: u32,
     },
-    /// Has a bridge run the spanning tree protocol, or not.
+    /// Turns the spanning tree protocol on a bridge on or off.
     SetStp {
         name: IfName,
         on: bool,
@@ -124,7 +127,7 @@ pub enum Step {
         name: IfName,
         on: bool,
     },
-    /// Turns a switch of a bridge, or of its port, on or off.
+    /// Turns a flag of a bridge or bridge port on or off.
     SetFlag {
         name: IfName,
         flag: BridgeOrPortFlag,
@@ -135,7 +138,7 @@ pub enum Step {
         mac: Mac,
         before: Mac,
     },
-    /// Renames a link in the target. Its name `before` stays as an alternative one.
+    /// Renames a link in the target. The old name, `before`, is kept as an alternative name.
     Rename {
         name: IfName,
         before: IfName,
@@ -155,47 +158,50 @@ pub enum Step {
         dev: IfName,
         ip: IpNetwork,
     },
-    /// Adds a [temporary copy](crate::placeholder_address) of an address in the target, and waits until it is usable.
+    /// Adds a [placeholder](crate::placeholder_address) copy of an address in the target, and waits
+    /// until it is usable.
     AddStandIn {
         dev: IfName,
         ip: IpAddr,
     },
-    /// Deletes that copy once the real address is usable.
+    /// Deletes a placeholder address, once the real address is usable.
     DelStandIn {
         dev: IfName,
         ip: IpAddr,
     },
     AddRoute(RouteWithIfName),
     DelRoute(RouteWithIfName),
-    /// Lets a bridge's own traffic pass the host's firewall: one transaction.
+    /// Adds firewall rules that accept a bridge's own traffic, in one transaction.
     AddRules(Vec<BridgeAcceptRule>),
     DelRules(Vec<BridgeAcceptRule>),
-    /// Writes a port's table. Without `before` it has no inverse, so that an undo never opens a port.
+    /// Writes a port's security table. Without `before` this step has no inverse, so that an undo
+    /// never leaves a port unprotected.
     SecurePort {
         port: SecuredPort,
         before: Option<SecuredPort>,
     },
-    /// Deletes the table of a port that stays.
+    /// Deletes the security table of a port that continues to exist.
     UnsecurePort(SecuredPort),
-    /// Deletes the table of a port that does not exist. It precedes a new port, and is its own inverse.
+    /// Deletes the security table of a port that does not exist. It runs before a new port is
+    /// created, and is its own inverse.
     DelUnusedPortTable(IfName),
-    /// Waits until a port of the host forwards: with the spanning tree it listens and
-    /// learns first, and what is announced meanwhile is lost.
+    /// Waits until a bridge port on the host forwards. With the spanning tree, a port first listens
+    /// and learns, and announcements sent meanwhile are lost.
     AwaitForwarding {
         port: IfName,
     },
-    /// Makes a named network namespace on the host: several system calls.
+    /// Creates a named network namespace on the host, with several system calls.
     AddNetns {
         name: String,
     },
     DelNetns {
         name: String,
     },
-    /// Tells neighbours of the target's addresses, once the link is ready to send: several
+    /// Announces the target's addresses to its neighbours once the link can send, with several
     /// frames.
     Announce {
         dev: IfName,
-        /// Its other end on the host, if that is the port of a bridge.
+        /// The link's other end on the host, if that is a bridge port.
         port: Option<IfName>,
         mac: Mac,
         addresses: Vec<IpAddr>,
@@ -209,14 +215,14 @@ pub enum Step {
     Veth(VethStep),
     Phys(Box<PhysicalNicStep>),
     Ipoib(IpoibStep),
-    /// A change to what is done to what a link of the target sends.
+    /// Changes the traffic shaping of a link in the target.
     Shape(Box<ShapingStep>),
     Dhcp(DhcpStep),
     Policy(PolicyRoutingStep),
 }
 
 impl Step {
-    /// Sets a link up.
+    /// Creates a step that sets a link up.
     pub fn new_link_up(side: NetnsSide, name: &IfName) -> Self {
         let name = name.clone();
         Self::SetUp { side, name }
@@ -231,7 +237,7 @@ impl Step {
         }
     }
 
-    /// Moves a link from the bridge `before` into the bridge `master`.
+    /// Creates a step that moves a link from the bridge `before` to the bridge `master`.
     pub fn new_set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
         Self::SetMaster {
             name: name.clone(),
@@ -240,7 +246,7 @@ impl Step {
         }
     }
 
-    /// Marks a link that has no alias.
+    /// Creates a step that sets the owner mark on a link that has no alias.
     pub fn new_set_owner_mark(side: NetnsSide, name: &IfName, mark: String) -> Self {
         Self::SetAlias {
             side,
@@ -250,7 +256,7 @@ impl Step {
         }
     }
 
-    /// Gives a setting a value in the place of `before`.
+    /// Creates a step that changes a sysctl from the value `before`.
     pub fn new_set_sysctl(side: NetnsSide, setting: Sysctl, before: &str) -> Self {
         let before = before.to_owned();
         Self::SetSysctl {
@@ -260,17 +266,20 @@ impl Step {
         }
     }
 
-    /// Marks a link that was created in the group of that mark.
+    /// Creates a step that sets the owner mark on a link that was created in that mark's interface
+    /// group.
     pub fn new_mark_created_link(side: NetnsSide, name: &IfName, mark: String) -> Self {
         let name = name.clone();
         Self::Nic(NicSubinterfaceStep::Mark { side, name, mark })
     }
 
-    /// Turns a switch on.
+    /// Creates a step that turns a bridge or port flag on.
     pub fn new_enable_bridge_flag(name: &IfName, flag: BridgeOrPortFlag) -> Self {
-        let name = name.clone();
-        let on = true;
-        Self::SetFlag { name, flag, on }
+        Self::SetFlag {
+            name: name.clone(),
+            flag,
+            on: true,
+        }
     }
 
     pub fn new_add_address(side: NetnsSide, dev: &IfName, ip: IpNetwork) -> Self {
@@ -283,9 +292,8 @@ impl Step {
         Self::DelAddress { side, dev, ip }
     }
 
-    /// The step that takes this one back, or none if there is nothing to take back.
-    /// A link or namespace that is deleted cannot be made again as it was: plans put
-    /// such steps last.
+    /// Returns the step that undoes this one, or `None` if there is nothing to undo. A deleted link
+    /// or namespace cannot be recreated as it was, so plans put such steps last.
     pub fn inverse(&self) -> Option<Self> {
         let step = self.with_old_and_new_swapped();
         Some(match step {
@@ -308,13 +316,15 @@ impl Step {
                 flag,
                 on: !on,
             },
-            // Its mark is taken back before it is.
+            // The rollback has already cleared the bridge's alias, so identify the bridge by its
+            // MAC.
             Self::AddBridge { name, mac, .. } => Self::DelUnusedBridge {
                 name,
                 mac: Some(mac),
                 mark: String::new(),
             },
-            // So is that of a link, if it ever had one.
+            // The rollback has already cleared any alias of the link, so identify the link by its
+            // MAC.
             Self::AddVeth(pair) => Self::DelLink {
                 side: NetnsSide::Host,
                 name: pair.host_ifname,
@@ -331,7 +341,7 @@ impl Step {
             Self::AddRules(rules) => Self::DelRules(rules),
             Self::DelRules(rules) => Self::AddRules(rules),
             Self::AddNetns { name } => Self::DelNetns { name },
-            Self::Router(within, step) => within.wrap_step(step.inverse()?),
+            Self::Router(netns, step) => netns.wrap_step(step.inverse()?),
             Self::Lan(step) => Self::Lan(step.inverse()?),
             Self::Ovs(step) => Self::Ovs(step.inverse()?),
             Self::Tunnel(step) => Self::Tunnel(step.inverse()?),
@@ -353,7 +363,7 @@ impl Step {
         })
     }
 
-    /// The same with the value that is set and the one before in each other's place.
+    /// Returns a copy of the step with its new and previous values swapped.
     fn with_old_and_new_swapped(&self) -> Self {
         let mut step = self.clone();
         match &mut step {
@@ -380,11 +390,12 @@ mod tests {
     #[test]
     fn what_is_undone_twice_is_done() {
         let name: IfName = "eth1".parse().unwrap();
-        let manner = |mode: &str| MacvlanOrIpvlanMode {
+        let mode_settings = |mode: &str| MacvlanOrIpvlanMode {
             mode: mode.parse().unwrap(),
             sources: Vec::new(),
         };
         let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
+
         let steps = [
             Step::new_add_address(NetnsSide::Target, &name, "10.0.0.5/24".parse().unwrap()),
             Step::new_set_sysctl(NetnsSide::Target, Sysctl::new("net/a/b", "1"), "0"),
@@ -401,8 +412,8 @@ mod tests {
             }),
             Step::Nic(NicSubinterfaceStep::SetManner {
                 name: name.clone(),
-                wanted: manner("vepa"),
-                before: manner("private"),
+                wanted: mode_settings("vepa"),
+                before: mode_settings("private"),
             }),
             Step::Nic(NicSubinterfaceStep::AddHostRoute(HostRouteToContainer {
                 dev: name.clone(),
@@ -417,6 +428,7 @@ mod tests {
                 before: vlans("1"),
             }),
         ];
+
         for step in steps {
             assert_eq!(step.inverse().and_then(|undo| undo.inverse()), Some(step));
         }

@@ -1,4 +1,4 @@
-//! A link that is made straight in the target.
+//! Describes a link that is created directly in the target's namespace.
 
 use std::fmt;
 
@@ -6,14 +6,15 @@ use crate::step::shell_command::netns_path_from_nsenter;
 use crate::{NetnsSide, Step};
 use netpipe_spec::{IfName, Mac, NicSubinterfaceMode};
 
-/// A link to be made in the target.
+/// A dummy, macvlan or ipvlan link to create in the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewTargetLink {
     pub ifname: IfName,
-    /// Its MAC, if it has one of its own: with the alias not set yet, it proves whose link
-    /// this is.
+    /// The link's MAC, which identifies its owner until the alias is set. `None` if the link shares
+    /// its parent's MAC.
     pub mac: Option<Mac>,
-    /// Its later mark, if it has no MAC of its own.
+    /// The owner mark that the link will get, if it has no MAC of its own. The link is created in
+    /// this mark's interface group.
     pub birth: Option<String>,
     pub mtu: u32,
     pub what: DummyOrSubinterfaceSpec,
@@ -26,13 +27,13 @@ pub enum DummyOrSubinterfaceSpec {
     OnNic {
         parent: IfName,
         mode: NicSubinterfaceMode,
-        /// The MACs that it accepts, in mode `source`.
+        /// The source MACs that the link accepts in macvlan mode `source`.
         sources: Vec<Mac>,
     },
 }
 
 impl fmt::Display for DummyOrSubinterfaceSpec {
-    /// As the rest of a line of `ip link add`.
+    /// Formats the kind as the trailing arguments of `ip link add`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dummy => f.write_str("type dummy"),
@@ -43,7 +44,8 @@ impl fmt::Display for DummyOrSubinterfaceSpec {
     }
 }
 
-/// The rest of a line of `ip link add` or `ip link set` for a link on a NIC.
+/// Formats the `type` and `mode` arguments of `ip link add` or `ip link set` for a macvlan or
+/// ipvlan link.
 pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> String {
     let mut text = format!("type {} mode {mode}", mode.link_kind());
     if mode == NicSubinterfaceMode::Source {
@@ -56,7 +58,7 @@ pub fn format_type_and_mode_args(mode: NicSubinterfaceMode, sources: &[Mac]) -> 
 }
 
 impl NewTargetLink {
-    /// The step that deletes it again, if it is the one that was made.
+    /// Returns the step that deletes the link, provided that its MAC or mark still matches.
     pub fn inverse(self) -> Step {
         Step::DelLink {
             side: NetnsSide::Target,
@@ -66,19 +68,24 @@ impl NewTargetLink {
         }
     }
 
-    /// The equal command of iproute2. `enter` is what runs a program in the target.
+    /// Returns the equivalent iproute2 command. `enter` is the command prefix that runs a program
+    /// in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let Self {
-            ifname, mtu, what, ..
+            ifname,
+            mtu,
+            what: spec,
+            ..
         } = self;
         let netns = netns_path_from_nsenter(enter);
-        let on = match what {
+        let parent_argument = match spec {
             DummyOrSubinterfaceSpec::Dummy => String::new(),
             DummyOrSubinterfaceSpec::OnNic { parent, .. } => format!("link {parent} "),
         };
         let address = self.mac.map(|mac| format!("address {mac} "));
+
         format!(
-            "ip link add {on}name {ifname} netns {netns} {}mtu {mtu} {what}",
+            "ip link add {parent_argument}name {ifname} netns {netns} {}mtu {mtu} {spec}",
             address.unwrap_or_default()
         )
     }

@@ -1,4 +1,4 @@
-//! Changes on a NIC of the host and to links on it.
+//! Steps for links on top of a host NIC: VLANs, macvlan and ipvlan links, and the host's shim.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -17,69 +17,72 @@ pub struct NewVlanLink {
     pub mark: String,
 }
 
-/// The mode of a link on a NIC.
+/// The mode of a macvlan or ipvlan link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MacvlanOrIpvlanMode {
     pub mode: NicSubinterfaceMode,
-    /// The MACs it accepts, in mode `source`.
+    /// The source MACs that the link accepts in macvlan mode `source`.
     pub sources: Vec<Mac>,
 }
 
 impl MacvlanOrIpvlanMode {
-    /// Whether the kernel lets a link of the one become the other: `passthru` is chosen when
-    /// it is made (`macvlan_changelink` in drivers/net/macvlan.c).
-    pub fn can_change_in_place_to(&self, wanted: &Self) -> bool {
-        let alone = |manner: &Self| manner.mode == NicSubinterfaceMode::Passthru;
-        alone(self) == alone(wanted) && self.mode.link_kind() == wanted.mode.link_kind()
+    /// Returns whether the kernel can change a link from this mode to `desired`. `passthru` can
+    /// only be chosen at creation (`macvlan_changelink` in drivers/net/macvlan.c).
+    pub fn can_change_in_place_to(&self, desired: &Self) -> bool {
+        let is_passthru = |settings: &Self| settings.mode == NicSubinterfaceMode::Passthru;
+        is_passthru(self) == is_passthru(desired)
+            && self.mode.link_kind() == desired.mode.link_kind()
     }
 }
 
-/// The host's way to an address of a container.
+/// The host's route to one address of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRouteToContainer {
     pub dev: IfName,
     pub ip: IpAddr,
     pub source: Option<IpAddr>,
-    /// Its MAC, where it could not be asked for.
+    /// The container's MAC for a static neighbour entry, where ARP cannot resolve it (ipvlan).
     pub mac: Option<Mac>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NicSubinterfaceStep {
-    /// Makes a VLAN of a NIC, down.
+    /// Creates a VLAN link on a NIC, initially down.
     AddVlan(NewVlanLink),
-    /// Deletes a VLAN that netpipe made, if nothing is on it and it has no addresses.
+    /// Deletes a VLAN link that netpipe created, if no link uses it and it has no addresses.
     DelUnusedVlan {
         name: IfName,
         mark: String,
     },
-    /// Makes the host's link that reaches containers on a NIC, down.
+    /// Creates the shim through which the host reaches containers on a NIC, initially down.
     AddShim {
         shim: HostShim,
     },
-    /// Marks a link that was made to be marked so: one message.
+    /// Sets the owner mark on a link that was created in the mark's interface group, and takes it
+    /// out of that group, in one message.
     Mark {
         side: NetnsSide,
         name: IfName,
         mark: String,
     },
-    /// Makes a marked link one that is to be marked.
+    /// Undoes `Mark`: clears the link's alias, and returns it to the interface group that it was
+    /// created in.
     Unmark {
         side: NetnsSide,
         name: IfName,
         mark: String,
     },
-    /// Has a link in the target treat frames otherwise.
+    /// Changes the mode of a macvlan or ipvlan link in the target.
     SetManner {
         name: IfName,
         wanted: MacvlanOrIpvlanMode,
         before: MacvlanOrIpvlanMode,
     },
-    /// Gives the host a way to an address of a container: a route, and in ipvlan's case the
-    /// MAC.
+    /// Adds the host's route to a container's address, and for ipvlan also a static neighbour
+    /// entry.
     AddHostRoute(HostRouteToContainer),
     DelHostRoute(HostRouteToContainer),
-    /// Has the host answer for its address on the link that reaches containers.
+    /// Adds a proxy neighbour entry, so that the host answers for its IPv6 address on the shim.
     AddProxy {
         dev: IfName,
         ip: Ipv6Addr,
@@ -87,8 +90,8 @@ pub enum NicSubinterfaceStep {
 }
 
 impl NicSubinterfaceStep {
-    /// The inverse of this step. A created link is deleted after its mark was removed, so its birth
-    /// group proves the owner.
+    /// Returns the step that undoes this one. A rollback removes a created link's owner mark before
+    /// deleting it, so the link is identified by its creation group.
     pub fn inverse(&self) -> Option<crate::Step> {
         use crate::Step;
         Some(match self.clone() {
@@ -102,10 +105,10 @@ impl NicSubinterfaceStep {
             Self::SetManner {
                 name,
                 wanted: before,
-                before: wanted,
+                before: desired,
             } => Step::Nic(Self::SetManner {
                 name,
-                wanted,
+                wanted: desired,
                 before,
             }),
             Self::AddHostRoute(route) => Step::Nic(Self::DelHostRoute(route)),
@@ -114,9 +117,10 @@ impl NicSubinterfaceStep {
         })
     }
 
-    /// The equal commands of iproute2. `enter` is what runs a program in the target.
+    /// Returns the equivalent iproute2 commands. `enter` is the command prefix that runs a program
+    /// in the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
-        let at = |side: &NetnsSide| nsenter_prefix(*side, enter);
+        let prefix_for = |side: &NetnsSide| nsenter_prefix(*side, enter);
         match self {
             Self::AddVlan(vlan) => format!(
                 "ip link add link {} name {} type vlan proto {} id {}",
@@ -134,12 +138,18 @@ impl NicSubinterfaceStep {
                 )
             }
             Self::Mark { side, name, mark } => {
-                format!("{}ip link set {name} alias '{mark}'", at(side))
+                format!("{}ip link set {name} alias '{mark}'", prefix_for(side))
             }
-            Self::Unmark { side, name, .. } => format!("{}ip link set {name} alias ''", at(side)),
-            Self::SetManner { name, wanted, .. } => format!(
+            Self::Unmark { side, name, .. } => {
+                format!("{}ip link set {name} alias ''", prefix_for(side))
+            }
+            Self::SetManner {
+                name,
+                wanted: desired,
+                ..
+            } => format!(
                 "{enter} ip link set {name} {}",
-                format_type_and_mode_args(wanted.mode, &wanted.sources)
+                format_type_and_mode_args(desired.mode, &desired.sources)
             ),
             Self::AddHostRoute(route) => format_host_route_commands(route, "add"),
             Self::DelHostRoute(route) => format_host_route_commands(route, "del"),
@@ -154,8 +164,11 @@ fn format_host_route_commands(route: &HostRouteToContainer, verb: &str) -> Strin
         "add" => format!("ip neigh replace {ip} lladdr {mac} dev {dev} nud permanent\n"),
         _ => format!("ip neigh del {ip} dev {dev}\n"),
     });
-    let source = route.source.filter(|_| verb == "add");
-    let source = source.map(|ip| format!(" src {ip}"));
+    let source = route
+        .source
+        .filter(|_| verb == "add")
+        .map(|ip| format!(" src {ip}"));
+
     format!(
         "{}ip route {verb} {ip} dev {dev}{} proto static",
         neighbour.unwrap_or_default(),

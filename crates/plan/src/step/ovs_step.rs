@@ -1,4 +1,4 @@
-//! One change of an Open vSwitch, its inverse, and the command it equals.
+//! Steps that change Open vSwitch, with their inverses and equivalent shell commands.
 
 use netpipe_spec::{IfName, OvsdbRemote};
 use netpipe_sys::ovsdb::{
@@ -6,10 +6,12 @@ use netpipe_sys::ovsdb::{
     vsctl_vlan_column_values,
 };
 
-/// Where the database is unless something else is said: then commands need not say it.
+/// The default address of the Open vSwitch database. Commands for this address need no `--db`
+/// option.
 pub const DEFAULT_OVSDB_SOCKET: &str = "unix:/var/run/openvswitch/db.sock";
 
-/// One change. Each is one transaction of the database, after which the switch has done it.
+/// One change to Open vSwitch. Each is one database transaction, and ends when the switch has
+/// applied it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsStep {
     AddBridge {
@@ -20,13 +22,13 @@ pub enum OvsStep {
         db: OvsdbRemote,
         name: IfName,
         mark: String,
-        /// Whether it stays while it has ports, or the host has addresses on it.
+        /// Whether to keep the bridge if it has ports or the host has addresses on it.
         only_unused: bool,
     },
     MarkBridge {
         db: OvsdbRemote,
         name: IfName,
-        /// The mark; empty for none.
+        /// The new owner mark. Empty to remove the mark.
         mark: String,
         before: String,
     },
@@ -50,14 +52,13 @@ pub enum OvsStep {
         name: IfName,
         mark: String,
     },
-    /// Has the kernel write whole checksums into what the target sends by this link. A
-    /// switch that runs in a process reads frames as they are, and a checksum that is left
-    /// for hardware to fill in never would be.
+    /// Disables checksum offload on this link of the target. A userspace datapath reads frames as
+    /// they are, so a checksum left for hardware would never be filled in.
     WholeChecksums { dev: IfName },
 }
 
 impl OvsStep {
-    /// The step that takes this one back, or none if there is nothing to take back.
+    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
     pub fn inverse(&self) -> Option<Self> {
         match self.clone() {
             Self::AddBridge { db, bridge } => Some(Self::DelBridge {
@@ -102,15 +103,18 @@ impl OvsStep {
         }
     }
 
-    /// The equal command of ovs-vsctl or ethtool.
+    /// Returns the equivalent `ovs-vsctl` or `ethtool` command.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge { db, bridge } => {
                 let name = &bridge.name;
-                let datapath = bridge.datapath_type.as_ref();
-                let datapath = datapath.map(|kind| format!(" datapath_type={kind}"));
-                let mtu = bridge.mtu;
-                let mtu = mtu.map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
+                let datapath = bridge
+                    .datapath_type
+                    .as_ref()
+                    .map(|kind| format!(" datapath_type={kind}"));
+                let mtu = bridge
+                    .mtu
+                    .map(|mtu| format!(" -- set Interface {name} mtu_request={mtu}"));
                 let stp = if bridge.stp { " stp_enable=true" } else { "" };
                 format!(
                     "{} add-br {name} -- set Bridge {name}{}{stp} other_config:hwaddr='\"{}\"' {}{}",
@@ -183,17 +187,21 @@ fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig)
         mark,
         ..
     } = port;
+
     let mut columns = vsctl_vlan_column_values(vlan.as_ref());
-    columns.extend(port.protected.then(|| ("protected", "true".into())));
-    let columns = columns
+    if port.protected {
+        columns.push(("protected", "true".into()));
+    }
+    let columns: String = columns
         .iter()
-        .map(|(column, value)| format!(" {column}={value}"));
-    let columns: String = columns.collect();
+        .map(|(column, value)| format!(" {column}={value}"))
+        .collect();
+
     let kind = kind.as_ref().map(|kind| format!(" type={kind}"));
-    let options = options
+    let options: String = options
         .iter()
-        .map(|(key, value)| format!(" options:{key}={value}"));
-    let options: String = options.collect();
+        .map(|(key, value)| format!(" options:{key}={value}"))
+        .collect();
     let mark = format_owner_mark_arg(mark);
     format!(
         "{} {verb} {name}{columns} {mark} -- set Interface {name}{}{options} {mark}",
@@ -204,7 +212,7 @@ fn format_vsctl_port_command(db: &OvsdbRemote, verb: &str, port: &OvsPortConfig)
 
 fn format_vsctl_prefix(db: &OvsdbRemote) -> String {
     match db.to_string() {
-        usual if usual == DEFAULT_OVSDB_SOCKET => "ovs-vsctl".into(),
+        address if address == DEFAULT_OVSDB_SOCKET => "ovs-vsctl".into(),
         other => format!("ovs-vsctl --db={other}"),
     }
 }

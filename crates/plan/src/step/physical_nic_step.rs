@@ -1,4 +1,4 @@
-//! Changes to a NIC of the host that moves into a target, and comes home.
+//! Steps that move a host NIC into a target, and back to the host.
 
 use crate::step::shell_command::netns_path_from_nsenter;
 use netpipe_registry::link_ends::OriginalNicState;
@@ -6,21 +6,23 @@ use netpipe_spec::IfName;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NicMovedIntoTarget {
+    /// The NIC's name on the host.
     pub name: IfName,
+    /// The NIC's name in the target.
     pub ifname: IfName,
     pub mark: String,
     pub home: OriginalNicState,
 }
 
-/// One change to a NIC.
+/// One change to a host NIC that is moved into a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PhysicalNicStep {
-    /// Moves it into the target, under its name there, down: one message. A wireless one
-    /// moves with its radio, and gets its name by a second message.
+    /// Moves the NIC into the target and renames it, leaving it down, in one message. A wireless
+    /// NIC moves with its radio, and is renamed by a second message.
     MoveIn(NicMovedIntoTarget),
-    /// Brings it home from the target, or from wherever on the host the kernel has put it,
-    /// and gives it what it had: name, MTU, MAC, settings, addresses, up, routes. Several
-    /// messages; what it has already is left out.
+    /// Moves the NIC back from the target, or finds it wherever the kernel has put it on the host.
+    /// Then restores its name, MTU, MAC, sysctls, addresses, up state and routes, skipping what is
+    /// already correct. Takes several messages.
     GoHome(NicMovedIntoTarget),
     Unmark(NicMovedIntoTarget),
 }
@@ -33,7 +35,8 @@ impl PhysicalNicStep {
         }
     }
 
-    /// The equal commands. `enter` is what runs a program in the target.
+    /// Returns the equivalent shell commands. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::MoveIn(nic) => {
@@ -47,20 +50,28 @@ impl PhysicalNicStep {
                 }
             }
             Self::GoHome(nic) => nic.format_return_to_host_commands(enter).join("\n"),
-            Self::Unmark(NicMovedIntoTarget { name, home, .. }) => {
-                format!("ip link set {name} alias '{}'", home.alias)
+            Self::Unmark(NicMovedIntoTarget {
+                name,
+                home: original_state,
+                ..
+            }) => {
+                format!("ip link set {name} alias '{}'", original_state.alias)
             }
         }
     }
 }
 
 impl NicMovedIntoTarget {
-    /// Without `enter` it is on the host already, perhaps under another name.
+    /// Returns the commands that restore the NIC on the host. An empty `enter` means that the NIC
+    /// is already on the host, perhaps under another name.
     fn format_return_to_host_commands(&self, enter: &str) -> Vec<String> {
         let Self {
-            name, ifname, home, ..
+            name,
+            ifname,
+            home: original_state,
+            ..
         } = self;
-        let mut lines = match home.radio {
+        let mut lines = match original_state.radio {
             _ if enter.is_empty() && ifname == name => Vec::new(),
             _ if enter.is_empty() => vec![format!("ip link set {ifname} down name {name}")],
             Some(radio) => vec![
@@ -69,18 +80,20 @@ impl NicMovedIntoTarget {
             ],
             None => vec![format!("{enter} ip link set {ifname} netns 1 name {name}")],
         };
+
         lines.push(format!(
             "ip link set {name} mtu {} address {}",
-            home.mtu, home.mac
+            original_state.mtu, original_state.mac
         ));
-        let settings = home.settings.iter();
+        let settings = original_state.settings.iter();
         lines.extend(settings.map(|setting| format!("sysctl -w '{setting}'")));
-        if home.up {
+        if original_state.up {
             lines.push(format!("ip link set {name} up"));
         }
-        let addresses = home.addresses.iter();
-        lines.extend(addresses.map(|held| format!("ip address add {held} dev {name}")));
-        let routes = home.routes.iter();
+
+        let addresses = original_state.addresses.iter();
+        lines.extend(addresses.map(|address| format!("ip address add {address} dev {name}")));
+        let routes = original_state.routes.iter();
         lines.extend(routes.map(|route| format!("ip route add {route} dev {name}")));
         lines
     }

@@ -1,4 +1,5 @@
-//! Routes of other tables than the main one, for packets from an attachment's own addresses.
+//! Plans routes in tables other than the main one, and the rules that select them for packets from
+//! an attachment's addresses.
 
 use std::net::IpAddr;
 
@@ -13,7 +14,7 @@ use netpipe_spec::{IfName, escape_and_truncate};
 use netpipe_sys::route::Route;
 use netpipe_sys::route::policy_routing::{NonMainTableRoute, SourceRoutingRule};
 
-/// One change inside the target.
+/// One change to the policy routing inside the target.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PolicyRoutingStep {
     AddRoute {
@@ -39,19 +40,22 @@ impl PolicyRoutingStep {
         }
     }
 
-    /// The equal command. `enter` is what runs a program in the target.
+    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         let enter = if enter.is_empty() {
             String::new()
         } else {
             nsenter_prefix(NetnsSide::Target, enter)
         };
+
         let (verb, dev, NonMainTableRoute { table, route }) = match self {
             Self::AddRoute { dev, route } => ("add", dev, route),
             Self::DelRoute { dev, route } => ("del", dev, route),
             Self::AddRule(rule) => return format!("{enter}{}", format_rule_command("add", *rule)),
             Self::DelRule(rule) => return format!("{enter}{}", format_rule_command("del", *rule)),
         };
+
         let family = ip_family_flag(route.destination);
         let sizes = route.format_mtu_and_advmss();
         format!(
@@ -68,55 +72,66 @@ fn format_rule_command(
     format!("ip {family}rule {verb} from {source} table {table}")
 }
 
-/// The rules that the attachment needs for these of its addresses: one for each of its tables.
+/// Returns the source rules for the given addresses of an attachment: one per address and table
+/// that has routes of its family.
 fn desired_source_ip_rules(
     record: &AttachmentRecord,
     sources: impl Iterator<Item = IpAddr>,
 ) -> Vec<SourceRoutingRule> {
-    let mut all = Vec::new();
+    let mut rules = Vec::new();
     for source in sources {
-        let routes = record.routes.iter();
-        let of_family = routes.filter(|to| to.destination.is_ipv4() == source.is_ipv4());
-        for table in of_family.filter_map(|route| route.table) {
+        let tables = record
+            .routes
+            .iter()
+            .filter(|route| route.destination.is_ipv4() == source.is_ipv4())
+            .filter_map(|route| route.table);
+        for table in tables {
             let rule = SourceRoutingRule { source, table };
-            if !all.contains(&rule) {
-                all.push(rule);
+            if !rules.contains(&rule) {
+                rules.push(rule);
             }
         }
     }
-    all
+    rules
 }
 
-/// The routes of other tables: those that were asked for, and before them the subnets of the own
-/// addresses, or their neighbours would be sent to a gateway.
+/// Returns the routes for the non-main tables: first the subnets of the attachment's own addresses,
+/// then the requested routes. Without the subnet routes, packets to neighbours would go to a
+/// gateway.
 fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
-    let asked = record.routes.iter().filter_map(|spec| {
-        let route = Route::from(*spec);
-        let table = spec.table?;
-        Some(NonMainTableRoute { table, route })
-    });
-    let asked: Vec<_> = asked.collect();
-    let mut all: Vec<NonMainTableRoute> = Vec::new();
+    let requested: Vec<_> = record
+        .routes
+        .iter()
+        .filter_map(|spec| {
+            let route = Route::from(*spec);
+            let table = spec.table?;
+            Some(NonMainTableRoute { table, route })
+        })
+        .collect();
+
+    let mut routes: Vec<NonMainTableRoute> = Vec::new();
     for address in &record.addresses {
-        let own = std::iter::once(address.ip());
-        for SourceRoutingRule { table, .. } in desired_source_ip_rules(record, own) {
+        let source = std::iter::once(address.ip());
+        for SourceRoutingRule { table, .. } in desired_source_ip_rules(record, source) {
             let Ok(subnet) = IpNetwork::new(address.network(), address.prefix()) else {
                 continue;
             };
-            let same =
-                |one: &NonMainTableRoute| one.table == table && one.route.destination == subnet;
-            if !asked.iter().chain(&all).any(same) {
+            let is_subnet_route = |existing: &NonMainTableRoute| {
+                existing.table == table && existing.route.destination == subnet
+            };
+            if !requested.iter().chain(&routes).any(is_subnet_route) {
                 let route = Route::new(subnet, None, 0, None);
-                all.push(NonMainTableRoute { table, route });
+                routes.push(NonMainTableRoute { table, route });
             }
         }
     }
-    all.extend(asked);
-    all
+
+    routes.extend(requested);
+    routes
 }
 
-/// Refuses a route whose place in its table another interface has: the kernel would keep that one,
-/// and have the packets of this interface leave by the other.
+/// Fails if another interface already has a route with the same table, destination and metric. The
+/// kernel would keep that route, and send this interface's packets out of the other interface.
 pub fn reject_route_held_by_other_link(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -124,62 +139,70 @@ pub fn reject_route_held_by_other_link(
     let link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
+
     for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
-        let is_in_place = |one: &&NonMainTableRoute| {
-            let place = |route: &Route| (route.destination, route.metric);
-            one.table == table && Some(one.route.link) != link && place(&one.route) == place(&route)
+        let conflicts = |existing: &&NonMainTableRoute| {
+            let key = |route: &Route| (route.destination, route.metric);
+            existing.table == table
+                && Some(existing.route.link) != link
+                && key(&existing.route) == key(&route)
         };
-        let Some(other) = netns_state.policy.routes.iter().find(is_in_place) else {
+        let Some(other) = netns_state.policy.routes.iter().find(conflicts) else {
             continue;
         };
-        let holder = netns_state.link_name(other.route.link);
+        let other_link_name = netns_state.link_name(other.route.link);
         return Err(Error::conflict(format!(
             "table {table} has the route `{} dev {}` already",
             other.route,
-            escape_and_truncate(holder.unwrap_or("?"))
+            escape_and_truncate(other_link_name.unwrap_or("?"))
         ))
         .with_hint("use another table for this interface: `--route DST,table=N`"));
     }
     Ok(())
 }
 
-/// The steps for what the attachment lacks of its routes in other tables.
+/// Plans adding the attachment's missing routes and rules for non-main tables.
 pub fn plan_route_and_rule_additions(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Vec<PolicyRoutingStep> {
     let dev = &record.owner.ifname;
     let link = netns_state.link(dev).map(|link| link.index);
-    let there = |wanted: &NonMainTableRoute| {
-        let key = |one: &NonMainTableRoute| (one.table, one.route.destination, one.route.gateway);
-        let mut all = netns_state.policy.routes.iter();
-        all.any(|one| Some(one.route.link) == link && key(one) == key(wanted))
+    let exists = |desired: &NonMainTableRoute| {
+        let key =
+            |entry: &NonMainTableRoute| (entry.table, entry.route.destination, entry.route.gateway);
+        let mut current_routes = netns_state.policy.routes.iter();
+        current_routes.any(|entry| Some(entry.route.link) == link && key(entry) == key(desired))
     };
+
     let routes = desired_non_main_table_routes(record)
         .into_iter()
-        .filter(|route| !there(route));
+        .filter(|route| !exists(route));
     let mut steps: Vec<_> = routes
         .map(|route| PolicyRoutingStep::AddRoute {
             dev: dev.clone(),
             route,
         })
         .collect();
-    let own = record.addresses.iter().map(|address| address.ip());
-    let mut rules = desired_source_ip_rules(record, own);
+
+    let sources = record.addresses.iter().map(|address| address.ip());
+    let mut rules = desired_source_ip_rules(record, sources);
     rules.retain(|rule| !netns_state.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
     steps
 }
 
-/// The steps that remove the rules for these addresses; the routes go with the link.
+/// Plans deleting the source rules for these addresses. The routes are deleted together with the
+/// link.
 pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
     let sources = addresses.iter().map(|address| address.ip());
-    let gone = desired_source_ip_rules(record, sources).into_iter();
-    gone.map(|rule| Step::Policy(PolicyRoutingStep::DelRule(rule)))
+    desired_source_ip_rules(record, sources)
+        .into_iter()
+        .map(|rule| Step::Policy(PolicyRoutingStep::DelRule(rule)))
         .collect()
 }
 
-/// The steps that remove the routes and rules which only `before` has.
+/// Plans deleting the routes and rules that only `before` has.
 pub fn plan_route_and_rule_removals(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -188,10 +211,13 @@ pub fn plan_route_and_rule_removals(
     let dev = &before.owner.ifname;
     let link = netns_state.link(dev).map(|link| link.index);
     let exists = |old: &NonMainTableRoute| {
-        netns_state.policy.routes.iter().any(|it| {
-            Some(it.route.link) == link && it.table == old.table && it.route.is_same_as(&old.route)
+        netns_state.policy.routes.iter().any(|current| {
+            Some(current.route.link) == link
+                && current.table == old.table
+                && current.route.is_same_as(&old.route)
         })
     };
+
     let kept = desired_non_main_table_routes(after);
     let mut steps = Vec::new();
     for route in desired_non_main_table_routes(before).into_iter().rev() {
@@ -202,7 +228,7 @@ pub fn plan_route_and_rule_removals(
     }
 
     let [old, new] = [before, after]
-        .map(|it| desired_source_ip_rules(it, it.addresses.iter().map(IpNetwork::ip)));
+        .map(|record| desired_source_ip_rules(record, record.addresses.iter().map(IpNetwork::ip)));
     let surplus = old.into_iter().filter(|rule| !new.contains(rule));
     steps.splice(..0, surplus.map(PolicyRoutingStep::DelRule));
     steps

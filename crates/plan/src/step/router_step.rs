@@ -1,4 +1,4 @@
-//! Changes in a tenant's router, and to the host's NAT.
+//! Steps that change a tenant's router or the host's NAT.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,18 +18,19 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::wireguard::KernelWireguardPeer;
 
-/// The namespace of a step.
+/// The network namespace in which a router step runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostOrRouterNetns {
     Host,
-    /// By its name in /run/netns.
+    /// A router's namespace, by its name in /run/netns.
     Router(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouterStep {
-    /// Makes a veth pair whose other end is on the host or in the target, and down. An earlier port of this
-    /// name goes: its container's namespace may take a while to end.
+    /// Creates a veth pair whose other end is on the host or in the target, and is down. An
+    /// existing port with this name is deleted first, because its container's namespace may take a
+    /// while to disappear.
     AddPort {
         port: IfName,
         port_mac: Mac,
@@ -40,7 +41,7 @@ pub enum RouterStep {
     },
     DelPort(IfName),
     AddTunnel(DesiredOverlayLink),
-    /// Gives the WireGuard link the key in that file, and changes these peers.
+    /// Gives the WireGuard link the private key in `key_file`, and adds and removes peers.
     SetWireguard {
         key_file: PathBuf,
         port: u16,
@@ -49,26 +50,27 @@ pub enum RouterStep {
     },
     Add(NetnsConfigObject),
     Del(NetnsConfigObject),
-    /// As [`crate::OvsStep::WholeChecksums`].
+    /// Disables checksum offload on a router's port, which Open vSwitch's userspace datapath needs.
     WholeChecksums(IfName),
-    /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
+    /// Replaces an nftables table in one batch. Deletes the tracked connections from `translated`
+    /// that began without the table.
     WriteTable {
         table: NftTable,
         before: BTreeSet<SetElement>,
         translated: Vec<IpNetwork>,
     },
-    /// Deletes a table that has these elements.
+    /// Deletes an nftables table, which currently has these set elements.
     DelTable(&'static str, BTreeSet<SetElement>),
     /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
     EditTable {
         name: &'static str,
         edit: SetElementChanges,
-        /// The agent hears no event of it.
+        /// Whether the change generates no nftables event for the agent.
         is_quiet: bool,
     },
-    /// Changes chains and elements of a table in one batch.
+    /// Changes chains and set elements of a table in one batch.
     PatchTable(NftTablePatch, StaleFlowsAndSetElements),
-    /// Lets NAT's packets pass the policy of iptables' FORWARD.
+    /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
     Exit(TenantExitRoutingStep),
@@ -81,8 +83,8 @@ impl HostOrRouterNetns {
 }
 
 impl RouterStep {
-    /// Only the steps of an attachment have one. A router or the host's NAT is taken back by applying the
-    /// earlier records again.
+    /// Returns the step that undoes this one. Only an attachment's steps have an inverse: a router
+    /// or the host's NAT is rolled back by applying the earlier records again.
     pub fn inverse(&self) -> Option<Self> {
         match self {
             Self::AddPort { port, .. } => Some(Self::DelPort(port.clone())),
@@ -130,15 +132,19 @@ impl RouterStep {
                 ),
                 None => format!("# make the WireGuard link {name}"),
             },
-            Self::SetWireguard { gone, new, .. } => {
+            Self::SetWireguard {
+                gone: removed_peers,
+                new: new_peers,
+                ..
+            } => {
                 format!(
                     "# set {} peers of WireGuard, and remove {}",
-                    new.len(),
-                    gone.len()
+                    new_peers.len(),
+                    removed_peers.len()
                 )
             }
-            Self::Add(item) => format_netns_config_command(item, true),
-            Self::Del(item) => format_netns_config_command(item, false),
+            Self::Add(item) => format_netns_config_command(item, ObjectChange::Add),
+            Self::Del(item) => format_netns_config_command(item, ObjectChange::Delete),
             Self::WholeChecksums(port) => format!("ethtool -K {port} tx off"),
             Self::WriteTable { table, .. } => {
                 format!("# write the nftables table {} {}", table.layer, table.name)
@@ -157,8 +163,17 @@ impl RouterStep {
     }
 }
 
-fn format_netns_config_command(item: &NetnsConfigObject, adds: bool) -> String {
+/// Whether a configuration object is added to a namespace or deleted from it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ObjectChange {
+    Add,
+    Delete,
+}
+
+fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -> String {
+    let adds = change == ObjectChange::Add;
     let verb = if adds { "replace" } else { "del" };
+
     match item {
         NetnsConfigObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
         NetnsConfigObject::Bridge(link) if adds => {
@@ -191,10 +206,10 @@ fn format_netns_config_command(item: &NetnsConfigObject, adds: bool) -> String {
             ip_family_flag(route.to)
         ),
         NetnsConfigObject::MarkedRoute(mark, route) => {
-            let ip = ip_family_flag(route.to);
-            let change = if adds { "add" } else { "del" };
+            let family = ip_family_flag(route.to);
+            let rule_verb = if adds { "add" } else { "del" };
             format!(
-                "ip {ip}route {verb} {route} table {mark} proto static # and: ip {ip}rule {change} fwmark {mark} table {mark}"
+                "ip {family}route {verb} {route} table {mark} proto static # and: ip {family}rule {rule_verb} fwmark {mark} table {mark}"
             )
         }
     }

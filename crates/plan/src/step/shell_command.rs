@@ -1,4 +1,4 @@
-//! Each step as the command it equals, for `--dry-run` and the log.
+//! Formats each step as its equivalent shell command, for `--dry-run` and the log.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use crate::{NetnsSide, RouteWithIfName, Step};
 use netpipe_spec::{BridgeOrPortFlag, IfName, Mac};
 
 impl Step {
-    /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
-    /// runs a program in the target: `nsenter --net=/run/netns/blue`.
+    /// Returns the equivalent iproute2, sysctl, iptables or arping commands. `enter` is the command
+    /// prefix that runs a program in the target, such as `nsenter --net=/run/netns/blue`.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::AddBridge {
@@ -94,7 +94,7 @@ impl Step {
             }
             Self::AddNetns { name } => format!("ip netns add {name}"),
             Self::DelNetns { name } => format!("ip netns del {name}"),
-            Self::Router(within, step) => step.to_shell_command(within, enter),
+            Self::Router(netns, step) => step.to_shell_command(netns, enter),
             Self::Lan(step) => step.to_shell_command(),
             Self::Announce { dev, addresses, .. } => {
                 format_announce_commands(&format!("{enter} "), dev, addresses)
@@ -113,13 +113,17 @@ impl Step {
     }
 }
 
-/// Commands, or what is written as one, each on a line of its own.
+/// Joins commands, or values that display as commands, with newlines.
 pub(crate) fn join_lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
-    let lines: Vec<_> = commands.into_iter().map(|one| one.to_string()).collect();
+    let lines: Vec<_> = commands
+        .into_iter()
+        .map(|command| command.to_string())
+        .collect();
     lines.join("\n")
 }
 
-/// The prefix of a command that runs on that side.
+/// Returns the prefix for a command that runs on `side`: `enter` for the target, and nothing for
+/// the host.
 pub(super) fn nsenter_prefix(side: NetnsSide, enter: &str) -> String {
     match side {
         NetnsSide::Host => String::new(),
@@ -127,17 +131,17 @@ pub(super) fn nsenter_prefix(side: NetnsSide, enter: &str) -> String {
     }
 }
 
-/// The namespace of a target as `ip link` takes it: what `enter` enters.
+/// Extracts the namespace path from an `nsenter` prefix, for the `netns` argument of `ip link`.
 pub(super) fn netns_path_from_nsenter(enter: &str) -> &str {
     enter.rsplit('=').next().unwrap_or_default()
 }
 
-/// The option of `ip` for routes of that family.
+/// Returns the `ip` option that selects the address family of `destination`.
 pub(super) fn ip_family_flag(destination: IpNetwork) -> &'static str {
     if destination.is_ipv6() { "-6 " } else { "" }
 }
 
-/// The flags of `ip address` for an address that is used at once.
+/// Returns the `ip address add` flags for an address that must be usable immediately.
 pub(super) fn ip_address_add_flags(ip: IpNetwork) -> &'static str {
     if ip.is_ipv6() { "nodad" } else { "brd +" }
 }
@@ -149,20 +153,20 @@ pub(super) fn format_announce_commands(prefix: &str, dev: &IfName, addresses: &[
     }))
 }
 
-/// The commands that delete firewall rules, which are written as those that add them.
+/// Returns the commands that delete firewall rules. Each rule displays as the command that adds it.
 pub(super) fn format_iptables_deletes(rules: &[impl ToString]) -> String {
-    let added = rules.iter().map(ToString::to_string);
-    join_lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
+    let add_commands = rules.iter().map(ToString::to_string);
+    join_lines(add_commands.map(|rule| rule.replacen(" -A ", " -D ", 1)))
 }
 
 fn format_bridge_port_flag_command(name: &IfName, flag: BridgeOrPortFlag, on: bool) -> String {
-    let of_port = if flag.is_port_flag() {
+    let port_type = if flag.is_port_flag() {
         " type bridge_slave"
     } else {
         ""
     };
     let state = if on { "on" } else { "off" };
-    format!("ip link set {name}{of_port} {flag} {state}")
+    format!("ip link set {name}{port_type} {flag} {state}")
 }
 
 fn format_port_filter_shell_comment(verb: &str, port: &IfName) -> String {
@@ -182,9 +186,12 @@ fn format_add_veth(pair: &HostToTargetVeth, enter: &str) -> String {
         ifname,
         mac,
     } = pair;
+
     let netns = netns_path_from_nsenter(enter);
-    let master = bridge.as_ref().map(|bridge| format!(" master {bridge}"));
-    let master = master.unwrap_or_default();
+    let master = bridge
+        .as_ref()
+        .map(|bridge| format!(" master {bridge}"))
+        .unwrap_or_default();
     let up = if *up { "up" } else { "down" };
     format!(
         "ip link add {host_ifname} address {host_mac} mtu {host_mtu} numtxqueues 1 numrxqueues 1\
@@ -221,12 +228,13 @@ fn format_route_command(verb: &str, RouteWithIfName { dev, route }: &RouteWithIf
         0 => String::new(),
         tos => format!(" tos {tos:#x}"),
     };
-    // RTPROT_BOOT is what iproute2 gives by itself, RTPROT_STATIC what netpipe gives.
+    // 3 is `RTPROT_BOOT`, iproute2's default. 4 is `RTPROT_STATIC`, which netpipe uses.
     let protocol = match route.protocol {
         3 => String::new(),
         4 => " proto static".to_owned(),
         other => format!(" proto {other}"),
     };
+
     format!(
         "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}{}",
         source.unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! Changes to the host's routing for tenants with an exit.
+//! Steps that change the host's policy routing for tenants with an exit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,11 +12,11 @@ use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 pub enum TenantExitRoutingStep {
     AddRule(TenantExitRule),
     DelRule(TenantExitRule),
-    /// With the name of the route's link.
+    /// Adds a route. The string is the name of the route's link.
     AddRoute(NonMainTableRoute, String),
     DelRoute(NonMainTableRoute),
-    /// Deletes the tracked outbound connections from each of these addresses, except those that are translated to the
-    /// second one.
+    /// Deletes the tracked outbound connections from each address in the map's keys, except
+    /// connections that are translated to that key's value.
     Forget(BTreeMap<IpAddr, Option<IpAddr>>),
 }
 
@@ -40,10 +40,10 @@ impl TenantExitRoutingStep {
                 let family = ip_family_flag(route.destination);
                 format!("ip {family}route del {route} table {table}")
             }
-            Self::Forget(all) => {
+            Self::Forget(addresses) => {
                 format!(
                     "# flush the earlier connections of {}",
-                    join_with_commas(all.keys())
+                    join_with_commas(addresses.keys())
                 )
             }
         }

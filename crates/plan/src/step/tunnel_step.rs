@@ -1,4 +1,4 @@
-//! Changes to tunnels, their inverses, and the commands they equal.
+//! Steps that change kernel tunnels, with their inverses and equivalent shell commands.
 
 use std::net::IpAddr;
 
@@ -15,11 +15,12 @@ pub struct NewTunnelLink {
     pub mac: Option<Mac>,
     pub mtu: u32,
     pub fragments: bool,
-    /// The group that proves whose it is until it is marked.
+    /// The interface group in which the link is created. It identifies the owner until the link is
+    /// marked.
     pub group: u32,
 }
 
-/// What tells one link of a mesh from the others, apart from its peer.
+/// The properties that distinguish one link of a mesh from the others, apart from its peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshLinkNameAliasMac {
     pub name: IfName,
@@ -27,49 +28,52 @@ pub struct MeshLinkNameAliasMac {
     pub mac: Option<Mac>,
 }
 
-/// One change. Each is one kernel message unless said.
+/// One change to a kernel tunnel. Each variant is one kernel message, unless its comment says
+/// otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelStep {
     Add(NewTunnelLink),
-    /// Marks it as netpipe's, and takes it out of the group it was made in.
+    /// Sets netpipe's owner mark on the link, and takes it out of its creation group.
     Mark {
         name: IfName,
         alias: String,
     },
-    /// Deletes a link of the host if it has that alias, or has none and is in that group.
+    /// Deletes a host link if its alias is `mark`, or if it has no alias and is in `group`.
     Del {
         name: IfName,
         mark: Option<String>,
         group: u32,
     },
-    /// Points a link at another host. VXLAN keeps the earlier one as a further peer, which takes several messages.
+    /// Changes a link's remote address. VXLAN keeps the old remote as an additional peer, which
+    /// takes several messages.
     SetRemote {
         name: IfName,
         kind: &'static str,
         remote: IpAddr,
         before: IpAddr,
     },
-    /// Points a GRE link at the peer of the link `from`, which is then only fit for deletion: several messages.
+    /// Points a GRE link at the peer of the link `from`, which afterwards can only be deleted.
+    /// Takes several messages.
     TakeOverPeer {
         name: IfName,
         kind: &'static str,
         from: IfName,
         remote: IpAddr,
     },
-    /// Makes a link the first of its mesh, or one of the others.
+    /// Renames a mesh link, so that it becomes the mesh's first link or one of the per-peer links.
     Rename {
         wanted: MeshLinkNameAliasMac,
         before: MeshLinkNameAliasMac,
     },
-    /// Gives a bridge of netpipe's another MTU: raised, it stays as low as the lowest of its
-    /// other ports. Nothing if it is not the one before any more.
+    /// Changes the MTU of a netpipe bridge, raising it no higher than the lowest MTU of its other
+    /// ports. Does nothing if the MTU is no longer `before`.
     BridgeMtu {
         name: IfName,
         bridge: IfName,
         mtu: u32,
         before: u32,
     },
-    /// Adds a route of the host into a tunnel.
+    /// Adds a host route through a tunnel.
     AddRoute {
         name: IfName,
         to: IpNetwork,
@@ -78,7 +82,7 @@ pub enum TunnelStep {
         name: IfName,
         to: IpNetwork,
     },
-    /// Has a VXLAN link send what is for everybody to a further host.
+    /// Makes a VXLAN link flood broadcast and unknown frames to an additional host.
     AddPeer {
         name: IfName,
         host: IpAddr,
@@ -90,11 +94,11 @@ pub enum TunnelStep {
 }
 
 impl TunnelStep {
-    /// The step that takes this one back, or none if there is nothing to take back.
+    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
-            // Its mark, if it has one by then, is not known here; the group is left when it is
-            // marked, so `Mark` has an inverse of its own that stands for this one then.
+            // This deletes the link only while it is still in its creation group. Once the link is
+            // marked it leaves the group, and the inverse of `Mark` deletes it instead.
             Self::Add(tunnel) => Self::Del {
                 name: tunnel.name,
                 mark: None,
@@ -127,9 +131,12 @@ impl TunnelStep {
                 remote: before,
                 before: remote,
             },
-            Self::Rename { wanted, before } => Self::Rename {
+            Self::Rename {
+                wanted: desired,
+                before,
+            } => Self::Rename {
                 wanted: before,
-                before: wanted,
+                before: desired,
             },
             Self::AddRoute { name, to } => Self::DelRoute { name, to },
             Self::DelRoute { name, to } => Self::AddRoute { name, to },
@@ -150,13 +157,13 @@ impl TunnelStep {
                 remote,
                 before,
             } => {
-                let keep = Self::AddPeer {
+                let keep_old_peer = Self::AddPeer {
                     name: name.clone(),
                     host: *before,
                 };
                 format!(
                     "ip link set {name} type vxlan remote {remote}\n{}",
-                    keep.to_shell_command()
+                    keep_old_peer.to_shell_command()
                 )
             }
             Self::SetRemote {
@@ -170,8 +177,11 @@ impl TunnelStep {
             } => format!(
                 "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
             ),
-            Self::Rename { wanted, before } => {
-                let MeshLinkNameAliasMac { name, alias, mac } = wanted;
+            Self::Rename {
+                wanted: desired,
+                before,
+            } => {
+                let MeshLinkNameAliasMac { name, alias, mac } = desired;
                 let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
                 format!(
                     "ip link set {} name {name}{mac} alias '{alias}'",
@@ -202,37 +212,43 @@ fn format_ip_link_add_command(tunnel: &NewTunnelLink) -> String {
         name, encap, group, ..
     } = tunnel;
     let kind = encap.link_kind();
-    let mut words = vec![format!("ip link add {name}")];
-    words.extend(tunnel.mac.map(|mac| format!("address {mac}")));
-    words.push(format!("mtu {} group {group} type {kind}", tunnel.mtu));
-    let id = if encap.kind.is_gre() { "key" } else { "id" };
-    words.extend(encap.id.map(|number| format!("{id} {number}")));
-    // iproute2 knows no `local` of geneve, for the kernel has none.
+
+    let mut arguments = vec![format!("ip link add {name}")];
+    arguments.extend(tunnel.mac.map(|mac| format!("address {mac}")));
+    arguments.push(format!("mtu {} group {group} type {kind}", tunnel.mtu));
+
+    let id_keyword = if encap.kind.is_gre() { "key" } else { "id" };
+    arguments.extend(encap.id.map(|number| format!("{id_keyword} {number}")));
+    // Geneve has no `local` option in iproute2, because the kernel has none.
     let local = encap.local.filter(|_| encap.kind != TunnelKind::Geneve);
-    words.extend(local.map(|ip| format!("local {ip}")));
-    words.extend(encap.remote.map(|ip| {
-        let group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
-        format!("{} {ip}", if group { "group" } else { "remote" })
+    arguments.extend(local.map(|ip| format!("local {ip}")));
+    arguments.extend(encap.remote.map(|ip| {
+        let is_group = ip.is_multicast() && encap.kind == TunnelKind::Vxlan;
+        format!("{} {ip}", if is_group { "group" } else { "remote" })
     }));
-    words.extend(tunnel.dev.as_ref().map(|dev| format!("dev {dev}")));
-    words.push(match encap.ttl {
+    arguments.extend(tunnel.dev.as_ref().map(|dev| format!("dev {dev}")));
+
+    arguments.push(match encap.ttl {
         0 => "ttl inherit".into(),
         ttl => format!("ttl {ttl}"),
     });
-    let gre6 = encap.kind.is_gre() && encap.is_over_ipv6();
-    let word = if gre6 { "tclass" } else { "tos" };
+    let is_gre_over_ipv6 = encap.kind.is_gre() && encap.is_over_ipv6();
+    let tos_keyword = if is_gre_over_ipv6 { "tclass" } else { "tos" };
     match encap.tos {
         0 => {}
-        1 => words.push(format!("{word} inherit")),
-        tos => words.push(format!("{word} {tos:#x}")),
+        1 => arguments.push(format!("{tos_keyword} inherit")),
+        tos => arguments.push(format!("{tos_keyword} {tos:#x}")),
     }
-    if gre6 {
-        words.push("encaplimit none".into());
+
+    if is_gre_over_ipv6 {
+        arguments.push("encaplimit none".into());
     }
-    words.extend(tunnel.fragments.then(|| "nopmtudisc ignore-df".into()));
-    words.extend(encap.port.map(|port| format!("dstport {port}")));
+    if tunnel.fragments {
+        arguments.push("nopmtudisc ignore-df".into());
+    }
+    arguments.extend(encap.port.map(|port| format!("dstport {port}")));
     if encap.kind == TunnelKind::Vxlan && !encap.learning {
-        words.push("nolearning".into());
+        arguments.push("nolearning".into());
     }
-    words.join(" ")
+    arguments.join(" ")
 }

@@ -1,4 +1,4 @@
-//! Changes to a veth pair between two targets.
+//! Steps for a veth pair between two targets.
 
 use crate::step::Step;
 use crate::step::shell_command::netns_path_from_nsenter;
@@ -8,30 +8,33 @@ use netpipe_spec::{IfName, Mac};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetToTargetVeth {
     pub ifname: IfName,
-    /// The near end's MAC: with the alias not set yet, it proves whose link this is.
+    /// The MAC of the end in the first target. It identifies the link's owner until the alias is
+    /// set.
     pub mac: Mac,
     pub peer_ifname: IfName,
     pub peer_mac: Mac,
     pub mtu: u32,
-    /// The command prefix that runs a program in the other target, for users.
+    /// The command prefix that runs a program in the peer target, for the commands shown to users.
     pub enter: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VethStep {
-    /// Makes the pair, both ends down: one message.
+    /// Creates the veth pair with both ends down, in one message.
     Add(TargetToTargetVeth),
-    /// A step of the target that happens in the other one.
+    /// Runs a target-side step in the peer target instead.
     Far {
-        /// The command prefix that runs a program there, for users.
+        /// The command prefix that runs a program in the peer target, for the commands shown to
+        /// users.
         enter: String,
         step: Box<Step>,
     },
-    /// Waits until the far end has its carrier: it was up before the near end was, and the
-    /// kernel tells it a moment later (net/core/link_watch.c). Before that, it has no routes
-    /// to its IPv6 addresses.
+    /// Waits until the peer's end has a carrier. That end came up first, and the kernel reports its
+    /// carrier a moment after the other end comes up (net/core/link_watch.c). Until then it has no
+    /// routes for its IPv6 addresses.
     AwaitCarrier {
-        /// The command prefix that runs a program there, for users.
+        /// The command prefix that runs a program in the peer target, for the commands shown to
+        /// users.
         enter: String,
         ifname: IfName,
     },
@@ -51,7 +54,8 @@ impl VethStep {
         })
     }
 
-    /// The equal command. `enter` is what runs a program in the target.
+    /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
+    /// the target.
     pub fn to_shell_command(&self, enter: &str) -> String {
         match self {
             Self::Add(pair) => {
@@ -61,9 +65,9 @@ impl VethStep {
                     peer_ifname,
                     peer_mac,
                     mtu,
-                    enter: far,
+                    enter: enter_peer,
                 } = pair;
-                let netns = netns_path_from_nsenter(far);
+                let netns = netns_path_from_nsenter(enter_peer);
                 format!(
                     "{enter} ip link add {ifname} address {mac} mtu {mtu} numtxqueues 1 \
                      numrxqueues 1 type veth peer name {peer_ifname} address {peer_mac} mtu {mtu} \
@@ -78,7 +82,7 @@ impl VethStep {
     }
 }
 
-/// A step of the target, to be done in the other one.
+/// Wraps a target-side step so that it runs in the peer target.
 pub fn step_in_peer_netns(enter: &str, step: Step) -> Step {
     Step::Veth(VethStep::Far {
         enter: enter.to_owned(),

@@ -1,10 +1,10 @@
-//! Changes to the VLANs of a bridge.
+//! Steps that change the VLANs of a Linux bridge and its ports.
 
 use std::mem::swap;
 
 use netpipe_spec::{IfName, PortVlans, VlanProtocol, VlanSet};
 
-/// One change to the VLANs of a bridge or of a port of it.
+/// One change to the VLANs of a bridge or one of its ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VlanStep {
     SetFiltering {
@@ -12,17 +12,17 @@ pub enum VlanStep {
         on: bool,
         before: bool,
     },
-    /// Sets how a bridge expects VLANs to be marked.
+    /// Sets the VLAN protocol of a bridge's tags (802.1Q or 802.1ad).
     SetProtocol {
         bridge: IfName,
         protocol: VlanProtocol,
         before: VlanProtocol,
     },
-    /// Puts a port into just these VLANs: one message for those that it gets, and one for
-    /// those that it loses.
+    /// Gives a port exactly the desired VLANs, with one message for the added VLANs and one for the
+    /// removed ones.
     SetPortVlans {
         port: IfName,
-        /// Whether it is the bridge itself: what the host has to do with.
+        /// Whether `port` is the bridge itself, whose VLANs are those of the host.
         own: bool,
         wanted: PortVlans,
         before: PortVlans,
@@ -30,7 +30,7 @@ pub enum VlanStep {
 }
 
 impl VlanStep {
-    /// The step that turns a bridge's VLAN filtering on.
+    /// Creates a step that turns a bridge's VLAN filtering on.
     pub fn new_enable_filtering(bridge: &IfName) -> Self {
         Self::SetFiltering {
             bridge: bridge.clone(),
@@ -46,7 +46,11 @@ impl VlanStep {
             Self::SetProtocol {
                 protocol, before, ..
             } => swap(protocol, before),
-            Self::SetPortVlans { wanted, before, .. } => swap(wanted, before),
+            Self::SetPortVlans {
+                wanted: desired,
+                before,
+                ..
+            } => swap(desired, before),
         }
         undo
     }
@@ -62,15 +66,19 @@ impl VlanStep {
             } => format!("ip link set {bridge} type bridge vlan_protocol {protocol}"),
             Self::SetPortVlans {
                 port,
-                own,
-                wanted,
+                own: is_bridge_itself,
+                wanted: desired,
                 before,
-            } => format_bridge_vlan_commands(port, *own, &PortVlanDiff::between(before, wanted)),
+            } => format_bridge_vlan_commands(
+                port,
+                *is_bridge_itself,
+                &PortVlanDiff::between(before, desired),
+            ),
         }
     }
 }
 
-/// The steps that move a port from some VLANs to others.
+/// The VLANs to add to a port and to remove from it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortVlanDiff {
     pub gets: PortVlans,
@@ -78,30 +86,32 @@ pub struct PortVlanDiff {
 }
 
 impl PortVlanDiff {
-    /// The least changes that make `before` to `wanted`.
-    pub fn between(before: &PortVlans, wanted: &PortVlans) -> Self {
-        let mut gets = PortVlans {
-            tagged: wanted.tagged.without(&before.tagged),
-            untagged: wanted.untagged.without(&before.untagged),
+    /// Computes the smallest change that turns `before` into `desired`.
+    pub fn between(before: &PortVlans, desired: &PortVlans) -> Self {
+        let mut to_add = PortVlans {
+            tagged: desired.tagged.without(&before.tagged),
+            untagged: desired.untagged.without(&before.untagged),
             pvid: None,
         };
-        if wanted.pvid != before.pvid {
-            // A new one takes the place of the old one; without a new one, the old one is
-            // said anew without that trait, if it stays.
-            let told = wanted.pvid.or(before.pvid);
-            if let Some(id) = told.filter(|id| wanted.contains(*id)) {
-                if wanted.untagged.contains(id) {
-                    gets.untagged.insert(id)
+
+        if desired.pvid != before.pvid {
+            // Adding the new PVID replaces the old one. If there is no new PVID and the old VLAN
+            // stays, add that VLAN again without the PVID flag.
+            let vlan_to_resend = desired.pvid.or(before.pvid);
+            if let Some(id) = vlan_to_resend.filter(|id| desired.contains(*id)) {
+                if desired.untagged.contains(id) {
+                    to_add.untagged.insert(id)
                 } else {
-                    gets.tagged.insert(id)
+                    to_add.tagged.insert(id)
                 };
             }
         }
-        // A changed VLAN is set with all of its properties.
-        gets.pvid = wanted.pvid.filter(|pvid| gets.contains(*pvid));
+
+        // Adding a VLAN sets all of its flags, so include the PVID flag where it applies.
+        to_add.pvid = desired.pvid.filter(|pvid| to_add.contains(*pvid));
         Self {
-            gets,
-            loses: before.all_vlans().without(&wanted.all_vlans()),
+            gets: to_add,
+            loses: before.all_vlans().without(&desired.all_vlans()),
         }
     }
 
@@ -110,9 +120,14 @@ impl PortVlanDiff {
     }
 }
 
-fn format_bridge_vlan_commands(port: &IfName, own: bool, changes: &PortVlanDiff) -> String {
-    let own = if own { " self" } else { "" };
+fn format_bridge_vlan_commands(
+    port: &IfName,
+    is_bridge_itself: bool,
+    changes: &PortVlanDiff,
+) -> String {
+    let self_flag = if is_bridge_itself { " self" } else { "" };
     let mut lines = Vec::new();
+
     for (ids, untagged) in [
         (&changes.gets.tagged, ""),
         (&changes.gets.untagged, " untagged"),
@@ -121,17 +136,18 @@ fn format_bridge_vlan_commands(port: &IfName, own: bool, changes: &PortVlanDiff)
         let others = ids.without(&pvid.into_iter().collect());
         for range in others.range_strings() {
             lines.push(format!(
-                "bridge vlan add dev {port} vid {range}{untagged}{own}"
+                "bridge vlan add dev {port} vid {range}{untagged}{self_flag}"
             ));
         }
         if let Some(pvid) = pvid {
             lines.push(format!(
-                "bridge vlan add dev {port} vid {pvid} pvid{untagged}{own}"
+                "bridge vlan add dev {port} vid {pvid} pvid{untagged}{self_flag}"
             ));
         }
     }
+
     for range in changes.loses.range_strings() {
-        lines.push(format!("bridge vlan del dev {port} vid {range}{own}"));
+        lines.push(format!("bridge vlan del dev {port} vid {range}{self_flag}"));
     }
     lines.join("\n")
 }
@@ -141,11 +157,11 @@ mod tests {
     use super::VlanStep;
     use netpipe_spec::PortVlans;
 
-    fn set_port_vlans_step(before: PortVlans, wanted: PortVlans) -> VlanStep {
+    fn set_port_vlans_step(before: PortVlans, desired: PortVlans) -> VlanStep {
         VlanStep::SetPortVlans {
             port: "port0".parse().unwrap(),
             own: false,
-            wanted,
+            wanted: desired,
             before,
         }
     }
@@ -156,7 +172,7 @@ mod tests {
 
     #[test]
     fn only_what_differs_is_said() {
-        for (before, wanted, commands) in [
+        for (before, desired, commands) in [
             ("1", "1", ""),
             (
                 "1",
@@ -180,7 +196,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                set_port_vlans_step(parse_port_vlans(before), parse_port_vlans(wanted))
+                set_port_vlans_step(parse_port_vlans(before), parse_port_vlans(desired))
                     .to_shell_command(),
                 commands
             );
@@ -190,10 +206,10 @@ mod tests {
     #[test]
     fn a_trait_is_taken_from_a_vlan_that_stays() {
         let before = parse_port_vlans("10");
-        let mut wanted = before.clone();
-        wanted.pvid = None;
+        let mut desired = before.clone();
+        desired.pvid = None;
         assert_eq!(
-            set_port_vlans_step(before, wanted).to_shell_command(),
+            set_port_vlans_step(before, desired).to_shell_command(),
             "bridge vlan add dev port0 vid 10 untagged"
         );
     }
