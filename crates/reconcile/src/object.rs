@@ -1,4 +1,5 @@
-//! The interface of a recorded thing.
+//! The `ReconciledObject` trait, through which `check`, `gc` and the agent handle every kind of
+//! recorded object.
 
 use std::path::PathBuf;
 
@@ -11,49 +12,53 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{IfName, OvsdbRemote, Target};
 use netpipe_sys::netns::Netns;
 
-/// A recorded thing, as it was when its record was read.
+/// A recorded object, such as an attachment or a tunnel, as it was when its record was read.
 ///
-/// [`ReconciledObject::repair`] and [`ReconciledObject::prune`] take its locks and read the record again, so they never
-/// undo what a command has done since.
+/// [`ReconciledObject::repair`] and [`ReconciledObject::prune`] take the object's locks and read
+/// the record again, so they never undo what a command has done since.
 pub trait ReconciledObject {
-    /// Its name in reports, such as `tunnel vx0`.
+    /// Returns the object's name in reports, such as `tunnel vx0`.
     fn label(&self) -> String;
 
-    /// Tells it from the others of its kind.
+    /// Returns a key that distinguishes this object from others of its kind.
     fn unique_key(&self) -> Vec<u8> {
         self.label().into()
     }
 
-    /// The fields of `check --json` that say which one it is, beside `host`.
+    /// Returns the fields that identify the object in `check --json`, in addition to `host`.
     fn json_id_fields(&self) -> Value;
 
-    /// Compares the record with the host. It changes nothing, and waits only for a bridge or tunnel that is changing.
+    /// Compares the record with the host. Changes nothing, and waits only for a bridge or tunnel
+    /// that is being changed.
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff>;
 
     /// Makes the host match the record.
     fn repair(&self, ctx: &Context, diff: &ObjectDiff) -> Result<()>;
 
-    /// The commands of that repair, as far as they are known beforehand.
+    /// Returns the shell commands that a repair would run, as far as they are known in advance.
     fn dry_run_repair(&self, _ctx: &Context) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    /// Removes it if it is abandoned, and recovers from a command that died. Says what it did.
+    /// Removes the object if it is abandoned, and recovers from a killed command. Returns what was
+    /// done, if anything.
     fn prune(self: Box<Self>, _ctx: &Context) -> Result<Option<PruneOutcome>> {
         Ok(None)
     }
 
-    /// Returns when no command works on it.
+    /// Waits until no command is working on the object.
     fn wait_for_running_commands(&self, _ctx: &Context) -> Result<()> {
         Ok(())
     }
 
-    /// The things whose change may make it differ, or make it repairable.
+    /// Returns the things whose change may make the object drift from its record, or make it
+    /// repairable.
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
         Vec::new()
     }
 
-    /// Its name, unless that is the name of one of its links or targets.
+    /// Returns the object's own name, or `None` if it is only known by the name of one of its links
+    /// or targets.
     fn name(&self) -> Option<String> {
         None
     }
@@ -62,54 +67,62 @@ pub trait ReconciledObject {
         None
     }
 
-    /// The network namespace that it is, whose events have to be asked for.
+    /// Opens the object's own network namespace, if it has one, so that the caller can subscribe to
+    /// its events.
     fn open_netns(&self, _ctx: &Context) -> Option<Netns> {
         None
     }
 }
 
-/// The names by which an administrator may mean an object: its own, and those of its links and targets.
+/// Lists the names by which an administrator may refer to an object: its own, and those of its
+/// links and targets.
 pub fn list_names_referring_to_object(ctx: &Context, object: &dyn ReconciledObject) -> Vec<String> {
-    let topics = object.watch_keys(ctx).into_iter();
-    let names = topics.filter_map(|topic| match topic {
-        WatchKey::Link(name) => Some(name),
-        WatchKey::Target(target) => Some(target.to_string()),
-        _ => None,
-    });
-    names.chain(object.name()).collect()
+    object
+        .watch_keys(ctx)
+        .into_iter()
+        .filter_map(|key| match key {
+            WatchKey::Link(name) => Some(name),
+            WatchKey::Target(target) => Some(target.to_string()),
+            _ => None,
+        })
+        .chain(object.name())
+        .collect()
 }
 
-/// Something outside the records that objects depend on.
+/// Something outside the records that objects depend on, and whose changes can be watched.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchKey {
-    /// The host's link of this name.
+    /// The host link with this name.
     Link(String),
     /// The ports of any bridge, and their VLANs.
     BridgePorts,
-    /// The host's addresses, routes, forwarding and tunnel peers.
+    /// The host's addresses, routes, forwarding sysctls and tunnel peers.
     Routing,
-    /// The same without forwarding, whose settings the kernel reports for every new link.
+    /// Like `Routing`, but without the forwarding sysctls, which the kernel reports for every new
+    /// link.
     Routes,
     Firewall,
-    /// nftables in the network namespace with this cookie.
+    /// The nftables rules in the network namespace with this cookie.
     FirewallOf(u64),
-    /// Everything else in the network namespace with this cookie.
+    /// Everything except nftables in the network namespace with this cookie.
     Namespace(u64),
-    /// The container with this id.
+    /// The container with this ID.
     Container(String),
-    /// The container or namespace that has this name at the moment.
+    /// The container or namespace that currently has this name.
     Target(Target),
     File(PathBuf),
     /// Any file in this directory.
     Directory(PathBuf),
-    /// The server of Open vSwitch's database; its bridges and ports count as links.
+    /// The Open vSwitch database server. Its bridges and ports are watched as links.
     Switch(OvsdbRemote),
 }
 
 impl WatchKey {
     pub(super) fn for_links<'n>(names: impl IntoIterator<Item = &'n IfName>) -> Vec<Self> {
-        let names = names.into_iter();
-        names.map(|name| Self::Link(name.to_string())).collect()
+        names
+            .into_iter()
+            .map(|name| Self::Link(name.to_string()))
+            .collect()
     }
 
     pub(super) fn for_ovsdb(database: OvsdbRemote) -> Vec<Self> {
@@ -123,41 +136,46 @@ impl WatchKey {
 /// How the host differs from a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObjectDiff {
-    /// The differences in words.
+    /// One sentence for each difference.
     pub lines: Vec<String>,
-    /// `None` if nothing is to be done. An unfinished record has a remedy, but may have no lines.
+    /// What fixes the differences. `None` if nothing needs doing. An unfinished record has a
+    /// remedy, but may have no lines.
     pub remedy: Option<DriftRemedy>,
-    /// The link has to be made anew.
+    /// Whether the link has to be recreated.
     pub rebuild: bool,
-    /// The target has started again, which explains all differences.
+    /// Whether the target has restarted, which explains all differences.
     pub restarted: bool,
-    /// All differences may be on purpose: a CNI plugin after netpipe, such as `sbr`, has made them, or
-    /// `dhcp release`.
+    /// Whether all differences may be intentional: made by a CNI plugin that runs after netpipe,
+    /// such as `sbr`, or by `dhcp release`.
     pub may_be_meant: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DriftRemedy {
     Repair,
-    /// Start the container of this name. Without one, the agent has yet to learn it from Docker.
+    /// Start the container with this name. `None` if the agent has yet to learn the name from
+    /// Docker.
     Start(Option<String>),
     Prune,
-    /// An address has two holders, and only an administrator can say which one gives it up.
+    /// An address has two owners, and only an administrator can decide which one gives it up.
     Choose,
-    /// A port that every host opens has a holder on this one, which only an administrator can move.
+    /// A port that every host opens is already in use on this host, and only an administrator can
+    /// free it.
     FreePort,
-    /// The comparison failed; the lines say why.
+    /// The comparison failed. The diff's lines give the reason.
     Unknown,
-    /// None: the record cannot be read.
+    /// There is no remedy, because the record cannot be read.
     Unreadable,
 }
 
 impl DriftRemedy {
-    /// What an administrator does about it.
+    /// Returns a hint that tells an administrator how to apply this remedy.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Repair => "`netpipe check --repair` restores it".into(),
-            Self::Start(Some(all)) => format!("start the stopped containers: docker start {all}"),
+            Self::Start(Some(containers)) => {
+                format!("start the stopped containers: docker start {containers}")
+            }
             Self::Start(None) => "if it lasts a minute: systemctl restart netpipe-agent".into(),
             Self::Prune => {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
@@ -193,7 +211,7 @@ impl ObjectDiff {
 /// What pruning did to an object.
 #[derive(Debug)]
 pub enum PruneOutcome {
-    /// An attachment's link and addresses are free, for this reason.
+    /// An attachment's link and addresses were released, for the given reason.
     Released(&'static str),
     Other(String),
 }
@@ -201,8 +219,8 @@ pub enum PruneOutcome {
 impl std::fmt::Display for PruneOutcome {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Released(why) => write!(f, "released, {why}"),
-            Self::Other(what) => f.write_str(what),
+            Self::Released(reason) => write!(f, "released, {reason}"),
+            Self::Other(description) => f.write_str(description),
         }
     }
 }
@@ -210,23 +228,24 @@ impl std::fmt::Display for PruneOutcome {
 /// The results of pruning.
 #[derive(Debug, Default)]
 pub struct PruneReport {
+    /// A description of each thing that was done.
     pub done: Vec<String>,
     pub errors: Vec<Error>,
-    /// The attachments that were released. After a dry run their records are still there.
+    /// The attachments that were released. After a dry run their records still exist.
     pub released: Vec<AttachmentId>,
 }
 
 impl PruneReport {
-    pub(super) fn add_outcome(&mut self, what: String, outcome: Result<bool>) {
+    pub(super) fn add_outcome(&mut self, description: String, outcome: Result<bool>) {
         match outcome {
-            Ok(true) => self.done.push(what),
+            Ok(true) => self.done.push(description),
             Ok(false) => {}
             Err(error) => self.errors.push(error),
         }
     }
 }
 
-/// A record that cannot be read. It stays, with all that it may stand for.
+/// A record that cannot be read. It is kept, and so is everything that it may describe.
 pub(super) struct UnreadableRecord {
     pub label: String,
     pub fields: Value,
@@ -239,7 +258,7 @@ impl ReconciledObject for UnreadableRecord {
     }
 
     fn unique_key(&self) -> Vec<u8> {
-        // The message names the record's key.
+        // Without a `key` field, use the error message, which names the record's key.
         let key = self.fields["key"].as_str();
         key.map_or_else(|| self.error.to_string(), Into::into)
             .into()
@@ -270,12 +289,12 @@ impl ReconciledObject for UnreadableRecord {
 
 pub(super) type ReconciledObjects = Vec<Box<dyn ReconciledObject>>;
 
-/// The objects of these records, with an [`UnreadableRecord`] for each error.
+/// Boxes the records as objects, with an [`UnreadableRecord`] for each error.
 pub(super) fn box_as_reconciled_objects<T: ReconciledObject + 'static>(
-    all: impl IntoIterator<Item = Result<T>>,
+    records: impl IntoIterator<Item = Result<T>>,
 ) -> ReconciledObjects {
-    let object = |one: Result<T>| -> Box<dyn ReconciledObject> {
-        match one {
+    let to_object = |record: Result<T>| -> Box<dyn ReconciledObject> {
+        match record {
             Ok(object) => Box::new(object),
             Err(error) => Box::new(UnreadableRecord {
                 label: "record".into(),
@@ -284,5 +303,5 @@ pub(super) fn box_as_reconciled_objects<T: ReconciledObject + 'static>(
             }),
         }
     };
-    all.into_iter().map(object).collect()
+    records.into_iter().map(to_object).collect()
 }

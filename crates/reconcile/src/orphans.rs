@@ -1,6 +1,6 @@
-//! Orphans: links, bridges, firewall rules and addresses that have netpipe's mark but no record. Each is checked
-//! twice, the second time under the lock that `attach` holds, so that nothing is removed that an `attach` is just
-//! creating.
+//! Removes orphans: links, bridges, firewall rules and addresses that have netpipe's owner mark but
+//! no record. Each is checked twice, the second time under the lock that `attach` holds, so that
+//! nothing is removed while an `attach` is creating it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -31,37 +31,50 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::other_netns;
 
-/// The links that the current records claim.
+/// The host links that the current attachment records own.
 pub struct RecordedLinks {
     names: HashSet<IfName>,
-    /// The marks of attachments whose record cannot be read.
+    /// The owner marks of links that are identified by mark, and of attachments whose record cannot
+    /// be read.
     marks: HashSet<String>,
 }
 
 impl RecordedLinks {
     pub fn read(ctx: &Context, store: StoreId) -> Result<Self> {
-        let found = ctx.registry()?.attachments()?;
-        // A NIC is identified by its mark alone, because the host chose its name. So is a link that an engine is
-        // about to move, and the host's own link into a tenant.
-        let nics = found.records.iter();
-        let nics = nics.filter(|one| {
-            one.kind == LinkKind::Phys || one.awaits_engine_move() || one.is_host_target()
-        });
-        let nics: Vec<String> = nics.map(AttachmentRecord::owner_mark).collect();
-        let records = found.records.into_iter();
-        let names = records.filter_map(|record| record.host_ifname);
-        let owners = found.broken.into_iter().filter_map(|broken| broken.owner);
+        let attachments = ctx.registry()?.attachments()?;
+
+        // A NIC is identified by its owner mark alone, because the host chose its name. So are a
+        // link that an engine is about to move, and the host's own link into a tenant.
+        let link_marks: Vec<String> = attachments
+            .records
+            .iter()
+            .filter(|record| {
+                record.kind == LinkKind::Phys
+                    || record.awaits_engine_move()
+                    || record.is_host_target()
+            })
+            .map(AttachmentRecord::owner_mark)
+            .collect();
+        let names = attachments
+            .records
+            .into_iter()
+            .filter_map(|record| record.host_ifname);
+        let owners = attachments
+            .broken
+            .into_iter()
+            .filter_map(|broken| broken.owner);
+
         Ok(Self {
             names: names.collect(),
             marks: owners
                 .map(|owner| format_owner_mark(Some(store), &owner.to_string()))
-                .chain(nics)
+                .chain(link_marks)
                 .collect(),
         })
     }
 
     pub fn contains(&self, name: &IfName, alias: &str) -> bool {
-        // If a NIC's record cannot be read, only the beginning of its mark is known.
+        // If a NIC's record cannot be read, only the beginning of its owner mark is known.
         let (mark, _) = alias.rsplit_once(OLD_NAME_SEPARATOR).unwrap_or((alias, ""));
         self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
     }
@@ -74,51 +87,68 @@ fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
     links
 }
 
-/// Removes links with netpipe's mark and without a record, and unused bridges.
-pub fn remove_orphan_links(ctx: &Context, force: bool, pruned: &mut PruneReport) -> Result<()> {
+/// Removes the links that have netpipe's owner mark but no record, and unused automatic bridges,
+/// VLANs and shims.
+pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let links = sort_children_first(links::list(&mut netlink)?);
     let store = ctx.store_id()?;
-    let known = RecordedLinks::read(ctx, store)?;
-    // Leave the links of other hosts in this namespace, and of other stores on this host, to their own `gc`.
-    let own = format_owner_mark(Some(store), &format!("{}/", ctx.host));
-    let auto = auto_bridge_owner_mark(Some(store));
-    let vlan = auto_vlan_owner_mark(Some(store));
-    let shim = host_shim_owner_mark(Some(store), &ctx.host);
-    for found in &links {
+    let recorded_links = RecordedLinks::read(ctx, store)?;
+
+    // Match only this host's and this store's marks. Links of other hosts in this namespace, and of
+    // other stores on this host, are left to their own `gc`.
+    let own_mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
+    let auto_bridge_mark = auto_bridge_owner_mark(Some(store));
+    let auto_vlan_mark = auto_vlan_owner_mark(Some(store));
+    let shim_mark = host_shim_owner_mark(Some(store), &ctx.host);
+
+    for host_link in &links {
         ctx.interrupt.fail_if_interrupted()?;
-        // A killed command may have created one of these without marking it.
-        let newborn = found.is_bridge() && found.is_unmarked_in_creation_group(Some(&auto));
-        let alias = found.alias.as_ref().or(newborn.then_some(&auto));
-        let (Some(alias), Ok(name)) = (alias, found.name.parse::<IfName>()) else {
+        // A killed command may have created an automatic bridge without marking it.
+        let is_half_created = host_link.is_bridge()
+            && host_link.is_unmarked_in_creation_group(Some(&auto_bridge_mark));
+        let alias = host_link
+            .alias
+            .as_ref()
+            .or(is_half_created.then_some(&auto_bridge_mark));
+        let (Some(alias), Ok(name)) = (alias, host_link.name.parse::<IfName>()) else {
             continue;
         };
-        let link = OrphanCandidate::new(ctx, &name, alias);
+
+        let candidate = OrphanCandidate::new(ctx, &name, alias);
         let owner = alias
-            .strip_prefix(&own)
-            .filter(|_| !known.contains(&name, alias));
+            .strip_prefix(&own_mark_prefix)
+            .filter(|_| !recorded_links.contains(&name, alias));
         let removed = match (owner, parse_original_nic_name(alias)) {
-            _ if *alias == auto => link.delete_unused_bridge(&mut netlink),
-            _ if *alias == vlan => link.delete_unused_vlan(&mut netlink),
-            _ if *alias == shim => link.delete_unused_shim(&mut netlink),
-            (Some(owner), Some(home)) => {
-                let what = format!("interface {home}: returned to the host, it has no record");
-                pruned.add_outcome(what, link.restore_nic(&mut netlink, owner, found, home));
+            _ if *alias == auto_bridge_mark => candidate.delete_unused_bridge(&mut netlink),
+            _ if *alias == auto_vlan_mark => candidate.delete_unused_vlan(&mut netlink),
+            _ if *alias == shim_mark => candidate.delete_unused_shim(&mut netlink),
+            (Some(owner), Some(original_name)) => {
+                let description =
+                    format!("interface {original_name}: returned to the host, it has no record");
+                report.add_outcome(
+                    description,
+                    candidate.restore_nic(&mut netlink, owner, host_link, original_name),
+                );
                 continue;
             }
             (Some(owner), None) if parse_name_from_mark(owner).is_none() => {
-                let master = links.iter().find(|link| Some(link.index) == found.master);
-                let stays = stray_links::is_cross_netns_veth(found) && !force;
-                link.delete_port(&mut netlink, owner, master, stays)
+                let master = links
+                    .iter()
+                    .find(|link| Some(link.index) == host_link.master);
+                let keep = stray_links::is_cross_netns_veth(host_link) && !force;
+                candidate.delete_port(&mut netlink, owner, master, keep)
             }
             _ => continue,
         };
-        pruned.add_outcome(format!("link {name}: removed, it has no record"), removed);
+
+        report.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
     Ok(())
 }
 
-/// The target in `owner`, which is the `TARGET/IFNAME` of a link's mark. A target may be a path.
+/// Parses the target from `owner`, the `TARGET/IFNAME` part of a link's owner mark. The target may
+/// itself be a path.
 fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Target> {
     let parts = owner
         .rsplit_once('/')
@@ -133,7 +163,8 @@ fn parse_target_from_mark(name: &IfName, mark: &str, owner: &str) -> Result<Targ
     })
 }
 
-/// A link or a port of Open vSwitch that has netpipe's mark. The methods that remove it return whether it is gone.
+/// A link or Open vSwitch port that has netpipe's owner mark. The methods that remove it return
+/// whether it no longer exists.
 pub struct OrphanCandidate<'a> {
     pub ctx: &'a Context,
     pub name: &'a IfName,
@@ -154,55 +185,57 @@ impl<'a> OrphanCandidate<'a> {
         Ok(RecordedLinks::read(self.ctx, self.ctx.store_id()?)?.contains(self.name, self.mark))
     }
 
-    /// Locks a bridge or VLAN unless an attachment on this machine uses it.
+    /// Locks a bridge or VLAN link. Returns `None` if an attachment on this machine uses it.
     pub fn lock_if_unused(&self) -> Result<Option<FileLock>> {
         let is_used = || self.ctx.registry()?.link_is_used_on_machine(self.name);
         lock_link_if_unused(self.ctx, self.name, is_used)
     }
 
-    /// Deletes the host's end of an attachment that has no record, unless it `stays`.
+    /// Deletes the host-side link of an attachment that has no record, unless `keep` is set.
     fn delete_port(
         &self,
         netlink: &mut NetlinkSocket,
         owner: &str,
         master: Option<&Link>,
-        stays: bool,
+        keep: bool,
     ) -> Result<bool> {
-        let _target = self.lock_target(owner)?;
-        let _bridge = self.lock_parent(master)?;
-        if stays || self.is_recorded()? {
+        let _target_lock = self.lock_target(owner)?;
+        let _bridge_lock = self.lock_parent(master)?;
+        if keep || self.is_recorded()? {
             return Ok(false);
         }
         self.delete(netlink)
     }
 
-    /// Renames a NIC that has returned from a target and has no record. Its other properties are unknown.
+    /// Restores the original name of a NIC that has returned from a target and has no record. Its
+    /// other original properties are unknown.
     fn restore_nic(
         &self,
         netlink: &mut NetlinkSocket,
         owner: &str,
-        found: &Link,
+        link: &Link,
         name: IfName,
     ) -> Result<bool> {
-        let _target = self.lock_target(
+        let _target_lock = self.lock_target(
             owner
                 .rsplit_once(OLD_NAME_SEPARATOR)
-                .map_or(owner, |(it, _)| it),
+                .map_or(owner, |(owner, _)| owner),
         )?;
         let is_recorded = self.is_recorded()?;
-        let Some(mac) = found.mac.filter(|_| !is_recorded) else {
+        let Some(mac) = link.mac.filter(|_| !is_recorded) else {
             return Ok(false);
         };
+
         let nic = NicMovedIntoTarget {
             name,
             ifname: self.name.clone(),
             mark: self.mark.to_owned(),
             home: OriginalNicState {
                 alias: String::new(),
-                kind: found.kind.clone(),
+                kind: link.kind.clone(),
                 mac,
-                mtu: found.mtu,
-                up: found.up,
+                mtu: link.mtu,
+                up: link.up,
                 addresses: Vec::new(),
                 routes: Vec::new(),
                 beside: Vec::new(),
@@ -210,6 +243,7 @@ impl<'a> OrphanCandidate<'a> {
                 radio: None,
             },
         };
+
         for step in [
             PhysicalNicStep::GoHome(nic.clone()),
             PhysicalNicStep::Unmark(nic),
@@ -223,6 +257,7 @@ impl<'a> OrphanCandidate<'a> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
         };
+
         let name = self.name.clone();
         let mac = None;
         let mark = self.mark.to_owned();
@@ -238,6 +273,7 @@ impl<'a> OrphanCandidate<'a> {
         let Some(_lock) = self.lock_if_unused()? else {
             return Ok(false);
         };
+
         let name = self.name.clone();
         let mark = self.mark.to_owned();
         let step = Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark });
@@ -247,23 +283,28 @@ impl<'a> OrphanCandidate<'a> {
         self.run_delete_step(netlink, &step)
     }
 
-    /// Deletes the host's shim to the containers on a NIC if no attachment needs it.
+    /// Deletes the host's shim to the containers on a NIC, if no attachment needs it.
     fn delete_unused_shim(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         let Self { ctx, name, .. } = *self;
         let is_needed = || -> Result<bool> {
-            let found = ctx.registry()?.attachments()?;
-            let mut shims = found.records.iter().filter_map(|it| it.host_shim().ok()?);
-            // A record that cannot be read may need it.
-            Ok(!found.broken.is_empty() || shims.any(|shim| shim.name == *name))
+            let attachments = ctx.registry()?.attachments()?;
+            let mut shims = attachments
+                .records
+                .iter()
+                .filter_map(|record| record.host_shim().ok()?);
+            // An attachment whose record cannot be read may need the shim too.
+            Ok(!attachments.broken.is_empty() || shims.any(|shim| shim.name == *name))
         };
         if is_needed()? || !stray_links::find_all(ctx)?.is_empty() {
             return Ok(false);
         }
+
         let parent = match links::find(netlink, name)?.and_then(|link| link.peer) {
             Some(parent) => link::get_by_index(netlink, parent)
                 .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
             None => None,
         };
+
         let _lock = self.lock_parent(parent.as_ref())?;
         if is_needed()? {
             return Ok(false);
@@ -276,7 +317,7 @@ impl<'a> OrphanCandidate<'a> {
         name.map(|name| self.ctx.lock_bridge(&name)).transpose()
     }
 
-    /// Deletes the link if it still has the mark.
+    /// Deletes the link if it still has the owner mark.
     fn delete(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
         let step = Step::DelLink {
             side: NetnsSide::Host,
@@ -288,10 +329,10 @@ impl<'a> OrphanCandidate<'a> {
     }
 
     fn run_delete_step(&self, netlink: &mut NetlinkSocket, step: &Step) -> Result<bool> {
-        let deletes =
+        let was_deleted =
             Executor::new(netlink, None, &self.ctx.interrupt).run_step_without_undo(step)?;
-        // Another process may have deleted it first.
-        Ok(deletes || links::find(netlink, self.name)?.is_none())
+        // Another process may have deleted the link first.
+        Ok(was_deleted || links::find(netlink, self.name)?.is_none())
     }
 }
 
@@ -308,17 +349,20 @@ fn lock_link_if_unused(
     Ok((!is_used()?).then_some(lock))
 }
 
-/// Whether an attachment's NIC or VLAN is missing under its recorded name. A VLAN that looks unused may then be
-/// that link, renamed.
+/// Returns whether any attachment's parent NIC or VLAN is missing under its recorded name, or any
+/// record is unreadable. A VLAN link that looks unused may then be that parent, renamed.
 fn is_any_parent_link_missing(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
-    let found = ctx.registry()?.attachments()?;
+    let attachments = ctx.registry()?.attachments()?;
     let links = links::list(netlink)?;
-    let is_there = |name: &IfName| links.iter().any(|link| link.name == name.as_str());
-    let on_nics = found.records.iter().filter(|record| record.nic.is_some());
-    let missing = on_nics
+    let exists = |name: &IfName| links.iter().any(|link| link.name == name.as_str());
+
+    let is_any_missing = attachments
+        .records
+        .iter()
+        .filter(|record| record.nic.is_some())
         .map(AttachmentRecord::parent_link)
-        .any(|name| !is_there(name));
-    Ok(missing || !found.broken.is_empty())
+        .any(|name| !exists(name));
+    Ok(is_any_missing || !attachments.broken.is_empty())
 }
 
 pub fn run_step_without_rollback(
@@ -337,50 +381,57 @@ fn warn_orphan_kept_while_in_use(ctx: &Context, label: &str) {
     ));
 }
 
-/// Whether containers are on a link of the host, or on its bridge.
+/// Returns whether containers are attached to a host link, or to the bridge of which it is a port.
 fn is_link_used_by_containers(ctx: &Context, name: &str) -> Result<bool> {
-    let all = links::list(&mut ctx.open_host_netlink()?)?;
-    let Some(own) = all.iter().find(|link| link.name == name) else {
+    let host_links = links::list(&mut ctx.open_host_netlink()?)?;
+    let Some(host_link) = host_links.iter().find(|link| link.name == name) else {
         return Ok(false);
     };
-    let mut beside = all.iter().filter(|link| link.master == own.master);
-    let has_neighbour = own.master.is_some() && beside.any(stray_links::is_cross_netns_veth);
-    Ok(has_neighbour || !other_netns::find_upper_links(own.index)?.is_empty())
+
+    let mut sibling_ports = host_links
+        .iter()
+        .filter(|link| link.master == host_link.master);
+    let has_container_sibling =
+        host_link.master.is_some() && sibling_ports.any(stray_links::is_cross_netns_veth);
+    Ok(has_container_sibling || !other_netns::find_upper_links(host_link.index)?.is_empty())
 }
 
-/// Removes tunnels with netpipe's mark and without a record.
-pub fn remove_orphan_tunnels(ctx: &Context, force: bool, pruned: &mut PruneReport) -> Result<()> {
+/// Removes the tunnels that have netpipe's owner mark but no record.
+pub fn remove_orphan_tunnels(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
     for name in tunnel::list_unrecorded(ctx)? {
         ctx.interrupt.fail_if_interrupted()?;
         if !force && is_link_used_by_containers(ctx, &name)? {
             warn_orphan_kept_while_in_use(ctx, &format!("tunnel {}", escape_and_truncate(&name)));
             continue;
         }
+
         let removed = name
             .parse()
             .and_then(|name| tunnel::delete_own_unrecorded_tunnel(ctx, &name));
-        pruned.add_outcome(format!("link {name}: removed, it has no record"), removed);
+        report.add_outcome(format!("link {name}: removed, it has no record"), removed);
     }
     Ok(())
 }
 
 /// Removes firewall rules of bridges that no attachment uses.
-pub fn remove_orphan_firewall_rules(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let rules = firewall::list_own_bridge_accept_rules(None)?;
     let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
+
     for bridge in bridges {
         ctx.interrupt.fail_if_interrupted()?;
         let removed = remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str());
         for _ in 0..*removed.as_ref().unwrap_or(&0) {
-            pruned.done.push(format!("rule for {bridge}: removed"));
+            report.done.push(format!("rule for {bridge}: removed"));
         }
-        pruned.errors.extend(removed.err());
+        report.errors.extend(removed.err());
     }
     Ok(())
 }
 
-/// Removes the rules of a bridge that no attachment uses, and returns their number.
+/// Removes the firewall rules of a bridge that no attachment uses, and returns how many were
+/// removed.
 fn remove_accept_rules_of_unused_bridge(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -392,13 +443,14 @@ fn remove_accept_rules_of_unused_bridge(
     else {
         return Ok(0);
     };
+
     let rules = firewall::list_own_bridge_accept_rules(Some(bridge))?;
     let count = rules.len();
     run_step_without_rollback(ctx, netlink, Step::DelRules(rules)).map(|()| count)
 }
 
-/// Whether an attachment needs the bridge's rules. Their mark names no store, so the bridge's ports show whether
-/// another store needs them.
+/// Returns whether an attachment needs the bridge's firewall rules. The rules' mark names no store,
+/// so the bridge's ports are checked for attachments of other stores.
 fn bridge_has_attachments(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -408,40 +460,53 @@ fn bridge_has_attachments(
         || linux_bridge::has_attachment_ports(netlink, name.as_str())?)
 }
 
-/// Frees addresses of this host whose attachment has no record. Those of attachments whose
-/// record is unreadable stay, and so do those of links that are in use.
-pub fn free_orphan_addresses(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+/// Frees this host's addresses whose attachment has no record. Keeps the addresses of attachments
+/// whose record is unreadable, and of unrecorded links that are in use.
+pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let registry = ctx.registry()?;
     let broken = registry.attachments()?.broken.into_iter();
-    let mut kept: HashSet<AttachmentId> = broken.filter_map(|one| one.owner).collect();
+    let mut kept: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
     for stray in stray_links::find_all(ctx)? {
         warn_orphan_kept_while_in_use(ctx, &stray.display_name());
         kept.extend(stray.owner);
     }
-    for taken in registry.used_address_results(None)? {
+
+    for result in registry.used_address_results(None)? {
         ctx.interrupt.fail_if_interrupted()?;
-        let (network, ip, held) = match taken {
-            Ok(taken) => taken,
+        let (network, ip, address_record) = match result {
+            Ok(entry) => entry,
             Err(error) => {
-                pruned.errors.push(error);
+                report.errors.push(error);
                 continue;
             }
         };
-        if let Some(holder) = held.holder.clone().filter(|link| link.host == ctx.host) {
-            let what = format!("address {ip} of {}: freed, no record has it", holder.name);
-            pruned.add_outcome(
-                what,
-                registry.find_or_free_stale_address(&HostAddress { holder, ip }, true),
+
+        if let Some(link_id) = address_record
+            .holder
+            .clone()
+            .filter(|link| link.host == ctx.host)
+        {
+            let description = format!("address {ip} of {}: freed, no record has it", link_id.name);
+            report.add_outcome(
+                description,
+                registry.find_or_free_stale_address(
+                    &HostAddress {
+                        holder: link_id,
+                        ip,
+                    },
+                    true,
+                ),
             );
         }
-        let judged = |owner: &AttachmentId| owner.host == ctx.host && !kept.contains(owner);
-        let Some(owner) = held.owner.filter(judged) else {
+
+        let may_free = |owner: &AttachmentId| owner.host == ctx.host && !kept.contains(owner);
+        let Some(owner) = address_record.owner.filter(may_free) else {
             continue;
         };
         let freed = ctx
             .lock_target(&owner.target)
             .and_then(|_lock| registry.free_orphan_address(&network, ip, &owner));
-        pruned.add_outcome(
+        report.add_outcome(
             format!("address {ip} of {network}: freed, its attachment no longer exists"),
             freed,
         );
@@ -457,8 +522,8 @@ mod tests {
     fn a_mark_tells_its_target() {
         let name = "np0123456789ab".parse().unwrap();
         for target in ["web", "netns:blue", "/proc/1/ns/net"] {
-            let found = parse_target_from_mark(&name, "short", &format!("{target}/eth1")).unwrap();
-            assert_eq!(found.to_string(), target);
+            let parsed = parse_target_from_mark(&name, "short", &format!("{target}/eth1")).unwrap();
+            assert_eq!(parsed.to_string(), target);
         }
         assert!(parse_target_from_mark(&name, "short", "eth1").is_err());
         assert!(parse_target_from_mark(&name, &"x".repeat(255), "web/eth1").is_err());
