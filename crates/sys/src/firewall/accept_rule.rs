@@ -1,4 +1,5 @@
-//! The rules netpipe adds, as values: where they sit, for whom, and their marks.
+//! Types that describe netpipe's FORWARD accept rules: their location, the traffic that they match,
+//! and their owner marks.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -23,6 +24,10 @@ pub enum IpFamily {
 impl IpFamily {
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
+    pub fn from_is_ipv6(is_ipv6: bool) -> Self {
+        if is_ipv6 { Self::V6 } else { Self::V4 }
+    }
+
     pub fn from_ip(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(_) => Self::V4,
@@ -37,10 +42,10 @@ impl IpFamily {
         }
     }
 
-    pub(super) fn is_bridge_nf_call_enabled(self, own: BridgeNfCallFlags) -> bool {
+    pub(super) fn is_bridge_nf_call_enabled(self, bridge_flags: BridgeNfCallFlags) -> bool {
         match self {
-            Self::V4 => own.v4,
-            Self::V6 => own.v6,
+            Self::V4 => bridge_flags.v4,
+            Self::V6 => bridge_flags.v6,
         }
     }
 
@@ -61,12 +66,12 @@ impl fmt::Display for IpFamily {
     }
 }
 
-/// Which of the kernel's two packet filters holds a rule. Both can be active at once,
-/// and then a packet needs an accept from each.
+/// Which of the kernel's two packet filters contains a rule. Both can be active at once, and a
+/// packet must then be accepted by each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FirewallBackend {
-    /// nf_tables: `nft`, and `iptables` of the nft flavour.
+    /// nf_tables, which `nft` and `iptables-nft` configure.
     Nft,
     Legacy,
 }
@@ -80,8 +85,9 @@ impl fmt::Display for FirewallBackend {
     }
 }
 
-/// The table a rule sits in. A type, not a string: rules are read back from records,
-/// and what a record says must never become another table or a program's option.
+/// The iptables table that contains a rule. This is an enum rather than a string because rules are
+/// read back from records, and a record must not be able to name another table or inject a
+/// command-line option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum IptablesFilterTable {
@@ -97,11 +103,12 @@ impl IptablesFilterTable {
     }
 }
 
-/// The chain a rule sits in; see [`IptablesFilterTable`] for why it is a type.
+/// The iptables chain that contains a rule. Like [`IptablesFilterTable`], it is an enum so that a
+/// record cannot inject arbitrary text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum IptablesChainName {
-    /// The chain Docker keeps for its user's rules and never flushes. Earlier netpipes put
-    /// their rules there.
+    /// The chain that Docker reserves for user rules, and never flushes. Older netpipe releases put
+    /// their rules in it.
     #[serde(rename = "DOCKER-USER")]
     DockerUser,
     #[serde(rename = "FORWARD")]
@@ -109,7 +116,7 @@ pub enum IptablesChainName {
 }
 
 impl IptablesChainName {
-    /// In the order in which a packet meets their rules.
+    /// All chains, in the order in which a packet traverses them.
     pub const ALL: [Self; 2] = [Self::DockerUser, Self::Forward];
 
     pub fn as_str(self) -> &'static str {
@@ -124,7 +131,8 @@ impl IptablesChainName {
     }
 }
 
-/// One rule that accepts traffic from a bridge to itself, in one filter of one family.
+/// A rule that accepts traffic between the ports of one bridge, for one IP family and firewall
+/// backend.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BridgeAcceptRule {
     pub family: IpFamily,
@@ -156,7 +164,8 @@ impl AcceptRuleMatch {
         }
     }
 
-    /// The condition in the order in which `iptables -S` prints it.
+    /// Returns the iptables arguments that match this traffic, in the order in which `iptables -S`
+    /// prints them.
     fn iptables_match_args(&self) -> Vec<String> {
         match self {
             Self::Bridge(bridge) => {
@@ -174,7 +183,7 @@ impl AcceptRuleMatch {
     }
 }
 
-/// Any rule of netpipe's.
+/// Any of netpipe's accept rules: for a bridge, a route or a NAT subnet.
 ///
 /// `Display` writes the `iptables` command that adds the same rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -207,12 +216,12 @@ impl ForwardAcceptRule {
         key(self) == key(other) && self.subject == other.subject
     }
 
-    /// The arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the order in
-    /// which `iptables -S` prints them; `mark` is the comment as it is written there.
+    /// Returns the iptables arguments that follow `-I CHAIN`, `-D CHAIN` or `-A CHAIN`, in the
+    /// order in which `iptables -S` prints them. `mark` is used verbatim as the comment.
     pub(super) fn iptables_args(&self, mark: &str) -> Vec<String> {
-        let mut words = self.subject.iptables_match_args();
-        words.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
-        words
+        let mut args = self.subject.iptables_match_args();
+        args.extend(["-m", "comment", "--comment", mark, "-j", "ACCEPT"].map(str::to_owned));
+        args
     }
 }
 
@@ -308,6 +317,7 @@ mod tests {
             nft.to_string(),
             "iptables -A DOCKER-USER -i br0 -o br0 -m comment --comment netpipe:br0 -j ACCEPT"
         );
+
         let legacy = sample_bridge_rule(
             IpFamily::V6,
             FirewallBackend::Legacy,
@@ -322,20 +332,22 @@ mod tests {
 
     #[test]
     fn a_record_cannot_smuggle_an_option_in() {
-        let good = sample_bridge_rule(
+        let rule = sample_bridge_rule(
             IpFamily::V6,
             FirewallBackend::Nft,
             IptablesChainName::DockerUser,
         );
-        let json = serde_json::to_string(&good).unwrap();
+
+        let json = serde_json::to_string(&rule).unwrap();
         assert_eq!(
             json,
             r#"{"family":"v6","backend":"nft","table":"filter","chain":"DOCKER-USER","bridge":"br0"}"#
         );
         assert_eq!(
             serde_json::from_str::<BridgeAcceptRule>(&json).unwrap(),
-            good
+            rule
         );
+
         for (from, to) in [
             ("DOCKER-USER", "--modprobe=/tmp/x"),
             ("br0", "-j"),
