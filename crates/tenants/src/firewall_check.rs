@@ -1,4 +1,5 @@
-//! Says what the host's firewall has to allow for the outbound access and the published ports of served networks.
+//! Finds what the host's firewall must allow for managed networks' outbound traffic and published
+//! ports.
 
 use std::collections::BTreeSet;
 
@@ -18,37 +19,40 @@ use netpipe_sys::firewall::{
     AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
 
-/// Warns of what stops a network's bridge or its outbound access.
+/// Warns about firewall rules that block a network's bridge or its outbound traffic.
 pub fn warn_if_network_blocked(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
     if spec.bridge.is_some() || spec.has_outbound_nat() {
-        warn_of_blocking_rules(ctx, |survey| {
+        warn_of_blocking_rules(ctx, |collector| {
             if let Some(bridge) = &spec.bridge {
-                survey.check_bridge(bridge.as_str(), &spec.subnets)?;
+                collector.check_bridge(bridge.as_str(), &spec.subnets)?;
             }
             if spec.has_outbound_nat() {
-                check_outbound_access(survey, &read_managed_network(ctx, name)?, name)?;
+                check_outbound_access(collector, &read_managed_network(ctx, name)?, name)?;
             }
             Ok(())
         });
     }
+
     if spec.nat {
         warn_nat_networks_unreachable_by_route(ctx);
     }
 }
 
-/// One registered network, as far as it is served.
+/// Returns a `ManagedNetworks` that contains only the network `name`, or no network if `name` is
+/// not a managed network.
 pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<ManagedNetworks> {
     let record = ctx.registry()?.network_record(name)?;
-    let named = record.map(|record| (name.clone(), record));
+    let named_record = record.map(|record| (name.clone(), record));
     Ok(ManagedNetworks {
         uplinks: tenant_snat_range::read_or_default(ctx),
-        ..ManagedNetworks::from_records(named)
+        ..ManagedNetworks::from_records(named_record)
     })
 }
 
-/// A served network's traffic to the outside as the host sees it, for each subnet.
+/// Returns, for each subnet of a managed network, a sample outbound flow as the host's firewall
+/// sees it.
 fn build_outbound_test_flows(
-    survey: &mut FirewallBlockerCollector<'_>,
+    collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<Vec<SimulatedFlow>> {
@@ -59,42 +63,52 @@ fn build_outbound_test_flows(
     else {
         return Ok(Vec::new());
     };
+
     let number = managed_networks.tenant_number_of(spec);
     let mut flows = Vec::new();
-    for &own in &spec.subnets {
-        let ipv6 = own.is_ipv6();
-        // One rule serves all tenants.
-        let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
-            (Some(number), _) => (
-                "tenants".to_owned(),
-                (
-                    names::host_uplink_ifname(number),
-                    managed_networks.uplinks.tenant_address(number, ipv6),
+    for &network_subnet in &spec.subnets {
+        let ipv6 = network_subnet.is_ipv6();
+        // All tenants share the uplink name pattern and subnet, so one firewall rule allows them
+        // all.
+        let (source_description, (link, sample), (link_pattern, subnet)) =
+            match (number, &spec.bridge) {
+                (Some(number), _) => (
+                    "tenants".to_owned(),
+                    (
+                        names::host_uplink_ifname(number),
+                        managed_networks
+                            .uplinks
+                            .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
+                    ),
+                    (
+                        names::UPLINK_IFNAME_PATTERN,
+                        managed_networks
+                            .uplinks
+                            .subnet(IpFamily::from_is_ipv6(ipv6)),
+                    ),
                 ),
-                (
-                    names::UPLINK_IFNAME_PATTERN,
-                    managed_networks.uplinks.subnet(ipv6),
+                (None, Some(bridge)) => (
+                    format!("network `{name}`"),
+                    (bridge.clone(), sample_address_in_subnet(network_subnet)),
+                    (bridge.as_str(), network_subnet),
                 ),
-            ),
-            (None, Some(bridge)) => (
-                format!("network `{name}`"),
-                (bridge.clone(), sample_address_in_subnet(own)),
-                (bridge.as_str(), own),
-            ),
-            (None, None) => continue,
-        };
+                (None, None) => continue,
+            };
+
         let family = usize::from(ipv6);
-        if survey.exits[family].is_none() {
-            survey.exits[family] = Some(survey.look_up_route(sample_external_address(ipv6))?.0);
+        if collector.exits[family].is_none() {
+            collector.exits[family] =
+                Some(collector.look_up_route(sample_external_address(ipv6))?.0);
         }
-        let exit = survey.exits[family].as_deref().unwrap_or_default();
+        let exit = collector.exits[family].as_deref().unwrap_or_default();
+
         flows.push(SimulatedFlow {
             what: format!(
-                "{} from {who} to an external network",
+                "{} from {source_description} to an external network",
                 IpFamily::from_ip(sample)
             ),
             scope: AllowRuleLinksAndSubnets {
-                input: Some(links.to_owned()),
+                input: Some(link_pattern.to_owned()),
                 source: Some(subnet),
                 ..AllowRuleLinksAndSubnets::default()
             },
@@ -105,26 +119,30 @@ fn build_outbound_test_flows(
     Ok(flows)
 }
 
-/// A network's outbound access, if netpipe provides it.
+/// Checks that the host's firewall allows a network's outbound traffic, if netpipe provides NAT for
+/// the network.
 pub fn check_outbound_access(
-    survey: &mut FirewallBlockerCollector<'_>,
+    collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
 ) -> Result<()> {
-    for flow in build_outbound_test_flows(survey, managed_networks, name)? {
-        let found = survey.find_blocking_rules(&flow)?;
-        let is_closed = !found.is_empty();
-        survey.add_findings(found);
-        survey.check_flow(&flow.reply_flow())?;
-        // An engine shows no warning when it publishes a port, so that rule comes with the others.
-        if is_closed {
-            survey.check_flow(&build_published_port_test_flow(&flow, name))?;
+    for flow in build_outbound_test_flows(collector, managed_networks, name)? {
+        let findings = collector.find_blocking_rules(&flow)?;
+        let is_blocked = !findings.is_empty();
+        collector.add_findings(findings);
+        collector.check_flow(&flow.reply_flow())?;
+
+        // A container engine shows no warning when it publishes a port, so suggest the rule for
+        // published ports together with the outbound rules.
+        if is_blocked {
+            collector.check_flow(&build_published_port_test_flow(&flow, name))?;
         }
     }
     Ok(())
 }
 
-/// Connections to any published port of the network with this outbound traffic.
+/// Returns a sample flow to any published port of a network, derived from the network's `outbound`
+/// flow.
 fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
     let family = IpFamily::from_ip(outbound.source);
     let what = format!("{family} to the published ports of network `{name}`");
@@ -134,94 +152,121 @@ fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) 
     }
 }
 
-/// Connections from other hosts to the ports that an attachment publishes.
+/// Checks that the host's firewall allows connections from other hosts to the ports that an
+/// attachment publishes.
 pub fn check_published_ports(
-    survey: &mut FirewallBlockerCollector<'_>,
+    collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
         return Ok(());
     };
-    // On this host, a port on every host meets the same rules as any other.
+
+    // A fabric-wide port passes the same firewall rules on this host as an ordinary published port,
+    // so check it as one.
     let mut record = record.clone();
     for port in &mut record.publish {
         port.fabric = false;
     }
+
     collect_port_forward_blockers(
-        survey,
+        collector,
         managed_networks,
         name,
         managed_networks.build_port_forwards(&[record]),
     )
 }
 
-/// The same for the ports that this host opens for the backends of all hosts.
+/// Checks that the host's firewall allows connections to the fabric-wide ports, which this host
+/// forwards to backends on any host.
 pub fn check_ports_published_on_all_hosts(
-    survey: &mut FirewallBlockerCollector<'_>,
+    collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
-    open: &BTreeSet<PortForward>,
+    open_ports: &BTreeSet<PortForward>,
 ) -> Result<()> {
     for (name, spec) in &managed_networks.networks {
         let number = managed_networks.tenant_number_of(spec);
-        let is_its = |port: &PortForward| {
-            number.is_some_and(|it| {
+        let leads_to_tenant = |port: &PortForward| {
+            number.is_some_and(|number| {
                 managed_networks
                     .uplinks
-                    .tenant_address(it, port.to.is_ipv6())
+                    .tenant_address(number, IpFamily::from_ip(port.to.ip()))
                     == port.to.ip()
             })
         };
-        let own = PortForwardMaps {
-            host: open.iter().copied().filter(is_its).collect(),
+
+        let forwards = PortForwardMaps {
+            host: open_ports.iter().copied().filter(leads_to_tenant).collect(),
             ..PortForwardMaps::default()
         };
-        if !own.host.is_empty() {
-            collect_port_forward_blockers(survey, managed_networks, name, own)?;
+        if !forwards.host.is_empty() {
+            collect_port_forward_blockers(collector, managed_networks, name, forwards)?;
         }
     }
     Ok(())
 }
 
 fn collect_port_forward_blockers(
-    survey: &mut FirewallBlockerCollector<'_>,
+    collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
-    all: PortForwardMaps,
+    forwards: PortForwardMaps,
 ) -> Result<()> {
-    let outbound = build_outbound_test_flows(survey, managed_networks, name)?;
-    let open = all
+    let outbound = build_outbound_test_flows(collector, managed_networks, name)?;
+    let public_forwards = forwards
         .host
         .into_iter()
-        .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
-    for forward in open.take(MAX_CHECKED_PORTS) {
-        let to = forward.to.ip();
+        .filter(|port| !port.address.is_some_and(|address| address.is_loopback()));
+    for forward in public_forwards.take(MAX_CHECKED_PORTS) {
+        let destination_ip = forward.to.ip();
         let port = forward.to.port();
-        let is_its =
-            |flow: &&SimulatedFlow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
-        let Some(flow) = outbound.iter().find(is_its) else {
+        let covers_destination = |flow: &&SimulatedFlow| {
+            flow.scope
+                .source
+                .is_some_and(|subnet| subnet.contains(destination_ip))
+        };
+        let Some(flow) = outbound.iter().find(covers_destination) else {
             continue;
         };
+
         let flow = SimulatedFlow {
-            destination: to,
+            destination: destination_ip,
             service: firewall_bypass::translated_protocol_and_port(&forward),
             ..build_published_port_test_flow(flow, name)
         };
-        let mut found = survey.find_blocking_rules(&flow)?;
-        let is_next = |next: &&PortForward| {
-            (next.transport, next.port, next.to.is_ipv6())
-                == (forward.transport, port, to.is_ipv6())
+        let mut findings = collector.find_blocking_rules(&flow)?;
+
+        let is_router_forward = |router_forward: &&PortForward| {
+            (
+                router_forward.transport,
+                router_forward.port,
+                router_forward.to.is_ipv6(),
+            ) == (forward.transport, port, destination_ip.is_ipv6())
         };
-        let shared = all.shared.values().flatten().map(|(_, forward)| forward);
-        let next = all.routers.values().flatten().chain(shared).find(is_next);
-        if let Some(next) = next.filter(|_| found.is_empty()) {
-            let chain =
-                firewall_bypass::find_chain_with_bypassed_rule(&mut survey.probe, &flow, next)?;
-            found.extend(chain.map(|chain| {
+        let fabric_forwards = forwards
+            .shared
+            .values()
+            .flatten()
+            .map(|(_, forward)| forward);
+        let router_forward = forwards
+            .routers
+            .values()
+            .flatten()
+            .chain(fabric_forwards)
+            .find(is_router_forward);
+        if let Some(router_forward) = router_forward.filter(|_| findings.is_empty()) {
+            let chain = firewall_bypass::find_chain_with_bypassed_rule(
+                &mut collector.probe,
+                &flow,
+                router_forward,
+            )?;
+            findings.extend(chain.map(|chain| {
                 FirewallBlockerAdvice::from_bypassed_rule(&flow, &chain, forward.port)
             }));
         }
-        survey.add_findings(found);
+
+        collector.add_findings(findings);
     }
     Ok(())
 }

@@ -1,3 +1,6 @@
+//! Tests of the desired state that is computed from tenants' networks, and of allocating subnets
+//! and tenant numbers.
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -12,9 +15,10 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_spec::{FabricTransport, NetworkName, StoreId};
+use netpipe_sys::firewall::IpFamily;
 
-fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
-    let record = |(name, fields): &(&str, Value)| {
+fn network_records_from_json(networks: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
+    let to_record = |(name, fields): &(&str, Value)| {
         let mut fields = fields.clone();
         fields["version"] = 1.into();
         (
@@ -22,12 +26,12 @@ fn network_records_from_json(all: &[(&str, Value)]) -> Vec<(NetworkName, Network
             serde_json::from_value(fields).unwrap(),
         )
     };
-    all.iter().map(record).collect()
+    networks.iter().map(to_record).collect()
 }
 
-fn routed_network_json(tenant: &str, number: u16, third: u8) -> Value {
-    let subnet = format!("10.1.{third}.0/24");
-    let gateway = format!("10.1.{third}.1");
+fn routed_network_json(tenant: &str, number: u16, third_octet: u8) -> Value {
+    let subnet = format!("10.1.{third_octet}.0/24");
+    let gateway = format!("10.1.{third_octet}.1");
     json!({ "tenant": tenant, "router": number, "subnets": [subnet], "gateways": [gateway] })
 }
 
@@ -58,7 +62,7 @@ fn sample_overlay(mtu: u32) -> LocalOverlayConfig {
 
 #[test]
 fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_host() {
-    let host = |number: u16| {
+    let host_entry = |number: u16| {
         let [high, low] = number.to_be_bytes();
         let node =
             json!({ "version": 1, "number": number, "key": "00".repeat(32), "manager": false });
@@ -71,50 +75,62 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
             serde_json::from_value(json!([node, vtep])).unwrap(),
         )
     };
-    let place = |nth: u32| {
+    let container_location = |nth: u32| {
         let ip = std::net::Ipv4Addr::from_bits(0x0a01_0002 + nth);
         (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
     };
+
     let mesh = Mesh {
-        hosts: FabricHosts((1..=5000).map(host).collect()),
-        places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
+        hosts: FabricHosts((1..=5000).map(host_entry).collect()),
+        places: [(
+            "shop".parse().unwrap(),
+            (0..50_000).map(container_location).collect(),
+        )]
+        .into(),
         ..Mesh::default()
     };
     let overlay = sample_overlay(1500);
-    let served = ManagedNetworks {
+    let managed_networks = ManagedNetworks {
         overlay: Some(overlay),
         ..ManagedNetworks::from_records(network_records_from_json(&[(
             "shop",
             routed_network_json("acme", 1, 0),
         )]))
     };
-    let items =
-        BTreeSet::from_iter(served.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh));
-    assert_eq!(items.len(), 50_000 + 2 * 4999);
-    // One container's route needs only its own host, and is the same.
-    let (ip, name) = place(49_999);
-    assert!(items.contains(&NetnsConfigObject::Route(
+
+    let objects = BTreeSet::from_iter(
+        managed_networks.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh),
+    );
+    assert_eq!(objects.len(), 50_000 + 2 * 4999);
+
+    // The route to one container is computed from that container's host alone, and equals the route
+    // in the full set.
+    let (ip, name) = container_location(49_999);
+    assert!(objects.contains(&NetnsConfigObject::Route(
         overlay.remote_container_route(ip, &mesh.hosts.0[&name])
     )));
 }
 
 #[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
-    let one = ManagedNetworks::from_records(network_records_from_json(&[(
+    let one_tenant = ManagedNetworks::from_records(network_records_from_json(&[(
         "shop",
         routed_network_json("acme", 1, 0),
     )]));
-    let two = ManagedNetworks::from_records(network_records_from_json(&[
+    let two_tenants = ManagedNetworks::from_records(network_records_from_json(&[
         ("shop", routed_network_json("acme", 1, 0)),
         ("blog", routed_network_json("emca", 2, 0)),
     ]));
-    assert_eq!(one.nat_config(), two.nat_config());
+
+    assert_eq!(one_tenant.nat_config(), two_tenants.nat_config());
     let [acme, emca] = ["acme", "emca"].map(|name| {
-        two.build_desired_router(&name.parse().unwrap(), sample_store_id())
+        two_tenants
+            .build_desired_router(&name.parse().unwrap(), sample_store_id())
             .unwrap()
     });
+
     assert_eq!(
-        one.build_desired_router(&"acme".parse().unwrap(), sample_store_id()),
+        one_tenant.build_desired_router(&"acme".parse().unwrap(), sample_store_id()),
         Some(acme.clone())
     );
     assert!(acme.outside.is_disjoint(&emca.outside));
@@ -124,47 +140,56 @@ fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
 fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
     let mut network = routed_network_json("acme", 1, 0);
     network["internal"] = true.into();
-    let served = ManagedNetworks::from_records(network_records_from_json(&[("shop", network)]));
-    let router = served
+    let managed_networks =
+        ManagedNetworks::from_records(network_records_from_json(&[("shop", network)]));
+
+    let router = managed_networks
         .build_desired_router(&"acme".parse().unwrap(), sample_store_id())
         .unwrap();
+
     assert!(router.uplink.is_none() && router.outside.is_empty());
-    assert!(!served.nat_config().is_needed());
+    assert!(!managed_networks.nat_config().is_needed());
     assert_eq!(
-        served.build_port_forwards(&[sample_attachment("shop", "10.1.0.5/24", &["80:80"])]),
+        managed_networks.build_port_forwards(&[sample_attachment(
+            "shop",
+            "10.1.0.5/24",
+            &["80:80"]
+        )]),
         PortForwardMaps::default()
     );
 }
 
 #[test]
 fn a_network_without_a_valid_number_has_no_router() {
-    let served = ManagedNetworks::from_records(network_records_from_json(&[
+    let managed_networks = ManagedNetworks::from_records(network_records_from_json(&[
         ("a", routed_network_json("a", 0, 0)),
         ("b", routed_network_json("b", 9000, 0)),
     ]));
-    assert!(served.tenants.is_empty() && served.networks.is_empty());
+    assert!(managed_networks.tenants.is_empty() && managed_networks.networks.is_empty());
 }
 
 #[test]
 fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
-    let served = ManagedNetworks::from_records(network_records_from_json(&[(
+    let managed_networks = ManagedNetworks::from_records(network_records_from_json(&[(
         "shop",
         routed_network_json("acme", 1, 0),
     )]));
-    let forwards = served.build_port_forwards(&[
+    let forwards = managed_networks.build_port_forwards(&[
         sample_attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
         sample_attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
     ]);
-    let inside = forwards.routers.values().next().unwrap();
-    for forward in forwards.host.iter().chain(inside) {
+
+    let router_forwards = forwards.routers.values().next().unwrap();
+    for forward in forwards.host.iter().chain(router_forwards) {
         assert_eq!(
             PortForward::from_element(&forward.nft_map_element()),
             Some(*forward)
         );
     }
-    let reached = |outer: &PortForward| {
+
+    let follow_forward = |outer: &PortForward| {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
-        let inner = inside
+        let inner = router_forwards
             .iter()
             .find(|inner| inner.port == outer.to.port())
             .unwrap();
@@ -174,16 +199,21 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
             inner.to.to_string(),
         )
     };
-    let mut all: Vec<_> = forwards.host.iter().map(reached).collect();
-    all.sort();
-    let wanted = [
+
+    let mut mappings: Vec<_> = forwards.host.iter().map(follow_forward).collect();
+    mappings.sort();
+    let expected = [
         (None, 65535, "10.1.0.5:1"),
         (Some("192.0.2.1"), 80, "10.1.0.5:81"),
         (Some("192.0.2.2"), 80, "10.1.0.6:82"),
     ];
     assert_eq!(
-        all,
-        wanted.map(|(at, port, to)| (at.map(String::from), port, to.to_owned()))
+        mappings,
+        expected.map(|(address, port, destination)| (
+            address.map(String::from),
+            port,
+            destination.to_owned()
+        ))
     );
 }
 
@@ -194,27 +224,32 @@ fn uplinks_stay_in_their_range() {
         (names::MAX_TENANTS, false),
         (names::MAX_TENANTS, true),
     ] {
-        let [host, router] = names::uplink_address_pair(number, ipv6);
-        assert!(names::uplink_supernet(ipv6).contains(router.ip()) && host.contains(router.ip()));
+        let [host, router] = names::uplink_address_pair(number, IpFamily::from_is_ipv6(ipv6));
+        assert!(
+            names::uplink_supernet(IpFamily::from_is_ipv6(ipv6)).contains(router.ip())
+                && host.contains(router.ip())
+        );
     }
 }
 
 #[test]
 fn a_chosen_subnet_avoids_all_that_is_used() {
-    let chosen = |used: &[&str]| {
+    let choose_subnet = |used: &[&str]| {
         let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
         allocation::find_free_subnet_for_new_network(false, &used, "")
             .map(|subnet| subnet.to_string())
     };
+
     assert_eq!(
-        chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
+        choose_subnet(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
         "10.64.8.0/22"
     );
-    assert_eq!(chosen(&["10.0.0.0/8"]).unwrap(), "172.16.0.0/22");
+    assert_eq!(choose_subnet(&["10.0.0.0/8"]).unwrap(), "172.16.0.0/22");
     assert_eq!(
-        chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
+        choose_subnet(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
         None
     );
+
     let first = allocation::find_free_subnet_for_new_network(true, &[], "seed").unwrap();
     assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
     assert_ne!(
@@ -225,33 +260,35 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
 
 #[test]
 fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
-    let all = network_records_from_json(&[
+    let records = network_records_from_json(&[
         ("a", routed_network_json("a", 1, 0)),
         ("c", routed_network_json("c", 3, 0)),
     ]);
-    let number = |name: &str| {
+    let choose_number = |name: &str| {
         allocation::choose_tenant_number(
             &name.parse().unwrap(),
-            &all,
+            &records,
             &UsedOrRetiredTenantNumbers::default(),
         )
         .unwrap()
     };
-    assert_eq!([number("c"), number("new")], [3, 2]);
+    assert_eq!([choose_number("c"), choose_number("new")], [3, 2]);
 }
 
 #[test]
 fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
-    for (path, uplink) in [(9000, 8950), (1400, 1500)] {
-        let served = ManagedNetworks {
-            overlay: Some(sample_overlay(path)),
+    for (path_mtu, uplink_mtu) in [(9000, 8950), (1400, 1500)] {
+        let managed_networks = ManagedNetworks {
+            overlay: Some(sample_overlay(path_mtu)),
             ..ManagedNetworks::from_records(network_records_from_json(&[(
                 "shop",
                 routed_network_json("acme", 1, 0),
             )]))
         };
-        let router = served.build_desired_router(&"acme".parse().unwrap(), StoreId::random());
-        let wanted = NetnsConfigObject::Mtu(names::host_uplink_ifname(1), uplink);
-        assert!(router.unwrap().outside.contains(&wanted));
+
+        let router =
+            managed_networks.build_desired_router(&"acme".parse().unwrap(), StoreId::random());
+        let expected = NetnsConfigObject::Mtu(names::host_uplink_ifname(1), uplink_mtu);
+        assert!(router.unwrap().outside.contains(&expected));
     }
 }

@@ -1,7 +1,7 @@
 //! Changes a Compose service from its recorded options to edited ones.
 //!
-//! The record has both sets of options until the edit is complete. The undo, after a failure or a crash, is the same
-//! edit in the other direction.
+//! The service's record holds both the old and the new options until the edit is complete. After a
+//! failure or a crash, the edit is undone by running it in the opposite direction.
 
 use std::net::IpAddr;
 
@@ -23,12 +23,12 @@ use netpipe_spec::{DeclaredNetworkResources, NetworkName, NetworkSpec, join_with
 
 const COMPOSE_DOWN_FIRST_HINT: &str = "take the project down first: docker compose down";
 
-/// What an edit needs from the crates above this one.
+/// The operations that editing a service needs from higher-level crates.
 pub trait OptionParserAndNetworkUpdater {
-    /// Reads the options in a service's record.
+    /// Parses the options that are stored in a service's record.
     fn parse_options(&self, asked: &[String]) -> Result<DeclaredNetworkResources>;
 
-    /// Changes a network together with its members.
+    /// Changes a network, and updates its attachments to match.
     fn change_network(
         &self,
         ctx: &Context,
@@ -38,68 +38,71 @@ pub trait OptionParserAndNetworkUpdater {
     ) -> Result<()>;
 }
 
-/// Whether a service's options change in more than its reserved addresses.
+/// Returns whether a service's options have changed, ignoring its reserved addresses.
 pub fn has_changed_options(
-    known: &ComposeServiceRecord,
-    wanted: &DeclaredNetworkResources,
+    record: &ComposeServiceRecord,
+    declared: &DeclaredNetworkResources,
 ) -> bool {
-    let is_of_object = |option: &&String| !option.starts_with("address=");
-    known
+    let is_object_option = |option: &&String| !option.starts_with("address=");
+    record
         .asked
         .iter()
-        .filter(is_of_object)
-        .ne(wanted.asked.iter().filter(is_of_object))
+        .filter(is_object_option)
+        .ne(declared.asked.iter().filter(is_object_option))
 }
 
-/// Applies an edit, all or nothing. The caller holds the lock.
+/// Applies a service's changed options, and restores the previous options on failure. The caller
+/// must hold the claims lock.
 pub(super) fn apply_changed_options_or_roll_back(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
-    known: &ComposeServiceRecord,
-    wanted: &DeclaredNetworkResources,
+    updater: &dyn OptionParserAndNetworkUpdater,
+    existing: &ComposeServiceRecord,
+    declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
-    let from = &read_recorded_service_options(ctx, support, known)?;
-    let to = &resolve_link_altnames(ctx, wanted.clone())?;
+    let from = &read_recorded_service_options(ctx, updater, existing)?;
+    let to = &resolve_link_altnames(ctx, declared.clone())?;
     let edit = ServiceEdit {
         ctx,
-        support,
+        support: updater,
         from,
         to,
     };
-    edit.validate_object_changes(known)?;
+    edit.validate_object_changes(existing)?;
 
-    let mut record = known.clone();
-    record.edit = Some(wanted.asked.clone());
-    if known.leaving {
+    let mut record = existing.clone();
+    record.edit = Some(declared.asked.clone());
+    if existing.leaving {
         record.leaving = false;
         record.state = RecordState::Pending;
     }
-    ctx.registry()?.update_record(known, &record)?;
+    ctx.registry()?.update_record(existing, &record)?;
 
     fault_injection::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record)).map_err(|error| {
         let ctx = &ctx.to_uninterruptible();
-        let undo = ServiceEdit { ctx, support, from: to, to: from };
-        match undo.restore_service(known) {
+        let undo = ServiceEdit { ctx, support: updater, from: to, to: from };
+        match undo.restore_service(existing) {
             Ok(()) => error.with_hint("the service keeps its previous options"),
-            Err(why) => error.with_hint(format!("the edit could not be undone ({why}): run `netpipe check --repair`, or `docker compose down`")),
+            Err(undo_error) => error.with_hint(format!("the edit could not be undone ({undo_error}): run `netpipe check --repair`, or `docker compose down`")),
         }
     })
 }
 
-/// Returns a service whose edit was killed to its recorded options. The caller holds the lock.
+/// Restores the recorded options of a service whose edit was killed. The caller must hold the
+/// claims lock.
 pub(super) fn restore_options_after_killed_edit(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
+    updater: &dyn OptionParserAndNetworkUpdater,
     record: ComposeServiceRecord,
 ) -> Result<ComposeServiceRecord> {
     let Some(edited) = &record.edit else {
         return Ok(record);
     };
-    let from = &resolve_link_altnames(ctx, support.parse_options(edited)?)?;
-    let to = &read_recorded_service_options(ctx, support, &record)?;
+
+    let from = &resolve_link_altnames(ctx, updater.parse_options(edited)?)?;
+    let to = &read_recorded_service_options(ctx, updater, &record)?;
     Ok(ServiceEdit {
         ctx,
-        support,
+        support: updater,
         from,
         to,
     }
@@ -107,61 +110,68 @@ pub(super) fn restore_options_after_killed_edit(
     .record)
 }
 
-/// The recorded options, with the addresses that `auto` has chosen, and without what `down` has removed.
+/// Returns a service's recorded options, with the addresses that `auto` has chosen, and without the
+/// objects that `down` has already removed.
 fn read_recorded_service_options(
     ctx: &Context,
-    support: &dyn OptionParserAndNetworkUpdater,
+    updater: &dyn OptionParserAndNetworkUpdater,
     record: &ComposeServiceRecord,
 ) -> Result<DeclaredNetworkResources> {
-    let mut former = resolve_link_altnames(ctx, support.parse_options(&record.asked)?)?;
-    former.asked.clone_from(&record.asked);
-    if let Some(((name, spec), claim)) = former.network.as_mut().zip(record.network.as_ref())
+    let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.asked)?)?;
+    options.asked.clone_from(&record.asked);
+    if let Some(((name, spec), claim)) = options.network.as_mut().zip(record.network.as_ref())
         && *name == claim.name
     {
         spec.clone_from(&claim.spec);
     }
+
     if record.leaving {
-        former.bridge.take_if(|_| record.bridge.is_none());
-        former.network.take_if(|_| record.network.is_none());
-        former.tunnel.take_if(|_| record.tunnel.is_none());
-        former.addresses.clear();
+        options.bridge.take_if(|_| record.bridge.is_none());
+        options.network.take_if(|_| record.network.is_none());
+        options.tunnel.take_if(|_| record.tunnel.is_none());
+        options.addresses.clear();
     }
 
-    if let Some((name, _)) = &former.network {
-        let mut held = ctx.registry()?.compose_reservations(record, name)?;
-        held.retain(|(ip, _)| former.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
-        for auto in former
+    if let Some((name, _)) = &options.network {
+        let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
+        reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
+        for auto in options
             .addresses
             .iter_mut()
             .filter(|address| address.ip.is_none())
         {
-            let position = held.iter().position(|(_, label)| *label == auto.label);
-            auto.ip = position.map(|position| held.remove(position).0);
+            let position = reservations
+                .iter()
+                .position(|(_, label)| *label == auto.label);
+            auto.ip = position.map(|position| reservations.remove(position).0);
         }
     }
-    Ok(former)
+
+    Ok(options)
 }
 
-/// The bridge that a service asks for, in a form that can be compared. `up` reports invalid options.
-fn declared_bridge_config(segment: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
-    let asked = segment.bridge.as_ref()?;
-    build_bridge_request(asked, asked.is_ovs()).ok()
+/// Returns the bridge that a service declares, in a form that can be compared. Returns `None` for
+/// invalid options too, which `up` reports later.
+fn declared_bridge_config(declared: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
+    let bridge = declared.bridge.as_ref()?;
+    build_bridge_request(bridge, bridge.is_ovs()).ok()
 }
 
-/// Ignores the order of the lists that a service's record has only sorted.
+/// Returns whether `object` has the same options in `a` and `b`. The order of list items is
+/// ignored, because a service's record stores them sorted.
 fn object_has_same_options_in_both(
     object: &NetworkBridgeOrTunnelName,
-    one: &DeclaredNetworkResources,
-    other: &DeclaredNetworkResources,
+    a: &DeclaredNetworkResources,
+    b: &DeclaredNetworkResources,
 ) -> bool {
-    let sorted_bridge = |segment| {
-        let mut bridge = declared_bridge_config(segment)?;
+    let sorted_bridge = |declared| {
+        let mut bridge = declared_bridge_config(declared)?;
         bridge.addresses.sort();
         bridge.ports.sort();
         Some(bridge)
     };
-    let sorted_tunnel = |segment: &DeclaredNetworkResources| {
-        let mut tunnel = segment.tunnel.clone()?;
+    let sorted_tunnel = |declared: &DeclaredNetworkResources| {
+        let mut tunnel = declared.tunnel.clone()?;
         tunnel.peers.extend(tunnel.remote.take());
         tunnel.peers.sort();
         tunnel.addresses.sort_by_key(|address| address.ip);
@@ -170,9 +180,9 @@ fn object_has_same_options_in_both(
     };
 
     match object {
-        NetworkBridgeOrTunnelName::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
-        NetworkBridgeOrTunnelName::Network(_) => one.network == other.network,
-        NetworkBridgeOrTunnelName::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
+        NetworkBridgeOrTunnelName::Bridge(_) => sorted_bridge(a) == sorted_bridge(b),
+        NetworkBridgeOrTunnelName::Network(_) => a.network == b.network,
+        NetworkBridgeOrTunnelName::Tunnel(_) => sorted_tunnel(a) == sorted_tunnel(b),
     }
 }
 
@@ -184,31 +194,34 @@ struct ServiceEdit<'a> {
 }
 
 impl ServiceEdit<'_> {
-    /// Whether the service gives an object up, and does not change it in place.
+    /// Returns whether the edit releases `object`, as opposed to keeping it or changing it in
+    /// place.
     fn would_release_object(
         &self,
         record: &ComposeServiceRecord,
         object: &NetworkBridgeOrTunnelName,
     ) -> bool {
-        let is_ovs = |segment| declared_bridge_config(segment).map(|bridge| bridge.ovs);
+        let is_ovs = |declared| declared_bridge_config(declared).map(|bridge| bridge.ovs);
         let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
             let changes_kind =
                 is_ovs(self.from) != is_ovs(self.to) && is_ovs(self.to) != Some(claim.ovs);
             changes_kind || self.to.bridge_name() != Some(&claim.name)
         });
+
         match object {
             NetworkBridgeOrTunnelName::Bridge(_) => drops_bridge,
             NetworkBridgeOrTunnelName::Network(name) => {
                 self.to.network.as_ref().is_none_or(|(new, _)| new != name)
             }
-            // A bridge cannot be removed while a tunnel is its port.
+            // Release the tunnel together with the bridge: a bridge cannot be removed while a
+            // tunnel is its port.
             NetworkBridgeOrTunnelName::Tunnel(name) => {
                 drops_bridge || self.to.tunnel.as_ref().is_none_or(|new| new.name != *name)
             }
         }
     }
 
-    /// The users for whom an object must stay as it is.
+    /// Returns the other users of `object`, for whose sake the edit must not change it.
     fn find_other_users(
         &self,
         record: &ComposeServiceRecord,
@@ -221,18 +234,21 @@ impl ServiceEdit<'_> {
 
         let mut others = usage.users();
         others.retain(|user| !matches!(user, ObjectUser::Provider { project, .. } if *project == record.project));
-        // The project's services may each ask for their own addresses on a bridge, or VLANs on a tunnel.
+
+        // A service of the same project counts only if its options for the object differ: each
+        // service may declare its own addresses on a bridge, or VLANs on a tunnel.
         for sibling in super::list_other_active_services_on_host(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {
                 continue;
             }
-            let its = read_recorded_service_options(self.ctx, self.support, &sibling)?;
-            let only_names_it = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
-                if declared_bridge_config(&its) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
-            if !only_names_it
-                && !object_has_same_options_in_both(object, &its, self.from)
-                && !object_has_same_options_in_both(object, &its, self.to)
+
+            let sibling_options = read_recorded_service_options(self.ctx, self.support, &sibling)?;
+            let has_default_options = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
+                if declared_bridge_config(&sibling_options) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
+            if !has_default_options
+                && !object_has_same_options_in_both(object, &sibling_options, self.from)
+                && !object_has_same_options_in_both(object, &sibling_options, self.to)
             {
                 others.push(user);
             }
@@ -240,7 +256,7 @@ impl ServiceEdit<'_> {
         Ok(others)
     }
 
-    /// Refuses what is known to fail, before any traffic is disturbed.
+    /// Rejects the changes that are known to fail, before any traffic is disturbed.
     fn validate_object_changes(&self, record: &ComposeServiceRecord) -> Result<()> {
         let removable = super::list_objects_down_would_remove(self.ctx, record)?;
         for (object, _) in network_objects_of_compose_service(record) {
@@ -263,8 +279,10 @@ impl ServiceEdit<'_> {
         let is_used = match object {
             NetworkBridgeOrTunnelName::Bridge(name) => self.ctx.is_link_used(name)?,
             NetworkBridgeOrTunnelName::Network(name) => {
-                let taken = self.ctx.registry()?.used_addresses(Some(name))?;
-                taken.iter().any(|(.., held)| held.owner.is_some())
+                let used_addresses = self.ctx.registry()?.used_addresses(Some(name))?;
+                used_addresses
+                    .iter()
+                    .any(|(.., address_record)| address_record.owner.is_some())
             }
             NetworkBridgeOrTunnelName::Tunnel(_) => false,
         };
@@ -302,16 +320,16 @@ impl ServiceEdit<'_> {
             }
         }
 
-        let is_fulfilled = match (object, &self.to.network, &self.to.tunnel) {
+        let already_matches = match (object, &self.to.network, &self.to.tunnel) {
             (NetworkBridgeOrTunnelName::Network(name), Some((_, spec)), _) => {
                 let differing = ctx
                     .registry()?
                     .network_record(name)?
-                    .filter(|known| known.spec != *spec);
+                    .filter(|network| network.spec != *spec);
                 match differing {
                     None => return Ok(()),
-                    Some(known) if others.is_empty() => {
-                        return validate_network_change(ctx, name, &known, spec, &[])
+                    Some(network) if others.is_empty() => {
+                        return validate_network_change(ctx, name, &network, spec, &[])
                             .map(drop)
                             .map_err(|error| {
                                 error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}"))
@@ -322,26 +340,29 @@ impl ServiceEdit<'_> {
             }
             _ if others.is_empty() => return Ok(()),
             (NetworkBridgeOrTunnelName::Tunnel(_), _, Some(spec)) => {
-                tunnel::dry_run_add(ctx, spec, false).is_ok_and(|steps| steps.is_empty())
+                tunnel::dry_run_add(ctx, spec, tunnel::ExistingTunnelPolicy::Respect)
+                    .is_ok_and(|steps| steps.is_empty())
             }
-            // `up` never changes such a bridge, and checks that it has what the service needs.
+            // `up` never changes a bridge that a command created; it only checks that the bridge
+            // has what the service needs.
             _ if others == [ObjectUser::Command]
                 && record.bridge.as_ref().is_some_and(|claim| !claim.made) =>
             {
                 true
             }
-            _ => self.desired_bridge(record).is_some_and(|wanted| {
-                bridge::dry_run_add(ctx, &wanted).is_ok_and(|steps| steps.is_empty())
+            _ => self.desired_bridge(record).is_some_and(|config| {
+                bridge::dry_run_add(ctx, &config).is_ok_and(|steps| steps.is_empty())
             }),
         };
 
         let others = join_with_commas(&others);
-        if is_fulfilled {
+        if already_matches {
             ctx.warn(format!(
                 "{object} stays as it is, because it also belongs to {others}"
             ));
             return Ok(());
         }
+
         Err(Error::conflict(format!("the new options change {object}, which also belongs to {others}"))
             .with_hint("change it for all its users: add --exact to its line of `netpipe compose up --dry-run`")
             .with_hint("or remove its other users first"))
@@ -355,7 +376,8 @@ impl ServiceEdit<'_> {
     }
 
     fn apply(&self, mut record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
-        // A bridge that a reboot has removed gets another index, which its repair writes into the claim.
+        // Recreate a bridge that a reboot has removed, and reread the record: the repair writes the
+        // bridge's new index into the claim.
         if let Some(claim) = &record.bridge {
             bridge::repair::recreate_if_missing(self.ctx, &claim.name)?;
         }
@@ -367,9 +389,9 @@ impl ServiceEdit<'_> {
                 self.would_release_object(&record, object)
             })?;
 
-        // The bridge comes first, because the others depend on it.
+        // Change the bridge first, because the network and the tunnel depend on it.
         let mut changed = Vec::new();
-        for (object, made) in network_objects_of_compose_service(&record)
+        for (object, is_creator) in network_objects_of_compose_service(&record)
             .into_iter()
             .rev()
         {
@@ -377,8 +399,9 @@ impl ServiceEdit<'_> {
             if !object_has_same_options_in_both(&object, self.from, self.to)
                 && self.find_other_users(&record, &object)?.is_empty()
             {
-                if !made {
-                    // Its creator would take the changed object for somebody else's.
+                if !is_creator {
+                    // The service that created the object would not recognise it after the change,
+                    // so let the last user remove it.
                     mark_removable_by_last_user(self.ctx, &object)?;
                 }
                 self.change_object(&record, &object)?;
@@ -401,11 +424,12 @@ impl ServiceEdit<'_> {
     ) -> Result<()> {
         match object {
             NetworkBridgeOrTunnelName::Bridge(name) => {
-                // A missing bridge is created later, under a claim that says so.
-                if let Some(wanted) = self.desired_bridge(record)
+                // Skip a missing bridge: it is created later, with a claim that records the
+                // creation.
+                if let Some(config) = self.desired_bridge(record)
                     && super::is_ifname_used_on_host(self.ctx, name)?
                 {
-                    bridge::change::create_or_reconfigure_bridge(self.ctx, &wanted)?;
+                    bridge::change::create_or_reconfigure_bridge(self.ctx, &config)?;
                 }
             }
             NetworkBridgeOrTunnelName::Network(name) => {
@@ -433,11 +457,11 @@ impl ServiceEdit<'_> {
             return Ok(());
         };
 
-        let fits = |ip: IpAddr| {
+        let is_usable = |ip: IpAddr| {
             spec.subnets.iter().any(|subnet| subnet.contains(ip)) && !spec.gateways.contains(&ip)
         };
         for (ip, _) in registry.compose_reservations(record, name)? {
-            if !fits(ip) {
+            if !is_usable(ip) {
                 registry.free_compose_reservation(record, name, ip)?;
             }
         }
@@ -449,12 +473,14 @@ impl ServiceEdit<'_> {
         self.support.change_network(self.ctx, name, &before, &after)
     }
 
-    /// Runs this edit as the undo of a failed one, which found the service as `before`.
+    /// Runs this edit to undo a failed edit. `before` is the service's record from before the
+    /// failed edit.
     fn restore_service(&self, before: &ComposeServiceRecord) -> Result<()> {
         let Some(record) = super::find_service_record(self.ctx, &before.project, &before.service)?
         else {
             return Ok(());
         };
+
         let restored = self.apply(record)?.record;
         if before.leaving {
             down::mark_service_record_for_removal(self.ctx, &restored)?;

@@ -1,4 +1,5 @@
-//! Compares the host's table, routing rules and routes for the tenants' exits with the wanted ones.
+//! Compares the host's nftables table, routing rules and routes for the tenants' exits with the
+//! desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +14,14 @@ use netpipe_host::firewall_check::sample_external_address;
 use netpipe_plan::router::{names, tenant_snat_range};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
 use netpipe_spec::{IfName, TenantExitSelector};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::SetElement;
 use netpipe_sys::link;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
 use netpipe_sys::route::{route_get, tenant_exit_rule};
 
-/// Reads the facts that the exits depend on, and the routes of their own tables.
+/// Reads the host's links, addresses and routes that the exits depend on. Also returns the routes
+/// that are currently in the exits' own routing tables.
 pub(crate) fn read_host_routing_state(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -26,52 +29,59 @@ pub(crate) fn read_host_routing_state(
     let mut host = ctx.open_host_netlink()?;
     let (mut routes, others) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    let (own, others): (Vec<_>, Vec<_>) = others
+    let (exit_routes, others): (Vec<_>, Vec<_>) = others
         .routes
         .into_iter()
-        .partition(|it| exit::desired::is_exit_routing_table(it.table));
+        .partition(|route| exit::desired::is_exit_routing_table(route.table));
     if managed_networks.exits.is_empty() {
-        return Ok((HostRoutingState::default(), own));
+        return Ok((HostRoutingState::default(), exit_routes));
     }
-    routes.extend(others.into_iter().map(|it| it.route));
-    let usual = [false, true].map(|ipv6| {
+
+    routes.extend(others.into_iter().map(|route| route.route));
+    let default_links = [false, true].map(|ipv6| {
         Some(
             route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None)
                 .ok()?
                 .link,
         )
     });
+
     let addresses = links::list_non_tenant_addresses(&mut host)?;
-    let mut found = Vec::new();
+    let mut exit_links = Vec::new();
     for name in BTreeSet::from_iter(
         managed_networks
             .exits
             .values()
             .filter_map(TenantExitSelector::link),
     ) {
-        found.extend(links::find(&mut host, name)?);
+        exit_links.extend(links::find(&mut host, name)?);
     }
-    let named = BTreeSet::from_iter(
+
+    let exit_ips = BTreeSet::from_iter(
         managed_networks
             .exits
             .values()
             .flat_map(TenantExitSelector::addresses),
     );
-    let holders = addresses.iter().filter(|it| named.contains(&it.ip.ip()));
-    for index in BTreeSet::from_iter(holders.map(|it| it.link)) {
+    let exit_addresses = addresses
+        .iter()
+        .filter(|address| exit_ips.contains(&address.ip.ip()));
+    for index in BTreeSet::from_iter(exit_addresses.map(|address| address.link)) {
         let link = link::get_by_index(&mut host, index);
-        found.extend(link.or_fail_with(|| "cannot look up the host's links".into())?);
+        exit_links.extend(link.or_fail_with(|| "cannot look up the host's links".into())?);
     }
+
     let state = HostRoutingState {
-        links: found,
+        links: exit_links,
         addresses,
         routes,
-        usual,
+        usual: default_links,
     };
-    Ok((state, own))
+    Ok((state, exit_routes))
 }
 
-/// The ways of all tenants with an exit, as this host is now.
+/// Resolves the exit of every tenant that has one against the host's current links, addresses and
+/// routes.
 pub fn read_and_resolve_exits(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -82,68 +92,84 @@ pub fn read_and_resolve_exits(
     Ok(managed_networks.resolve_exits(&read_host_routing_state(ctx, managed_networks)?.0))
 }
 
-/// The exits' share of NAT's plan.
+/// The changes for the tenants' exits, which become part of the NAT plan.
 #[derive(Default)]
 pub(crate) struct ExitPlan {
-    /// The changes of the table, which come before all that forwards.
+    /// The changes to the exit nftables table, which must be applied before anything enables
+    /// forwarding.
     pub guards: Vec<PlannedChange>,
-    /// The sysctls that have to be 1, each with its link.
+    /// The sysctls that must be set to 1, each with the link to which it belongs.
     pub switches: BTreeMap<String, IfName>,
     pub routing: Vec<PlannedChange>,
 }
 
-/// A host without exits looks for leftover routing only in a `whole` comparison.
+/// Plans the nftables table, sysctls, routes and routing rules for the exits. On a host without
+/// exits, leftover routes and rules are only searched for if `full_comparison` is set.
 pub(crate) fn plan_exit_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
     nat: &HostNatConfig,
-    is_whole: bool,
+    full_comparison: bool,
 ) -> Result<ExitPlan> {
-    let found = nft_diff::read_table(TABLE_NAME, true)?;
-    if managed_networks.exits.is_empty() && found.is_none() && !is_whole {
+    let existing = nft_diff::read_table(TABLE_NAME, true)?;
+    if managed_networks.exits.is_empty() && existing.is_none() && !full_comparison {
         return Ok(ExitPlan::default());
     }
+
     let (state, routes) = read_host_routing_state(ctx, managed_networks)?;
-    let all = managed_networks.resolve_exits(&state);
-    let before = found
+    let exits = managed_networks.resolve_exits(&state);
+    let before = existing
         .as_ref()
-        .map_or_else(BTreeSet::new, |it| it.elements.clone());
-    let (change, after) = if all.is_empty() {
-        let removal =
-            found.map(|found| nft_diff::plan_host_table_deletion(TABLE_NAME, found, "no exit"));
+        .map_or_else(BTreeSet::new, |table| table.elements.clone());
+    let (change, after) = if exits.is_empty() {
+        let removal = existing
+            .map(|existing| nft_diff::plan_host_table_deletion(TABLE_NAME, existing, "no exit"));
         (removal, BTreeSet::new())
     } else {
-        let table = exit::desired::build_exit_nft_table(&all, nat, ctx.store_id()?);
+        let table = exit::desired::build_exit_nft_table(&exits, nat, ctx.store_id()?);
         let after = table.elements.clone();
         let change =
-            nft_diff::plan_table_change(&HostOrRouterNetns::Host, found, table, Vec::new());
+            nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, Vec::new());
         (change, after)
     };
-    let stale = plan_stale_flow_deletion(managed_networks, &all, &(&before ^ &after));
-    // Without it, `rp_filter` looks up the way back of the exit's packets in the main table.
-    let switch = |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
-    let bound = all
+    let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &(&before ^ &after));
+
+    // Without `src_valid_mark`, `rp_filter` would look up the reverse path of the exit's packets in
+    // the main table.
+    let src_valid_mark_sysctl =
+        |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
+    let egress_links = exits
         .iter()
-        .filter(|it| it.address.is_ipv4())
+        .filter(|exit| exit.address.is_ipv4())
         .filter_map(ResolvedExit::required_egress_link);
-    let mut routing = plan_exit_route_changes(&all, &routes);
-    routing.extend(plan_exit_ip_rule_changes(ctx, &all)?);
+    let mut routing = plan_exit_route_changes(&exits, &routes);
+    routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
     Ok(ExitPlan {
-        guards: change.into_iter().chain(stale).collect(),
-        switches: bound.map(|it| switch(&it.link)).collect(),
+        guards: change.into_iter().chain(flow_deletion).collect(),
+        switches: egress_links
+            .map(|egress| src_valid_mark_sysctl(&egress.link))
+            .collect(),
         routing,
     })
 }
 
-fn routing_step_to_planned_change(line: String, step: TenantExitRoutingStep) -> PlannedChange {
-    PlannedChange::from_step(line, &HostOrRouterNetns::Host, RouterStep::Exit(step))
+fn routing_step_to_planned_change(
+    description: String,
+    step: TenantExitRoutingStep,
+) -> PlannedChange {
+    PlannedChange::from_step(
+        description,
+        &HostOrRouterNetns::Host,
+        RouterStep::Exit(step),
+    )
 }
 
-/// Ends the outbound connections of the tenants whose elements have `changed`. They would keep their earlier source
-/// address, and the table would drop a flow of UDP for as long as its client sends.
+/// Plans to delete the outbound connections of each tenant whose set elements have `changed`. Those
+/// connections would keep their old source address, so the table would drop a UDP flow for as long
+/// as its client keeps sending.
 fn plan_stale_flow_deletion(
     managed_networks: &ManagedNetworks,
-    all: &[ResolvedExit],
+    exits: &[ResolvedExit],
     changed: &BTreeSet<SetElement>,
 ) -> Option<PlannedChange> {
     let changed = BTreeSet::from_iter(
@@ -151,20 +177,25 @@ fn plan_stale_flow_deletion(
             .iter()
             .filter_map(exit::desired::parse_uplink_from_set_element),
     );
+
     let mut sources = BTreeMap::new();
     let numbers = managed_networks.tenants.values().copied();
-    for number in numbers.filter(|it| changed.contains(names::host_uplink_ifname(*it).as_str())) {
+    for number in
+        numbers.filter(|number| changed.contains(names::host_uplink_ifname(*number).as_str()))
+    {
         for address in
-            [false, true].map(|ipv6| managed_networks.uplinks.tenant_address(number, ipv6))
+            IpFamily::ALL.map(|family| managed_networks.uplinks.tenant_address(number, family))
         {
-            let own = all.iter().find(|it| it.address == address);
-            let source = own.and_then(|it| Some(it.way.as_ref().ok()?.source));
+            let exit = exits.iter().find(|exit| exit.address == address);
+            let source = exit.and_then(|exit| Some(exit.way.as_ref().ok()?.source));
             sources.insert(address, source);
             sources.extend(
-                tenant_snat_range::private_to_link_local(address).map(|earlier| (earlier, None)),
+                tenant_snat_range::private_to_link_local(address)
+                    .map(|old_address| (old_address, None)),
             );
         }
     }
+
     (!sources.is_empty()).then(|| {
         routing_step_to_planned_change(String::new(), TenantExitRoutingStep::Forget(sources))
             .without_description()
@@ -172,75 +203,87 @@ fn plan_stale_flow_deletion(
 }
 
 fn plan_exit_route_changes(
-    all: &[ResolvedExit],
-    there: &[NonMainTableRoute],
+    exits: &[ResolvedExit],
+    existing: &[NonMainTableRoute],
 ) -> Vec<PlannedChange> {
-    let key = |NonMainTableRoute { table, route }: &NonMainTableRoute| {
+    let route_key = |NonMainTableRoute { table, route }: &NonMainTableRoute| {
         (*table, route.destination, route.gateway, route.link)
     };
-    let wanted = BTreeSet::from_iter(
-        all.iter()
+    let desired = BTreeSet::from_iter(
+        exits
+            .iter()
             .flat_map(ResolvedExit::desired_routes)
-            .map(|it| key(&it)),
+            .map(|route| route_key(&route)),
     );
+
     let mut changes = Vec::new();
-    for surplus in there.iter().filter(|it| !wanted.contains(&key(it))) {
-        let line = format!(
+    for surplus in existing
+        .iter()
+        .filter(|route| !desired.contains(&route_key(route)))
+    {
+        let description = format!(
             "no exit needs route `{}` of table {}",
             surplus.route, surplus.table
         );
         changes.push(routing_step_to_planned_change(
-            line,
+            description,
             TenantExitRoutingStep::DelRoute(surplus.clone()),
         ));
     }
-    let there = BTreeSet::from_iter(there.iter().map(key));
-    for (tenant, bound) in all
+
+    let existing = BTreeSet::from_iter(existing.iter().map(route_key));
+    for (exit, egress) in exits
         .iter()
-        .filter_map(|it| Some((it, it.required_egress_link()?)))
+        .filter_map(|exit| Some((exit, exit.required_egress_link()?)))
     {
-        for missing in tenant
+        for missing in exit
             .desired_routes()
-            .filter(|it| !there.contains(&key(it)))
+            .filter(|route| !existing.contains(&route_key(route)))
         {
-            let line = format!(
+            let description = format!(
                 "the exit of tenant `{}` does not have route `{}`",
-                tenant.tenant, missing.route
+                exit.tenant, missing.route
             );
-            let step = TenantExitRoutingStep::AddRoute(missing, bound.link.to_string());
-            changes.push(routing_step_to_planned_change(line, step));
+            let step = TenantExitRoutingStep::AddRoute(missing, egress.link.to_string());
+            changes.push(routing_step_to_planned_change(description, step));
         }
     }
     changes
 }
 
-/// A rule that moves is added before its old copy is deleted.
-fn plan_exit_ip_rule_changes(ctx: &Context, all: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
+/// Plans the exits' routing rules. A rule whose priority changes is added before its old copy is
+/// deleted.
+fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
-    let cannot = || "cannot read the routing rules".to_owned();
-    let mut surplus = BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(cannot)?);
-    let others =
-        (!all.is_empty()).then(|| policy_routing::list_rules_except_tenant_exits(&mut host));
-    let others = others.transpose().or_fail_with(cannot)?.unwrap_or_default();
+    let read_error = || "cannot read the routing rules".to_owned();
+    let mut surplus =
+        BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(read_error)?);
+    let others = if exits.is_empty() {
+        Vec::new()
+    } else {
+        policy_routing::list_rules_except_tenant_exits(&mut host).or_fail_with(read_error)?
+    };
+
     let mut changes = Vec::new();
-    for tenant in all {
-        for rule in tenant.desired_routing_rules(&others) {
+    for exit in exits {
+        for rule in exit.desired_routing_rules(&others) {
             if !surplus.remove(&rule) {
-                let line = format!(
+                let description = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",
-                    tenant.tenant
+                    exit.tenant
                 );
                 changes.push(routing_step_to_planned_change(
-                    line,
+                    description,
                     TenantExitRoutingStep::AddRule(rule),
                 ));
             }
         }
     }
+
     for rule in surplus {
-        let line = format!("no exit needs the routing rule `{rule}`");
+        let description = format!("no exit needs the routing rule `{rule}`");
         changes.push(routing_step_to_planned_change(
-            line,
+            description,
             TenantExitRoutingStep::DelRule(rule),
         ));
     }

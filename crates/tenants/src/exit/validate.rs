@@ -1,4 +1,5 @@
-//! Admits a tenant's exit, and keeps it the same in the records of all the tenant's networks.
+//! Validates a tenant's exit, and keeps the exit identical in the records of all the tenant's
+//! networks.
 
 use std::collections::BTreeSet;
 
@@ -12,46 +13,50 @@ use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
     NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_and_truncate, join_with_commas,
 };
+use netpipe_sys::firewall::IpFamily;
 
-/// The most links or addresses that a hint names.
+/// The maximum number of links or addresses that a hint suggests.
 const MAX_CANDIDATES_IN_HINT: usize = 12;
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
 fn find_exit_in_networks<'a>(
-    all: &'a [NamedNetworkRecord],
+    networks: &'a [NamedNetworkRecord],
     tenant: Option<&TenantName>,
 ) -> Option<&'a TenantExitSelector> {
-    let own = all
+    networks
         .iter()
-        .filter(|(_, it)| it.spec.tenant.as_ref() == tenant);
-    own.map(|(_, it)| &it.spec).find_map(|it| it.exit.as_ref())
+        .filter(|(_, record)| record.spec.tenant.as_ref() == tenant)
+        .find_map(|(_, record)| record.spec.exit.as_ref())
 }
 
-/// The exit that a tenant has now.
+/// Returns a tenant's current exit, or `None` if it has no exit.
 pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExitSelector>> {
     Ok(find_exit_in_networks(&ctx.registry()?.networks_with_revision()?.1, Some(tenant)).cloned())
 }
 
-/// Refuses to add a network with another exit than its tenant has, or with none if `wanted` is none.
+/// Fails if the tenant has an exit that differs from `requested`, the exit of a network that is
+/// being added. `None` requests a network without an exit.
 pub fn reject_conflicting_exit(
     ctx: &Context,
     tenant: &TenantName,
-    wanted: Option<&TenantExitSelector>,
+    requested: Option<&TenantExitSelector>,
 ) -> Result<()> {
-    let Some(has) = read_tenant_exit(ctx, tenant)?.filter(|has| Some(has) != wanted) else {
+    let Some(current) = read_tenant_exit(ctx, tenant)?.filter(|current| Some(current) != requested)
+    else {
         return Ok(());
     };
-    let option = wanted.map_or("--no-exit".into(), |exit| format!("--exit {exit}"));
+
+    let option = requested.map_or("--no-exit".into(), |exit| format!("--exit {exit}"));
     Err(Error::conflict(format!(
-        "tenant `{tenant}` has the exit `{has}`, which applies to all its networks"
+        "tenant `{tenant}` has the exit `{current}`, which applies to all its networks"
     ))
     .with_hint(format!(
         "leave the exit out, or change it first: netpipe tenant set {tenant} {option}"
     )))
 }
 
-/// Refuses a network's exit if it is new to the tenant and cannot be enforced. Changes nothing.
+/// Rejects a network's exit if it is new to the tenant and cannot be enforced. Changes nothing.
 pub(crate) fn validate_network_exit(
     ctx: &Context,
     name: &NetworkName,
@@ -63,6 +68,7 @@ pub(crate) fn validate_network_exit(
     if read_tenant_exit(ctx, tenant)?.as_ref() == Some(exit) {
         return Ok(());
     }
+
     FabricHosts::require_access_list_support(&find_hosts_on_older_release(ctx)?, name)?;
     reject_outdated_agent(ctx, "exits")?;
     require_host_has_exit_link_or_ip(ctx, exit)
@@ -73,65 +79,97 @@ fn is_tenant_link_name(name: &str) -> bool {
         || names::is_host_member_ifname(name)
 }
 
-/// Refuses an exit that this host lacks, unless the store has other hosts that it may be meant for.
+/// Rejects an exit whose link or address this host lacks, unless the store has other hosts for
+/// which the exit may be meant.
 pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
-    if let Some(name) = exit.link().filter(|it| is_tenant_link_name(it.as_str())) {
-        let why = format!("`{name}` leads into a tenant, so it cannot be an exit");
-        return Err(Error::usage(why)
+    if let Some(name) = exit
+        .link()
+        .filter(|name| is_tenant_link_name(name.as_str()))
+    {
+        let message = format!("`{name}` leads into a tenant, so it cannot be an exit");
+        return Err(Error::usage(message)
             .with_hint("specify a link that leads to external networks, such as wg0"));
     }
     if ctx.fabric_overlay().is_some() || ctx.records.has_other_hosts_records() {
         return Ok(());
     }
+
     let mut host = ctx.open_host_netlink()?;
-    let mut held = links::list_non_tenant_addresses(&mut host)?;
-    held.retain(|it| {
-        let ip = it.ip.ip();
-        !it.link_scope && !ip.is_loopback() && !names::uplink_supernet(ip.is_ipv6()).contains(ip)
+    let mut host_addresses = links::list_non_tenant_addresses(&mut host)?;
+    host_addresses.retain(|address| {
+        let ip = address.ip.ip();
+        !address.link_scope
+            && !ip.is_loopback()
+            && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
     });
-    let (why, kind, candidates) = match exit {
+
+    let (message, kind, candidates) = match exit {
         TenantExitSelector::Link(name) if links::find(&mut host, name)?.is_some() => return Ok(()),
         TenantExitSelector::Link(name) => {
-            let mut all = links::list(&mut host)?;
-            all.retain(|link| !link.is_loopback() && held.iter().any(|it| it.link == link.index));
-            let all = BTreeSet::from_iter(all.iter().map(|link| escape_and_truncate(&link.name)));
-            (format!("this host has no link `{name}`"), "links", all)
+            let mut host_links = links::list(&mut host)?;
+            host_links.retain(|link| {
+                !link.is_loopback()
+                    && host_addresses
+                        .iter()
+                        .any(|address| address.link == link.index)
+            });
+            let host_links = BTreeSet::from_iter(
+                host_links
+                    .iter()
+                    .map(|link| escape_and_truncate(&link.name)),
+            );
+            (
+                format!("this host has no link `{name}`"),
+                "links",
+                host_links,
+            )
         }
-        TenantExitSelector::Addresses(all) => {
-            let is_missing = |ip: &&std::net::IpAddr| held.iter().all(|it| it.ip.ip() != **ip);
-            let Some(ip) = all.iter().find(is_missing) else {
+        TenantExitSelector::Addresses(exit_ips) => {
+            let is_missing = |ip: &&std::net::IpAddr| {
+                host_addresses.iter().all(|address| address.ip.ip() != **ip)
+            };
+            let Some(ip) = exit_ips.iter().find(is_missing) else {
                 return Ok(());
             };
-            let alike = held.iter().filter(|it| it.ip.is_ipv6() == ip.is_ipv6());
-            let alike = BTreeSet::from_iter(alike.map(|it| it.ip.ip().to_string()));
-            (format!("this host has no address {ip}"), "addresses", alike)
+            let same_family = host_addresses
+                .iter()
+                .filter(|address| address.ip.is_ipv6() == ip.is_ipv6());
+            let same_family =
+                BTreeSet::from_iter(same_family.map(|address| address.ip.ip().to_string()));
+            (
+                format!("this host has no address {ip}"),
+                "addresses",
+                same_family,
+            )
         }
     };
+
     let hint = match join_with_commas(candidates.iter().take(MAX_CANDIDATES_IN_HINT)) {
-        all if all.is_empty() => "add it to the host first".into(),
-        all => format!("add it to the host first, or choose one of these {kind}: {all}"),
+        list if list.is_empty() => "add it to the host first".into(),
+        list => format!("add it to the host first, or choose one of these {kind}: {list}"),
     };
-    Err(Error::not_found(format!("cannot use the exit: {why}")).with_hint(hint))
+    Err(Error::not_found(format!("cannot use the exit: {message}")).with_hint(hint))
 }
 
-/// Gives a network that joins a tenant the tenant's exit, unless it names one. Returns the tenant's other networks
-/// whose exit differs then, as they are now.
+/// Copies the tenant's exit into `spec` if the network is joining the tenant and has no exit.
+/// Returns the current records of the tenant's other networks whose exit then differs.
 pub(crate) fn inherit_exit_find_stale_networks(
     name: &NetworkName,
     spec: &mut NetworkSpec,
     before: Option<&NetworkRecord>,
-    all: &[NamedNetworkRecord],
+    networks: &[NamedNetworkRecord],
 ) -> Vec<NamedNetworkRecord> {
-    if spec.exit.is_none() && before.is_none_or(|it| it.spec.tenant != spec.tenant) {
-        spec.exit = find_exit_in_networks(all, spec.tenant.as_ref()).cloned();
+    if spec.exit.is_none() && before.is_none_or(|record| record.spec.tenant != spec.tenant) {
+        spec.exit = find_exit_in_networks(networks, spec.tenant.as_ref()).cloned();
     }
+
     let differs = |(other, record): &&NamedNetworkRecord| {
         other != name && record.spec.tenant == spec.tenant && record.spec.exit != spec.exit
     };
-    all.iter().filter(differs).cloned().collect()
+    networks.iter().filter(differs).cloned().collect()
 }
 
-/// The same record with another exit.
+/// Returns a copy of `record` with its exit replaced by `exit`.
 pub(crate) fn clone_network_record_with_exit(
     record: &NetworkRecord,
     exit: Option<&TenantExitSelector>,
@@ -141,10 +179,11 @@ pub(crate) fn clone_network_record_with_exit(
     record
 }
 
-/// Warns about everything that keeps a network's exit from working on this host.
+/// Warns about every fault that stops a network's exit from working on this host.
 pub(crate) fn warn_of_exit_faults(ctx: &Context, spec: &NetworkSpec) {
     let tenant = spec.tenant.as_ref().filter(|_| spec.exit.is_some());
-    let reports = tenant.and_then(|it| diagnose::diagnose_exits_on_this_host(ctx, Some(it)).ok());
+    let reports =
+        tenant.and_then(|tenant| diagnose::diagnose_exits_on_this_host(ctx, Some(tenant)).ok());
     for report in reports.unwrap_or_default() {
         for fault in report.faults.iter().chain(&report.dns) {
             ctx.warn_once(fault.format_warning());

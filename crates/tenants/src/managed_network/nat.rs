@@ -1,4 +1,5 @@
-//! The host's part: NAT for all routers' uplinks, and for bridges whose gateway the host is.
+//! Computes the host's NAT configuration, for all routers' uplinks and for the bridges on which the
+//! host is the gateway.
 
 use std::collections::BTreeSet;
 
@@ -8,20 +9,25 @@ use super::{ManagedNetworks, gateway_addresses};
 use crate::connection_rate_limit::ConntrackSizeAndTenantShares;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
 
-/// Tenants with routed networks add nothing to it after the first, so it is as quick to apply for the 200th.
+/// The host's NAT configuration. Only the first tenant with routed networks adds to it, so it is as
+/// quick to apply for the 200th tenant as for the first.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostNatConfig {
-    /// The addresses of the networks with `nat`, each with its bridge.
+    /// The gateway addresses of the NAT networks, each with its network and bridge.
     pub gateways: Vec<(NetworkName, IfName, IpNetwork)>,
-    /// The subnets whose addresses the host translates, each with the links that they are behind.
+    /// The subnets that the host masquerades, each with the name or name pattern of the links
+    /// behind which it lies.
     pub sources: BTreeSet<(String, IpNetwork)>,
-    /// Those of them that take connections from elsewhere, and not only at published ports.
+    /// The masqueraded subnets that accept connections routed from other machines, not only those
+    /// to published ports.
     pub open: BTreeSet<IpNetwork>,
-    /// The subnets of tenants that cross a bridge of the host.
+    /// The tenants' subnets that are on a bridge of the host, each with that bridge.
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
-    /// None without tenants, or if the size of the host's table is not known.
+    /// The inputs for limiting tenants' connection rates. `None` if there are no tenants, or the
+    /// size of the host's conntrack table is unknown.
     pub rates: Option<ConntrackSizeAndTenantShares>,
 }
 
@@ -32,8 +38,9 @@ impl ManagedNetworks {
             let subnets = spec.subnets.iter().copied();
             match &spec.bridge {
                 Some(bridge) if spec.nat => {
-                    let own = gateway_addresses(spec).map(|ip| (name.clone(), bridge.clone(), ip));
-                    nat.gateways.extend(own);
+                    let gateways =
+                        gateway_addresses(spec).map(|ip| (name.clone(), bridge.clone(), ip));
+                    nat.gateways.extend(gateways);
                     nat.open
                         .extend(subnets.clone().filter(|_| self.open.contains(name)));
                     nat.sources
@@ -45,22 +52,28 @@ impl ManagedNetworks {
                     .extend(subnets.clone().map(|subnet| (bridge.clone(), subnet))),
                 None => {}
             }
-            let uplinks = subnets.filter(|_| spec.has_outbound_nat());
-            let uplinks = uplinks.map(|subnet| self.uplinks.subnet(subnet.is_ipv6()));
-            nat.sources
-                .extend(uplinks.map(|all| (names::UPLINK_IFNAME_PATTERN.to_owned(), all)));
+            if spec.has_outbound_nat() {
+                nat.sources.extend(subnets.map(|subnet| {
+                    let range = self.uplinks.subnet(IpFamily::from_ip(subnet.ip()));
+                    (names::UPLINK_IFNAME_PATTERN.to_owned(), range)
+                }));
+            }
         }
+
         if let Some(size) = self
             .table_size
             .filter(|size| ConntrackSizeAndTenantShares::default_tenant_burst(*size) > 0)
         {
-            let larger = self.tenants.iter().filter_map(|(name, number)| {
-                let most = *self.limits.get(name)?;
-                (most > ConntrackSizeAndTenantShares::default_tenant_burst(size))
-                    .then(|| (names::host_uplink_ifname(*number), most))
+            let larger_limits = self.tenants.iter().filter_map(|(name, number)| {
+                let limit = *self.limits.get(name)?;
+                (limit > ConntrackSizeAndTenantShares::default_tenant_burst(size))
+                    .then(|| (names::host_uplink_ifname(*number), limit))
             });
-            let larger = larger.collect();
-            nat.rates = Some(ConntrackSizeAndTenantShares { size, larger });
+            let larger_limits = larger_limits.collect();
+            nat.rates = Some(ConntrackSizeAndTenantShares {
+                size,
+                larger: larger_limits,
+            });
         }
         nat
     }
@@ -71,32 +84,34 @@ impl HostNatConfig {
         !self.sources.is_empty() || !self.bridged.is_empty()
     }
 
-    /// Whether a tenant has outbound access for IPv4.
+    /// Returns whether any tenant has outbound access over IPv4.
     pub fn has_ipv4_tenant_uplinks(&self) -> bool {
-        let mut all = self.sources.iter();
-        all.any(|(link, subnet)| link == names::UPLINK_IFNAME_PATTERN && subnet.is_ipv4())
+        self.sources
+            .iter()
+            .any(|(link, subnet)| link == names::UPLINK_IFNAME_PATTERN && subnet.is_ipv4())
     }
 
     pub fn has_gateway_on_bridge(&self, link: &IfName) -> bool {
         self.gateways.iter().any(|(_, bridge, _)| bridge == link)
     }
 
-    /// Whether the host forwards packets of that family.
+    /// Returns whether the host must forward packets of this IP family.
     pub fn needs_forwarding(&self, ipv6: bool) -> bool {
         self.sources
             .iter()
             .any(|(_, subnet)| subnet.is_ipv6() == ipv6)
     }
 
-    /// The packets that a policy of iptables' FORWARD must not drop.
+    /// Returns the traffic that must be accepted, so that a drop policy in iptables' FORWARD chain
+    /// does not block it.
     pub fn flows_to_accept(&self) -> Vec<LinkAndSubnetMatch> {
-        let both = |(link, subnet): &(String, IpNetwork)| {
+        let both_directions = |(link, subnet): &(String, IpNetwork)| {
             MatchDirection::BOTH.map(|direction| LinkAndSubnetMatch {
                 link: link.clone(),
                 subnet: *subnet,
                 direction,
             })
         };
-        self.sources.iter().flat_map(both).collect()
+        self.sources.iter().flat_map(both_directions).collect()
     }
 }

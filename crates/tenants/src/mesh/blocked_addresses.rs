@@ -1,4 +1,5 @@
-//! The reused addresses that this host keeps apart from other hosts, and the routers' rules for them.
+//! Stores which reused addresses this host blocks from which other hosts, and builds the routers'
+//! nftables rules that enforce the blocks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,17 +18,18 @@ use netpipe_sys::firewall::{
     IpFamily, NftChain, NftDataType, NftExpr, NftRule, NftSet, NftValue, SetElement, SetKeyField,
 };
 
-/// The contents of [`FabricFileName::Blocked`], which outlast a boot without the store: for each address, the numbers of
-/// the hosts.
+/// The contents of [`FabricFileName::Blocked`]: for each tenant and reused address, the numbers of
+/// the blocked hosts. The file keeps the blocks across a boot without the store.
 pub(crate) type BlockedHostsByReusedIp =
     BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, AddressReuseCause>>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum AddressReuseCause {
-    /// The store has a record of the release.
+    /// The store has a record of the address's release.
     Release,
-    /// The address has changed hands during an outage, which tells nothing of its holders before that.
+    /// The address moved to another container during a store outage, so nothing is known about its
+    /// owners before the outage.
     Outage,
 }
 
@@ -39,48 +41,57 @@ pub(crate) fn read_reused_ip_blocklist_file(ctx: &Context) -> Result<BlockedHost
     Ok(unsaved.or(saved).unwrap_or_default())
 }
 
-/// Writes the blocks if they have changed, or are not on the disk yet. While that is full they wait in /run, because
-/// an engine does not try a failed start again.
+/// Writes the blocklist if it has changed or has not reached the disk yet. While the disk is full,
+/// the blocklist is kept in /run instead of failing, because an engine does not retry a failed
+/// container start.
 pub(crate) fn write_reused_ip_blocklist_file(
     ctx: &Context,
-    all: &BlockedHostsByReusedIp,
+    blocklist: &BlockedHostsByReusedIp,
     has_changed: bool,
 ) -> Result<()> {
-    let bytes = encode(all)?;
-    let spare = per_boot_state_dir_path(&ctx.state_dir, "blocked");
-    let is_due = has_changed || spare.exists();
-    match is_due.then(|| FabricFileName::Blocked.write(&ctx.state_dir, &bytes)) {
-        Some(Err(_)) => {
-            ensure_state_dir(&spare).map(|()| FabricFileName::Blocked.write(&spare, &bytes))?
-        }
-        _ => remove_dir_with_retries(&spare),
+    let bytes = encode(blocklist)?;
+    let fallback_dir = per_boot_state_dir_path(&ctx.state_dir, "blocked");
+    let needs_write = has_changed || fallback_dir.exists();
+    match needs_write.then(|| FabricFileName::Blocked.write(&ctx.state_dir, &bytes)) {
+        Some(Err(_)) => ensure_state_dir(&fallback_dir)
+            .map(|()| FabricFileName::Blocked.write(&fallback_dir, &bytes))?,
+        _ => remove_dir_with_retries(&fallback_dir),
     }
 }
 
-/// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
+/// Returns the two nftables sets of blocked pairs of host and address: for arriving packets, and
+/// for leaving packets.
 pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
-    let own = NftDataType::Address(family);
-    [("blocked-in", NftDataType::Mac), ("blocked-out", own)].map(|(stem, host)| {
+    let address_type = NftDataType::Address(family);
+    [
+        ("blocked-in", NftDataType::Mac),
+        ("blocked-out", address_type),
+    ]
+    .map(|(stem, host_type)| {
         NftSet::new(
             NftSet::name_with_family_suffix(stem, family),
-            &[host, own],
+            &[host_type, address_type],
             &[],
         )
     })
 }
 
-/// The chains for the packets from other hosts, and for those to them.
+/// The names of the chains that check packets from other hosts, and packets to other hosts, against
+/// the reused addresses.
 pub const CHAIN_NAMES: [&str; 2] = ["reused-in", "reused-out"];
 
-/// The rules of a router's `forward` that come before it accepts answers, and the chains that they jump to.
+/// Returns the jump rules for a router's `forward` chain, which must come before the rule that
+/// accepts replies, and the chains to which they jump.
 pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) {
-    let overlay = |end| match_ifname(end, names::routed_vxlan_ifname().as_str());
-    // A packet that took a detour would seem to come from another host.
-    let moved = rule!("the address has moved" => overlay(Destination), NftExpr::Drop);
+    let overlay = |side| match_ifname(side, names::routed_vxlan_ifname().as_str());
+    // Drop a packet that would be forwarded from one host to another: after that detour, it would
+    // appear to come from the wrong host.
+    let drop_detour = rule!("the address has moved" => overlay(Destination), NftExpr::Drop);
     let mut chains = [
-        regular_chain(CHAIN_NAMES[0], vec![moved]),
+        regular_chain(CHAIN_NAMES[0], vec![drop_detour]),
         regular_chain(CHAIN_NAMES[1], Vec::new()),
     ];
+
     for family in IpFamily::ALL {
         let keys = [
             [
@@ -102,35 +113,39 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
             chain.rules.push(blocked);
         }
     }
-    let jump =
-        |end| rule!("reused addresses" => overlay(end), NftExpr::Jump(CHAIN_NAMES[end as usize]));
+
+    let jump = |side| rule!("reused addresses" => overlay(side), NftExpr::Jump(CHAIN_NAMES[side as usize]));
     ([Source, Destination].map(jump), chains)
 }
 
-/// The elements that a tenant's router needs in those sets.
+/// Returns the elements that a tenant's router needs in its sets of blocked pairs of host and
+/// reused address.
 pub(crate) fn build_host_and_reused_ip_elements(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Vec<SetElement>> {
-    let mut all = Vec::new();
+    let mut elements = Vec::new();
     for (ip, hosts) in read_reused_ip_blocklist_file(ctx)?
         .remove(tenant)
         .unwrap_or_default()
     {
         for host in hosts.into_keys() {
-            let ends = [
+            let host_keys = [
                 NftValue::Mac(names::host_overlay_mac(host)),
-                NftValue::Address(names::overlay_next_hop_ip_of_host(host, ip.is_ipv6())),
+                NftValue::Address(names::overlay_next_hop_ip_of_host(
+                    host,
+                    IpFamily::from_ip(ip),
+                )),
             ];
-            let both = build_host_and_reused_ip_sets(IpFamily::from_ip(ip))
+            let sets_with_keys = build_host_and_reused_ip_sets(IpFamily::from_ip(ip))
                 .into_iter()
-                .zip(ends);
-            all.extend(
-                both.map(|(set, host)| {
+                .zip(host_keys);
+            elements.extend(
+                sets_with_keys.map(|(set, host)| {
                     SetElement::new(set.name, &[host, NftValue::Address(ip)], &[])
                 }),
             );
         }
     }
-    Ok(all)
+    Ok(elements)
 }

@@ -1,7 +1,8 @@
-//! Has the host forward for NAT, and no longer afterwards.
+//! Enables IP forwarding on the host while NAT needs it, and disables it afterwards.
 //!
-//! As for direct routes, the global switch is left to the engines: Docker makes FORWARD's policy DROP only if
-//! it finds that off. So single links are opened, and the host's table keeps them from routing for others.
+//! As for direct routes, the global sysctl is left to the engines: Docker sets the FORWARD policy
+//! to DROP only if it finds that sysctl off. So forwarding is enabled on individual links, and the
+//! host's NAT table stops those links from routing other traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,56 +33,65 @@ fn supports_per_link_forwarding(ipv6: bool) -> bool {
     sysctl::get(&link_sysctl_key(ipv6, DEFAULT_CONF_INTERFACE)).is_some()
 }
 
-/// The links by which answers and clients arrive: those with an address of the family, and those of default
-/// routes, whose address may be on `lo`. A gateway that is only lent does not count, for it may be about to go.
+/// Returns the links on which replies and clients' packets arrive: links with an address of the IP
+/// family, and links of default routes, whose address may be on `lo`. Gateway addresses that
+/// netpipe added are ignored, because they may be about to be removed.
 fn list_links_needing_forwarding(
     host: &mut NetlinkSocket,
     ipv6: bool,
-    lent: Option<&NatUndoState>,
+    undo_state: Option<&NatUndoState>,
 ) -> Result<BTreeSet<IfName>> {
-    let (mut held, mut routes) = links::list_addresses_and_routes(host, ipv6)?;
+    let (mut addresses, mut routes) = links::list_addresses_and_routes(host, ipv6)?;
     routes.retain(|route| route.is_default() && route.link != 0);
-    let gateways = lent.iter().flat_map(|lent| &lent.addresses);
-    let gateways: BTreeSet<_> = gateways.map(|(_, ip)| ip).collect();
-    held.retain(|address| !gateways.contains(&address.ip));
-    let uplinks = names::uplink_supernet(ipv6);
-    held.retain(|address| !address.link_scope && !uplinks.contains(address.ip.ip()));
-    let mut found = BTreeSet::new();
-    let held = held.iter().map(|address| address.link);
-    for index in BTreeSet::from_iter(held.chain(routes.iter().map(|route| route.link))) {
+
+    let gateways: BTreeSet<_> = undo_state
+        .iter()
+        .flat_map(|state| &state.addresses)
+        .map(|(_, ip)| ip)
+        .collect();
+    addresses.retain(|address| !gateways.contains(&address.ip));
+    let uplinks = names::uplink_supernet(IpFamily::from_is_ipv6(ipv6));
+    addresses.retain(|address| !address.link_scope && !uplinks.contains(address.ip.ip()));
+
+    let mut link_names = BTreeSet::new();
+    let address_links = addresses.iter().map(|address| address.link);
+    for index in BTreeSet::from_iter(address_links.chain(routes.iter().map(|route| route.link))) {
         let link = link::get_by_index(host, index)
             .or_fail_with(|| "cannot look up the host's links".into())?;
-        found.extend(
+        link_names.extend(
             link.filter(|link| !link.is_loopback() && !names::is_host_member_ifname(&link.name))
                 .and_then(|link| link.name.parse().ok()),
         );
     }
-    Ok(found)
+    Ok(link_names)
 }
 
-/// The switches that NAT needs to be on, each with its link.
+/// Returns the forwarding sysctls that NAT needs to be on, each with its link.
 pub(crate) fn required_forwarding_sysctls(
     host: &mut NetlinkSocket,
     nat: &HostNatConfig,
-    lent: Option<&NatUndoState>,
+    undo_state: Option<&NatUndoState>,
 ) -> Result<BTreeMap<String, IfName>> {
     let mut needed = BTreeMap::new();
     for ipv6 in [false, true]
         .into_iter()
         .filter(|ipv6| nat.needs_forwarding(*ipv6))
     {
-        let is_global = !is_sysctl_off(global_sysctl_key(ipv6));
-        if ipv6 && (is_global || !supports_per_link_forwarding(true)) {
+        let is_globally_on = !is_sysctl_off(global_sysctl_key(ipv6));
+        if ipv6 && (is_globally_on || !supports_per_link_forwarding(true)) {
             continue;
         }
-        let own = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
-        let mut all: BTreeSet<_> = own.map(|(_, bridge, _)| bridge.clone()).collect();
-        // Whoever has set the global switch has decided about the other links.
-        if !is_global {
-            all.extend(list_links_needing_forwarding(host, ipv6, lent)?);
+
+        let gateways = nat.gateways.iter().filter(|(.., ip)| ip.is_ipv6() == ipv6);
+        let mut link_names: BTreeSet<_> = gateways.map(|(_, bridge, _)| bridge.clone()).collect();
+        // If the global sysctl is on, someone else has enabled forwarding, and the other links are
+        // left as they configured them.
+        if !is_globally_on {
+            link_names.extend(list_links_needing_forwarding(host, ipv6, undo_state)?);
         }
         needed.extend(
-            all.into_iter()
+            link_names
+                .into_iter()
                 .map(|link| (link_sysctl_key(ipv6, link.as_str()), link)),
         );
     }
@@ -103,36 +113,38 @@ fn plan_sysctl_enable(key: &str) -> PlannedChange {
     )
 }
 
-/// Turns on the `needed` switches, and off those that were only lent. Of the latter, only the ones that
-/// `is_meant` picks are looked at.
+/// Plans to turn on the `needed` sysctls, and to turn off those that netpipe turned on earlier and
+/// no longer needs. Only sysctls for which `may_turn_off` is true are turned off.
 pub(crate) fn plan_sysctl_changes(
     ctx: &Context,
     needed: &BTreeMap<String, IfName>,
-    lent: &mut NatUndoState,
-    is_meant: impl Fn(&str) -> bool,
+    undo_state: &mut NatUndoState,
+    may_turn_off: impl Fn(&str) -> bool,
 ) -> Result<Vec<PlannedChange>> {
     let mut changes = Vec::new();
-    let of_routes = direct_route::list_forwarding_sysctls(ctx)?;
+    let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
+
     for (key, link) in needed {
-        if of_routes.get(key) == Some(&true) {
-            lent.switches.insert(key.clone(), link.clone());
+        if route_sysctls.get(key) == Some(&true) {
+            undo_state.switches.insert(key.clone(), link.clone());
         }
-        // A bridge that is yet to be made will have the default.
-        let now = sysctl::get(key)
+        // A bridge that does not exist yet will get the default value.
+        let value = sysctl::get(key)
             .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
-        if now.is_some_and(|now| now == "0") {
-            lent.switches.insert(key.clone(), link.clone());
+        if value.is_some_and(|value| value == "0") {
+            undo_state.switches.insert(key.clone(), link.clone());
             changes.push(plan_sysctl_enable(key));
         }
     }
-    let is_over = |key: &String, _: &mut IfName| {
-        is_meant(key) && !needed.contains_key(key) && !of_routes.contains_key(key)
+
+    let is_obsolete = |key: &String, _: &mut IfName| {
+        may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
-    for (key, _) in lent.switches.extract_if(.., is_over) {
-        let is_others = key.starts_with("net/ipv4/")
+    for (key, _) in undo_state.switches.extract_if(.., is_obsolete) {
+        let is_forced_by_global = key.starts_with("net/ipv4/")
             && key.ends_with("forwarding")
             && !is_sysctl_off(global_sysctl_key(false));
-        if !is_others && sysctl::get(&key).is_some_and(|now| now != "0") {
+        if !is_forced_by_global && sysctl::get(&key).is_some_and(|value| value != "0") {
             changes.push(PlannedChange::new(
                 format!("the sysctl `{key}` is 1 for nothing"),
                 sysctl_write_steps(&key, "0", "1"),
@@ -142,8 +154,9 @@ pub(crate) fn plan_sysctl_changes(
     Ok(changes)
 }
 
-/// Turns the uplinks' switches on again. Whoever turns the global one off turns them off too, and routers do not
-/// follow the host's routing: each change of it would have all of them compared.
+/// Plans to turn forwarding back on for the tenants' uplinks. Turning the global sysctl off also
+/// turns theirs off. NAT repairs them because comparing all routers at each change of the host's
+/// routing would be too expensive.
 pub(crate) fn plan_forwarding_on_tenant_uplinks(
     managed_networks: &ManagedNetworks,
 ) -> Vec<PlannedChange> {
@@ -159,67 +172,79 @@ pub(crate) fn plan_forwarding_on_tenant_uplinks(
             keys.extend(families.map(|ipv6| link_sysctl_key(ipv6, uplink.as_str())));
         }
     }
-    let off = keys.iter().filter(|key| is_sysctl_off(key));
-    off.map(|key| plan_sysctl_enable(key)).collect()
+
+    keys.iter()
+        .filter(|key| is_sysctl_off(key))
+        .map(|key| plan_sysctl_enable(key))
+        .collect()
 }
 
-/// What the host forwards only for NAT.
+/// Returns the links on which forwarding is enabled only because NAT needs it.
 pub(crate) fn find_links_forwarding_only_for_nat(
     ctx: &Context,
     nat: &HostNatConfig,
-    lent: &NatUndoState,
+    undo_state: &NatUndoState,
 ) -> Result<LinksForwardingOnlyForNat> {
-    let mut opened = LinksForwardingOnlyForNat::default();
-    let of_routes = direct_route::list_forwarding_sysctls(ctx)?;
-    for (key, link) in &lent.switches {
+    let mut nat_only = LinksForwardingOnlyForNat::default();
+    let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
+    for (key, link) in &undo_state.switches {
         if key.ends_with("forwarding")
             && !nat.has_gateway_on_bridge(link)
-            && !of_routes.contains_key(key)
+            && !route_sysctls.contains_key(key)
         {
             let ipv6 = key.starts_with("net/ipv6/");
             let family = if ipv6 { IpFamily::V6 } else { IpFamily::V4 };
-            opened.links.insert((link.clone(), family));
+            nat_only.links.insert((link.clone(), family));
         }
     }
-    if is_ipv6_forwarding_set_by_netpipe(lent) {
+
+    if is_ipv6_forwarding_set_by_netpipe(undo_state) {
         let link = |key: &String| {
             let rest = key.strip_prefix("net/ipv6/conf/")?;
             rest.split('/').next()?.parse().ok()
         };
-        opened.all_ipv6_but = Some(of_routes.keys().filter_map(link).collect());
+        nat_only.all_ipv6_but = Some(route_sysctls.keys().filter_map(link).collect());
     }
-    Ok(opened)
+    Ok(nat_only)
 }
 
-/// Whether IPv6's global switch is on for netpipe alone. Whoever writes it again also turns on the default for new
-/// links, which netpipe leaves as it was.
-fn is_ipv6_forwarding_set_by_netpipe(lent: &NatUndoState) -> bool {
+/// Returns whether the global IPv6 forwarding sysctl is on only because netpipe set it. Anyone else
+/// who writes it also turns on the default for new links, which netpipe leaves unchanged.
+fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
     let default = format!("net/ipv6/conf/{DEFAULT_CONF_INTERFACE}/forwarding");
-    let has_saved = |key: &str| lent.ipv6.iter().any(|saved| saved.key == key);
+    let has_saved = |key: &str| undo_state.ipv6.iter().any(|saved| saved.key == key);
     has_saved(global_sysctl_key(true)) && (has_saved(&default) || is_sysctl_off(&default))
 }
 
-/// IPv6 on a kernel before 6.17, which has only the global switch.
+/// Plans to turn global IPv6 forwarding on or off. Only needed on kernels before 6.17, which have
+/// no per-link sysctl for it.
 pub(crate) fn plan_global_ipv6_forwarding(
     ctx: &Context,
     host: &mut NetlinkSocket,
     nat: &HostNatConfig,
-    lent: &mut NatUndoState,
+    undo_state: &mut NatUndoState,
 ) -> Result<Option<PlannedChange>> {
-    // A lookup in /proc/sys/net takes longer with each namespace of the machine, so it comes last.
-    if (!nat.needs_forwarding(true) && lent.ipv6.is_empty()) || supports_per_link_forwarding(true) {
+    // Check the kernel's support last: a lookup in /proc/sys/net gets slower with each network
+    // namespace on the machine.
+    if (!nat.needs_forwarding(true) && undo_state.ipv6.is_empty())
+        || supports_per_link_forwarding(true)
+    {
         return Ok(None);
     }
-    let mut routes = direct_route::list_readable_records(ctx)?.into_iter();
-    let route = routes.find(|route| route.subnet.is_ipv6());
+
+    let route = direct_route::list_readable_records(ctx)?
+        .into_iter()
+        .find(|route| route.subnet.is_ipv6());
     let turns_on = nat.needs_forwarding(true) && is_sysctl_off(global_sysctl_key(true));
     if !turns_on && (nat.needs_forwarding(true) || route.is_some()) {
-        // The route may have turned it on.
-        if let Some(route) = route.filter(|_| lent.ipv6.is_empty()) {
-            lent.ipv6 = route.saved;
+        // A direct route may have turned forwarding on, so take over the sysctl values that it
+        // saved.
+        if let Some(route) = route.filter(|_| undo_state.ipv6.is_empty()) {
+            undo_state.ipv6 = route.saved;
         }
         return Ok(None);
     }
+
     let links = links::list(host)?;
     let addresses = links::list_addresses(host)?;
     let forwarding = ForwardingPlanner {
@@ -229,18 +254,20 @@ pub(crate) fn plan_global_ipv6_forwarding(
         bridges: &[],
         get: &sysctl::get,
     };
+
     if turns_on {
-        lent.ipv6 = forwarding.sysctls_to_save();
-        let line = "the host does not forward IPv6".into();
+        undo_state.ipv6 = forwarding.sysctls_to_save();
+        let description = "the host does not forward IPv6".into();
         let steps =
             forwarding.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]));
-        return Ok(Some(PlannedChange::new(line, steps)));
+        return Ok(Some(PlannedChange::new(description, steps)));
     }
-    let saved = std::mem::take(&mut lent.ipv6);
+
+    let saved = std::mem::take(&mut undo_state.ipv6);
     let steps = forwarding.plan_disable(
         RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
         &[],
     );
-    let line = "the host forwards IPv6 for nothing".into();
-    Ok((!steps.is_empty()).then(|| PlannedChange::new(line, steps)))
+    let description = "the host forwards IPv6 for nothing".into();
+    Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
 }

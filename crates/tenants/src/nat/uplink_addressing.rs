@@ -1,4 +1,5 @@
-//! Chooses the [range](TenantSnatRange) in which the host sees its tenants, and moves existing tenants there.
+//! Chooses the [range](TenantSnatRange) of source addresses that tenants' packets have on the host,
+//! and moves existing tenants to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,21 +17,25 @@ use netpipe_host::nat_undo;
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::tenant_snat_range::{TenantSnatRange, is_tenant_router_address};
 use netpipe_plan::router::{NetnsConfigObject, names};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{self, PacketSide};
 use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_sys::route::{policy_routing, static_route};
 
-/// A shorter prefix is a default route, or a VPN's half of one.
+/// The shortest prefix that is a route to a specific subnet. A shorter prefix is a default route,
+/// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// An outdated agent would restore the link-local addresses, so the choice waits for its end.
+/// Returns whether the tenants' address range has yet to be chosen. The choice is postponed while
+/// an outdated agent runs, which would restore the link-local addresses.
 pub(crate) fn needs_range_choice(ctx: &Context, managed_networks: &ManagedNetworks) -> bool {
     tenant_snat_range::read_saved(ctx).is_none()
         && managed_networks.nat_config().has_ipv4_tenant_uplinks()
         && !agent::is_agent_0_2_or_older_running(&ctx.state_dir)
 }
 
-/// Chooses the range if that is due, and returns whether it was. The caller has the lock of the routes.
+/// Chooses and saves the tenants' address range if none is saved yet, and returns whether it did.
+/// The caller must hold the routes lock.
 pub(crate) fn choose_and_store_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -38,8 +43,10 @@ pub(crate) fn choose_and_store_range(
     if !needs_range_choice(ctx, managed_networks) {
         return Ok(false);
     }
+
     managed_networks.uplinks = choose_tenant_snat_range(ctx, managed_networks)?;
-    // Tenants that have traffic already need the way to their new addresses before any table names those.
+    // Existing tenants already have traffic, so add the routes and accept rules for their new
+    // addresses before any table uses those addresses.
     if nat_undo::state_file_exists(ctx) {
         let mut changes = plan_missing_routes_to_snat_ips(ctx, managed_networks)?;
         changes.extend(super::forward_policy::plan_missing_iptables_accept_rules(
@@ -47,11 +54,12 @@ pub(crate) fn choose_and_store_range(
         )?);
         ConvergePlan::from(changes).apply(ctx, None)?;
     }
+
     tenant_snat_range::save(ctx, managed_networks.uplinks)?;
     Ok(true)
 }
 
-/// Forgets the range after the host's last tenant.
+/// Deletes the saved address range once no tenant on the host needs it.
 pub(crate) fn release_range_if_unused(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -61,27 +69,32 @@ pub(crate) fn release_range_if_unused(
     if is_unused
         && lookup::list_tenants_with_router(ctx)?
             .iter()
-            .all(|it| managed_networks.tenants.contains_key(it))
+            .all(|tenant| managed_networks.tenants.contains_key(tenant))
     {
         tenant_snat_range::delete_saved(ctx)?;
     }
     Ok(())
 }
 
-/// The destinations of the host's routes in all tables, except for default routes and those to tenants.
+/// Returns the destinations of the host's routes in all tables, except default routes and routes to
+/// tenants.
 pub fn list_host_route_destinations(ctx: &Context) -> Result<Vec<IpNetwork>> {
-    let all = policy_routing::list_routes_and_rules(&mut ctx.open_host_netlink()?);
-    let (main, other) = all.or_fail_with(|| "cannot read the host's routes".into())?;
-    let all = other.routes.into_iter().map(|it| it.route).chain(main);
-    let all = all.filter(|route| !is_tenant_router_address(route.gateway));
-    let all = all.map(|route| route.destination);
-    Ok(all
-        .filter(|to| to.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN)
+    let (main, policy) = policy_routing::list_routes_and_rules(&mut ctx.open_host_netlink()?)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
+    Ok(policy
+        .routes
+        .into_iter()
+        .map(|entry| entry.route)
+        .chain(main)
+        .filter(|route| !is_tenant_router_address(route.gateway))
+        .map(|route| route.destination)
+        .filter(|destination| destination.prefix() >= MIN_NON_DEFAULT_PREFIX_LEN)
         .collect())
 }
 
-/// The link-local range stays if the administrator's rules depend on it: with other addresses, tenants would lose
-/// their outbound access, or escape a rule that is meant to stop them.
+/// Chooses an unused private range, or keeps the link-local range if the administrator's rules
+/// depend on it. With other addresses, tenants would then lose their outbound access, or escape a
+/// rule that is meant to block them.
 fn choose_tenant_snat_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -91,59 +104,83 @@ fn choose_tenant_snat_range(
     if admin_rules_use_link_local_range(ctx)? {
         return Ok(link_local);
     }
+
     let mut used = list_host_route_destinations(ctx)?;
-    used.extend(links::list_addresses(&mut host)?.iter().map(|held| held.ip));
+    used.extend(
+        links::list_addresses(&mut host)?
+            .iter()
+            .map(|address| address.ip),
+    );
     used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
     if ctx.fabric_overlay().is_some() {
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
     }
-    let on_host = managed_networks
+    let host_networks = managed_networks
         .networks
         .values()
-        .filter(|it| it.tenant.is_none());
-    used.extend(on_host.flat_map(|spec| &spec.subnets));
+        .filter(|spec| spec.tenant.is_none());
+    used.extend(host_networks.flat_map(|spec| &spec.subnets));
     let private = TenantSnatRange::choose_unused(&used);
-    // A rule may also accept the range as part of a wider one, or by a set.
-    let mut obstacles = |range| {
+
+    // Simulate the firewall for both ranges: a rule may accept the link-local range as part of a
+    // wider subnet, or through a set.
+    let mut count_blocking_rules = |range| {
         managed_networks.uplinks = range;
-        let mut survey = FirewallBlockerCollector::new(ctx).ok()?;
+        let mut collector = FirewallBlockerCollector::new(ctx).ok()?;
         for name in managed_networks.networks.keys() {
-            crate::firewall_check::check_outbound_access(&mut survey, managed_networks, name)
+            crate::firewall_check::check_outbound_access(&mut collector, managed_networks, name)
                 .ok()?;
         }
-        Some(survey.found.len())
+        Some(collector.found.len())
     };
-    let would_stop = nat_undo::state_file_exists(ctx) && obstacles(private) > obstacles(link_local);
-    Ok(if would_stop { link_local } else { private })
+    let private_is_blocked = nat_undo::state_file_exists(ctx)
+        && count_blocking_rules(private) > count_blocking_rules(link_local);
+    Ok(if private_is_blocked {
+        link_local
+    } else {
+        private
+    })
 }
 
-/// Whether a firewall or routing rule names the link-local range. A rule for all link-local sources counts only on a
-/// host that has had NAT already, because many such rules are about forged packets from outside.
+/// Returns whether a firewall or routing rule mentions the link-local range. A rule for all
+/// link-local sources counts only on a host that already had NAT, because many such rules are meant
+/// for forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
-    let range = names::uplink_supernet(false);
+    let range = names::uplink_supernet(IpFamily::V4);
     let was_used = nat_undo::state_file_exists(ctx);
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
-    let counts = |(end, ip): (PacketSide, IpAddr)| {
-        range.contains(ip) || was_used && end == PacketSide::Source && ip == all_link_local
+    let refers_to_range = |(side, ip): (PacketSide, IpAddr)| {
+        range.contains(ip) || was_used && side == PacketSide::Source && ip == all_link_local
     };
-    let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?);
-    let rules = rules.or_fail_with(|| "cannot read the routing rules".into())?;
-    let ends = |rule: &RoutingRule| {
+
+    let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
+        .or_fail_with(|| "cannot read the routing rules".into())?;
+    let endpoints = |rule: &RoutingRule| {
         [
             (PacketSide::Source, rule.from),
             (PacketSide::Destination, rule.to),
         ]
     };
-    let named = rules.iter().flat_map(ends);
-    let mut named = named.filter_map(|(end, subnet)| Some((end, subnet?.ip())));
-    // Rules that cannot be read may name it.
-    let of_rules = || firewall::addresses_in_foreign_rules(firewall::IpFamily::V4);
-    let in_firewall = || of_rules().map_or(was_used, |all| all.into_iter().any(counts));
-    Ok(named.any(counts) || in_firewall())
+    if rules
+        .iter()
+        .flat_map(endpoints)
+        .filter_map(|(side, subnet)| Some((side, subnet?.ip())))
+        .any(refers_to_range)
+    {
+        return Ok(true);
+    }
+
+    // If the firewall cannot be read, assume that it mentions the range if the range was in use.
+    Ok(
+        firewall::addresses_in_foreign_rules(firewall::IpFamily::V4)
+            .map_or(was_used, |addresses| {
+                addresses.into_iter().any(refers_to_range)
+            }),
+    )
 }
 
-/// Adds the host's routes to the tenants whose uplinks are up.
+/// Plans the host's missing routes to the addresses of tenants whose uplinks are up.
 pub(crate) fn plan_missing_routes_to_snat_ips(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -151,21 +188,24 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     if !managed_networks.uplinks.is_private() {
         return Ok(Vec::new());
     }
+
     let mut host = ctx.open_host_netlink()?;
-    let there = static_route::list_proto_static(&mut host)
+    let existing = static_route::list_proto_static(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    let there = BTreeSet::from_iter(there.iter().map(|route| route.to));
+    let existing = BTreeSet::from_iter(existing.iter().map(|route| route.to));
+
     let mut changes = Vec::new();
-    let held = links::list_addresses(&mut host)?;
-    let held = BTreeMap::from_iter(held.iter().map(|it| (it.ip, it.link)));
+    let addresses = links::list_addresses(&mut host)?;
+    let link_by_address =
+        BTreeMap::from_iter(addresses.iter().map(|address| (address.ip, address.link)));
     for number in managed_networks.tenants.values().copied() {
-        let [own, _] = names::uplink_address_pair(number, false);
-        let is_missing = |item: &NetnsConfigObject| matches!(item, NetnsConfigObject::Route(it) if !there.contains(&it.to));
+        let [host_address, _] = names::uplink_address_pair(number, IpFamily::V4);
+        let is_missing = |object: &NetnsConfigObject| matches!(object, NetnsConfigObject::Route(route) if !existing.contains(&route.to));
         if let Some(route) = managed_networks
             .uplinks
             .host_route_to_tenant(number)
             .filter(is_missing)
-            && let Some(index) = held.get(&own)
+            && let Some(index) = link_by_address.get(&host_address)
             && let Some(link) = links::find(&mut host, &names::host_uplink_ifname(number))?
             && link.up
             && link.index == *index

@@ -1,7 +1,7 @@
-//! Published ports as elements of the kernel's maps.
+//! Computes the DNAT map elements for published ports.
 //!
-//! Tenants may have the same addresses, so the host translates a port to a router's uplink, and the router
-//! translates it again.
+//! Tenants' addresses may overlap, so the host translates a port to the uplink address of a
+//! tenant's router, and the router translates it again to the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,13 +12,15 @@ use crate::managed_network::ManagedNetworks;
 use netpipe_plan::router::PortForward;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{PortMapping, PortProtocol, ServiceName, TenantName};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::L4Protocol;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PortForwardMaps {
     pub host: BTreeSet<PortForward>,
     pub routers: BTreeMap<TenantName, BTreeSet<PortForward>>,
-    /// The ports of backends in each router. They are in the table of services, and several backends may have one.
+    /// The forwards to service backends in each tenant's router. They belong in the service table,
+    /// and several backends may share one port.
     pub shared: BTreeMap<TenantName, Vec<(AttachmentId, PortForward)>>,
 }
 
@@ -29,7 +31,7 @@ pub fn to_l4_protocol(protocol: PortProtocol) -> L4Protocol {
     }
 }
 
-/// Whether an attachment, or the one that it replaces, puts elements into a table.
+/// Returns whether an attachment, or the attachment that it replaces, publishes any port.
 pub fn attachment_publishes_ports(record: &AttachmentRecord) -> bool {
     !record.publish.is_empty()
         || record
@@ -38,123 +40,153 @@ pub fn attachment_publishes_ports(record: &AttachmentRecord) -> bool {
             .is_some_and(attachment_publishes_ports)
 }
 
-/// The same, or whether one of the two is in a tenant, whose access lists may name it.
+/// Returns whether an attachment, or the attachment that it replaces, publishes a port or is in a
+/// tenant, whose access lists may name it.
 pub fn has_tenant_or_published_ports(record: &AttachmentRecord) -> bool {
-    let is_own = record.tenant.is_some() || !record.publish.is_empty();
-    is_own
+    let applies = record.tenant.is_some() || !record.publish.is_empty();
+    applies
         || record
             .replaces
             .as_deref()
             .is_some_and(has_tenant_or_published_ports)
 }
 
-/// These ports as if the host reached them directly, at the first of the addresses in each family.
+/// Returns forwards that send `ports` directly to the first of `addresses` in each IP family, as if
+/// no router were in between.
 pub(crate) fn build_direct_forwards<'p>(
     ports: impl IntoIterator<Item = &'p PortMapping>,
     addresses: &[IpAddr],
 ) -> Vec<PortForward> {
-    let first = [false, true].map(|ipv6| addresses.iter().find(|own| own.is_ipv6() == ipv6));
-    let mut all = Vec::new();
+    let first_per_family =
+        [false, true].map(|ipv6| addresses.iter().find(|ip| ip.is_ipv6() == ipv6));
+    let mut forwards = Vec::new();
     for publish in ports {
-        let served = first.iter().flatten();
-        for own in served.filter(|own| publish.covers_ip_family(own.is_ipv6())) {
+        let targets = first_per_family.iter().flatten();
+        for ip in targets.filter(|ip| publish.covers_ip_family(ip.is_ipv6())) {
             let ports = publish.host_ports().zip(publish.port..=u16::MAX);
-            all.extend(ports.map(|(port, inside)| PortForward {
-                address: publish.address.filter(|own| !own.is_unspecified()),
+            forwards.extend(ports.map(|(port, container_port)| PortForward {
+                address: publish.address.filter(|ip| !ip.is_unspecified()),
                 transport: to_l4_protocol(publish.protocol),
                 port,
-                to: SocketAddr::new(**own, inside),
+                to: SocketAddr::new(**ip, container_port),
             }));
         }
     }
-    all
+    forwards
 }
 
-/// The attachments that have one port of the host: a single one, or backends of one service.
+/// The attachments that publish one host port: a single attachment, or several backends of one
+/// service.
 struct PortPublishers<'u> {
     tenant: Option<&'u TenantName>,
     service: Option<&'u ServiceName>,
-    /// Not empty.
+    /// Each publishing attachment with its forward. Never empty.
     all: Vec<(&'u AttachmentId, PortForward)>,
 }
 
-/// A port of the host, by whether it is of IPv6, and with the one address that is meant.
+/// Identifies a host port: whether it is IPv6, its protocol, its number, and the host address to
+/// which it is bound, if any.
 type HostPortKey = (bool, L4Protocol, u16, Option<IpAddr>);
 
 impl ManagedNetworks {
-    /// If a store that was wrong has given a port twice, the first keeps it.
+    /// Groups the attachments by the host ports that they publish. If an inconsistent store has
+    /// given a port to two attachments, the first keeps it.
     fn publishers_by_host_port<'u>(
         &'u self,
         attachments: &'u [AttachmentRecord],
     ) -> BTreeMap<HostPortKey, PortPublishers<'u>> {
         let mut ports = BTreeMap::new();
         for record in attachments.iter().filter(|record| !record.detaching) {
-            let network = record.network.as_ref();
-            let spec = network.and_then(|name| self.networks.get(name));
+            let spec = record
+                .network
+                .as_ref()
+                .and_then(|name| self.networks.get(name));
             let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
                 continue;
             };
+
             let tenant = spec.tenant.as_ref();
             let service = record.published_ports_service();
-            let own = record.publish.iter().filter(|it| !it.fabric);
+            let local_ports = record.publish.iter().filter(|port| !port.fabric);
             let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
-            for forward in build_direct_forwards(own, &addresses) {
+            for forward in build_direct_forwards(local_ports, &addresses) {
                 let ipv6 = forward.to.is_ipv6();
                 let key = (ipv6, forward.transport, forward.port, forward.address);
-                let users = ports.entry(key).or_insert(PortPublishers {
+                let publishers = ports.entry(key).or_insert(PortPublishers {
                     tenant,
                     service,
                     all: Vec::new(),
                 });
-                let shares =
-                    service.is_some() && (users.tenant, users.service) == (tenant, service);
-                if users.all.is_empty() || shares {
-                    users.all.push((&record.owner, forward));
+                let is_same_service = service.is_some()
+                    && (publishers.tenant, publishers.service) == (tenant, service);
+                if publishers.all.is_empty() || is_same_service {
+                    publishers.all.push((&record.owner, forward));
                 }
             }
         }
         ports
     }
 
-    /// The maps for these attachments of one host, without the ports that every host opens.
+    /// Builds the host's and the routers' port forwards for the `attachments` of one host.
+    /// Fabric-wide ports are left out.
     pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
-        let all = self.publishers_by_host_port(attachments);
-        let mut given = BTreeSet::new();
+        let by_port = self.publishers_by_host_port(attachments);
+        let mut assigned = BTreeSet::new();
         let mut forwards = PortForwardMaps::default();
-        let asked: BTreeSet<_> = all
+        let requested: BTreeSet<_> = by_port
             .iter()
-            .map(|(&(ipv6, transport, port, _), users)| (users.tenant, ipv6, transport, port))
+            .map(|(&(ipv6, transport, port, _), publishers)| {
+                (publishers.tenant, ipv6, transport, port)
+            })
             .collect();
-        for (&(ipv6, transport, wanted, _), users) in &all {
-            let forward = users.all[0].1;
-            let numbered = users.tenant.and_then(|it| self.tenants.get_key_value(it));
-            let Some((tenant, number)) = numbered else {
+
+        for (&(ipv6, transport, host_port, _), publishers) in &by_port {
+            let forward = publishers.all[0].1;
+            let tenant_and_number = publishers
+                .tenant
+                .and_then(|tenant| self.tenants.get_key_value(tenant));
+            let Some((tenant, number)) = tenant_and_number else {
                 forwards.host.insert(forward);
                 continue;
             };
-            // Two addresses of the host may publish one port to the same tenant. The second gets another
-            // port of the uplink.
-            let at_router = |port| (users.tenant, ipv6, transport, port);
-            let spare = (1..=u16::MAX).rev();
-            let spare = spare.filter(|port| !asked.contains(&at_router(*port)));
-            let mut ports = std::iter::once(wanted).chain(spare);
-            let Some(port) = ports.find(|port| given.insert(at_router(*port))) else {
+
+            // Two host addresses may publish the same port to one tenant. The second then gets a
+            // different port on the uplink.
+            let at_router = |port| (publishers.tenant, ipv6, transport, port);
+            let spare = (1..=u16::MAX)
+                .rev()
+                .filter(|port| !requested.contains(&at_router(*port)));
+            let mut ports = std::iter::once(host_port).chain(spare);
+            let Some(port) = ports.find(|port| assigned.insert(at_router(*port))) else {
                 continue;
             };
-            let to = SocketAddr::new(self.uplinks.tenant_address(*number, ipv6), port);
-            forwards.host.insert(PortForward { to, ..forward });
-            let inside = |forward| PortForward {
+
+            let uplink_address = SocketAddr::new(
+                self.uplinks
+                    .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
+                port,
+            );
+            forwards.host.insert(PortForward {
+                to: uplink_address,
+                ..forward
+            });
+
+            let in_router = |forward| PortForward {
                 address: None,
                 port,
                 ..forward
             };
-            if users.service.is_some() {
-                let each = users.all.iter();
+            if publishers.service.is_some() {
                 let shared = forwards.shared.entry(tenant.clone()).or_default();
-                shared.extend(each.map(|&(owner, it)| (owner.clone(), inside(it))));
+                shared.extend(
+                    publishers
+                        .all
+                        .iter()
+                        .map(|&(owner, forward)| (owner.clone(), in_router(forward))),
+                );
             } else {
-                let own = forwards.routers.entry(tenant.clone()).or_default();
-                own.insert(inside(forward));
+                let router_forwards = forwards.routers.entry(tenant.clone()).or_default();
+                router_forwards.insert(in_router(forward));
             }
         }
         forwards

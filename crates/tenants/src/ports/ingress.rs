@@ -1,6 +1,7 @@
-//! Ports on every host, in a tenant's router. The router where a connection arrives sends it to a backend on any
-//! host, with the client's address. The backend's router notes that host in the connection's mark, and answers
-//! through it.
+//! Builds the rules and routes for fabric-wide ports in a tenant's router. The router at which a
+//! connection arrives sends it to a backend on any host, keeping the client's address. The
+//! backend's router records the ingress host in the connmark, and sends the replies back through
+//! that host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -14,6 +15,7 @@ use netpipe_plan::router::names::{self, ROUTER_UPLINK_IFNAME};
 use netpipe_plan::router::{LocalOverlayConfig, NetnsConfigObject, PortForward};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{PortProtocol, StoreId, TenantName};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Jump, Within};
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
 use netpipe_sys::firewall::{ConntrackExpr, FwmarkExpr, NfHook, NftChain, NftRule, NftTable};
@@ -21,7 +23,8 @@ use netpipe_sys::route::static_route::StaticRoute;
 
 pub const TABLE_NAME: &str = "netpipe-ingress";
 
-/// The mark of a connection that came by a published port. If that was another host's, its number is added.
+/// The connmark of a connection that arrived through a published port. If the port was on another
+/// host, that host's number is added.
 pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
 /// The priority that nft calls `mangle`.
@@ -35,18 +38,21 @@ pub(crate) fn match_published_port_connmark() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::ConnectionLike(PUBLISHED_PORT_CONNMARK))
 }
 
-fn match_overlay_link(end: PacketSide) -> NftExpr {
-    match_ifname(end, names::routed_vxlan_ifname().as_str())
+fn match_overlay_link(side: PacketSide) -> NftExpr {
+    match_ifname(side, names::routed_vxlan_ifname().as_str())
 }
 
-/// Lets the packets pass the router's check of sources that [`TABLE_NAME`] has marked. No mark enters a namespace.
+/// Builds the rule that exempts packets marked by [`TABLE_NAME`] from the router's source address
+/// check. The mark cannot be forged, because the kernel clears marks when a packet enters a
+/// namespace.
 pub(crate) fn source_check_exemption_rule() -> NftRule {
     rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)), Accept)
 }
 
-/// The IPv6 address under which other hosts see a host's own clients. No uplink has it.
+/// Returns the IPv6 source address that a host's local clients have when they reach backends on
+/// other hosts. No uplink has this address.
 fn local_client_snat_address(host: u16) -> Ipv6Addr {
-    let first = match names::uplink_supernet(true).network() {
+    let first = match names::uplink_supernet(IpFamily::V6).network() {
         IpAddr::V6(first) => first.to_bits(),
         IpAddr::V4(_) => 0,
     };
@@ -54,7 +60,8 @@ fn local_client_snat_address(host: u16) -> Ipv6Addr {
 }
 
 impl ManagedNetworks {
-    /// The host's elements for a port of a tenant, in each family that its router has an uplink for.
+    /// Returns the host's port forwards for a tenant's fabric-wide port, one for each IP family in
+    /// which the tenant has outbound access.
     pub fn port_forwards_to_router(
         &self,
         tenant: &TenantName,
@@ -64,78 +71,98 @@ impl ManagedNetworks {
         let Some(number) = self.tenants.get(tenant) else {
             return Vec::new();
         };
-        let has = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
+
+        let has_outbound_access = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
         let forward = |ipv6| PortForward {
             address: None,
             transport: to_l4_protocol(protocol),
             port,
-            to: SocketAddr::new(self.uplinks.tenant_address(*number, ipv6), port),
+            to: SocketAddr::new(
+                self.uplinks
+                    .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
+                port,
+            ),
         };
-        [false, true].into_iter().filter(has).map(forward).collect()
+        [false, true]
+            .into_iter()
+            .filter(has_outbound_access)
+            .map(forward)
+            .collect()
     }
 
-    /// The routes by which a tenant's router answers through each other host.
+    /// Returns the routes through which a tenant's router sends replies back to each other host,
+    /// selected by the connection's mark.
     pub fn reply_routes_via_ingress_hosts(
         &self,
         tenant: &TenantName,
         hosts: &FabricHosts,
     ) -> Vec<NetnsConfigObject> {
-        let Some(own) = &self.overlay else {
+        let Some(overlay) = &self.overlay else {
             return Vec::new();
         };
+
         let mut subnets = self
             .networks_of_tenant(tenant)
             .flat_map(|(_, spec)| &spec.subnets);
-        let mut everywhere = vec![IpAddr::from(Ipv4Addr::UNSPECIFIED)];
+        let mut unspecified_ips = vec![IpAddr::from(Ipv4Addr::UNSPECIFIED)];
         if subnets.any(ipnetwork::IpNetwork::is_ipv6) {
-            everywhere.push(Ipv6Addr::UNSPECIFIED.into());
+            unspecified_ips.push(Ipv6Addr::UNSPECIFIED.into());
         }
-        let mut items = Vec::new();
-        for peer in own.peer_hosts(hosts) {
-            items.extend(everywhere.iter().map(|all| {
+
+        let mut routes = Vec::new();
+        for peer in overlay.peer_hosts(hosts) {
+            routes.extend(unspecified_ips.iter().map(|ip| {
                 let route = StaticRoute {
-                    to: names::build_ip_network(*all, 0),
-                    ..own.remote_container_route(*all, peer)
+                    to: names::build_ip_network(*ip, 0),
+                    ..overlay.remote_container_route(*ip, peer)
                 };
                 NetnsConfigObject::MarkedRoute(connmark_for_ingress_host(peer.0.number), route)
             }));
         }
-        items
+        routes
     }
 
-    /// The table of a tenant that has such ports. None outside a fabric.
+    /// Builds the ingress table for a tenant that has fabric-wide ports. Returns `None` outside a
+    /// fabric.
     pub fn build_ingress_table(
         &self,
         tenant: &TenantName,
         hosts: &FabricHosts,
         store: StoreId,
     ) -> Option<NftTable> {
-        let own = self.overlay.as_ref()?;
-        // An address of the tenant is never behind the uplink, not even a free one.
+        let overlay = self.overlay.as_ref()?;
+
+        // Recognise an external client by its route: no address of the tenant, not even a free one,
+        // is routed through the uplink.
         let outside = FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME);
         let mark = FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK);
         let source = rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(outside), NftExpr::Mark(mark));
-        // The other hosts would take any further address of a container for a client's.
-        let subnets = self
+
+        // Forward only the tenant's subnets to other hosts, which would mistake any other address
+        // of a container for an external client.
+        let accept_subnets = self
             .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets);
-        let subnets = subnets.map(|subnet| rule!("members" => Within(Source, *subnet), Accept));
-        let rest = rule!("nobody sends as a client" => Drop);
-        let members = regular_chain("members", subnets.chain([rest]).collect());
+            .flat_map(|(_, spec)| &spec.subnets)
+            .map(|subnet| rule!("members" => Within(Source, *subnet), Accept));
+        let drop_rest = rule!("nobody sends as a client" => Drop);
+        let members = regular_chain("members", accept_subnets.chain([drop_rest]).collect());
         let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_ifname(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
-        // The tunnel would choose the host's route by it.
+
+        // Clear the fwmark, which would otherwise influence the host's route for the tunnel packet.
         let unmark = rule!("the mark stays here" => match_overlay_link(Destination), NftExpr::Mark(FwmarkExpr::Set(0)));
-        let senders = build_ingress_connmark_chain(own, hosts);
-        let zones = build_conntrack_zone_chain(own, hosts);
+
+        let senders = build_ingress_connmark_chain(overlay, hosts);
+        let zones = build_conntrack_zone_chain(overlay, hosts);
         let is_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
-        let apart =
+        let assign_zone =
             rule!("each host's clients" => match_overlay_link(Source), is_client, Jump(zones.name));
+
         let chains = vec![
             base_chain(
                 "source",
                 NfHook::Prerouting,
                 RAW_PRIORITY - 1,
-                vec![source, apart],
+                vec![source, assign_zone],
             ),
             base_chain(
                 "arriving",
@@ -160,7 +187,7 @@ impl ManagedNetworks {
                 "translate",
                 NfHook::Postrouting,
                 SRCNAT_PRIORITY,
-                build_local_client_snat_rules(own),
+                build_local_client_snat_rules(overlay),
             ),
             senders,
             zones,
@@ -171,16 +198,17 @@ impl ManagedNetworks {
 }
 
 fn build_reply_fwmark_rule() -> NftRule {
-    let answer = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    rule!("the way back" => answer, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    rule!("the way back" => is_reply, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
 fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
-    let sent = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
+    let sent_by_client = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
     let next_hops = names::build_ip_network(
-        names::overlay_next_hop_ip_of_host(0, false),
+        names::overlay_next_hop_ip_of_host(0, IpFamily::V4),
         names::NEXT_HOP_PREFIX_LEN,
     );
+
     let mut rules = vec![
         build_reply_fwmark_rule(),
         rule!("errors" => NftExpr::Connection(ConntrackExpr::Related), Accept),
@@ -189,56 +217,67 @@ fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
         NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)),
         Within(Source, next_hops),
     ] {
-        rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent(), client, Jump(senders)));
+        rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent_by_client(), client, Jump(senders)));
     }
     rules
 }
 
-fn build_ingress_connmark_chain(own: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
-    let note = |number| {
+fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
+    let record_sender = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
         rule!("a host" => from, NftExpr::Connection(ConntrackExpr::SetMark(connmark_for_ingress_host(number))), Accept)
     };
-    let mut rules = Vec::from_iter(own.peer_hosts(hosts).map(|(node, _)| note(node.number)));
+    let mut rules = Vec::from_iter(
+        overlay
+            .peer_hosts(hosts)
+            .map(|(node, _)| record_sender(node.number)),
+    );
     rules.push(rule!("no way back" => Drop));
     regular_chain("senders", rules)
 }
 
-/// A client may use one port of its own towards two hosts. At one backend, both connections then have the same ends.
-/// In zones of their own they stay apart, and the kernel gives the second another port.
-fn build_conntrack_zone_chain(own: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
+/// Builds the chain that gives each ingress host's clients a separate conntrack zone. A client may
+/// use the same source port towards two hosts, so that both connections have the same addresses and
+/// ports at one backend. Separate zones keep them apart, and the kernel gives the second connection
+/// another port.
+fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let zone = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));
         rule!("a host" => from, NftExpr::Mark(FwmarkExpr::ClientZone(number)), Accept)
     };
-    let rules = own.peer_hosts(hosts).map(|(node, _)| zone(node.number));
+    let rules = overlay.peer_hosts(hosts).map(|(node, _)| zone(node.number));
     regular_chain("zones", rules.collect())
 }
 
-/// The host's loopback and its containers have the same addresses on all hosts, so a backend could not tell their
-/// connections apart.
-fn build_local_client_snat_rules(own: &LocalOverlayConfig) -> Vec<NftRule> {
-    let ends = [
+/// Builds the SNAT rules for this host's own clients of a backend on another host. The host's
+/// loopback and its containers have the same source addresses on every host, so a backend could not
+/// otherwise distinguish their connections.
+fn build_local_client_snat_rules(overlay: &LocalOverlayConfig) -> Vec<NftRule> {
+    let translations = [
         NftExpr::Masquerade,
-        NftExpr::Snat6(local_client_snat_address(own.number)),
+        NftExpr::Snat6(local_client_snat_address(overlay.number)),
     ];
-    let rule = |(ipv6, end)| {
-        let from = Within(Source, names::uplink_supernet(ipv6));
-        rule!("the host's own clients" => match_overlay_link(Destination), match_ifname(Source, ROUTER_UPLINK_IFNAME), from, end)
+    let rule = |(ipv6, translation)| {
+        let from = Within(Source, names::uplink_supernet(IpFamily::from_is_ipv6(ipv6)));
+        rule!("the host's own clients" => match_overlay_link(Destination), match_ifname(Source, ROUTER_UPLINK_IFNAME), from, translation)
     };
-    [false, true].into_iter().zip(ends).map(rule).collect()
+    [false, true]
+        .into_iter()
+        .zip(translations)
+        .map(rule)
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{IpAddr, local_client_snat_address, names};
+    use super::{IpAddr, IpFamily, local_client_snat_address, names};
 
     #[test]
     fn no_uplink_has_the_address_of_a_hosts_own_clients() {
-        let [_, last] = names::uplink_address_pair(names::MAX_TENANTS, true);
+        let [_, last] = names::uplink_address_pair(names::MAX_TENANTS, IpFamily::V6);
         for host in [1, names::MAX_HOSTS] {
-            let own = IpAddr::from(local_client_snat_address(host));
-            assert!(names::uplink_supernet(true).contains(own) && own > last.ip());
+            let address = IpAddr::from(local_client_snat_address(host));
+            assert!(names::uplink_supernet(IpFamily::V6).contains(address) && address > last.ip());
         }
     }
 }

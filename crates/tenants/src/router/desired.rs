@@ -1,5 +1,5 @@
-//! The router of a tenant: a network namespace with a port for each routed container, a leg in each VLAN,
-//! and an uplink to the host.
+//! Computes the desired state of a tenant's router: a network namespace with a port for each routed
+//! container, a link into each VLAN, and an uplink to the host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,6 +14,7 @@ use crate::{exit, underlay_firewall};
 use netpipe_plan::router::port::{build_route_object, port_master_and_up_objects};
 use netpipe_plan::router::{DesiredOverlayLink, NetnsConfigObject, names};
 use netpipe_spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{NftExpr, NftTable};
 
 /// A veth pair between a router and the host.
@@ -22,12 +23,14 @@ pub struct RouterToHostVethPair {
     pub inside: IfName,
     pub inside_mac: Mac,
     pub outside: IfName,
-    /// It proves whose link this is until that has its mark.
+    /// The MAC of the host's end. It identifies the link as netpipe's until the link has its owner
+    /// mark.
     pub outside_mac: Mac,
 }
 
 impl RouterToHostVethPair {
-    /// An uplink's usual MTU. The host tells containers if its own outbound path is narrower.
+    /// The default MTU of an uplink. If the host's outbound path has a smaller MTU, the host
+    /// reports that to containers by ICMP.
     pub const DEFAULT_MTU: u32 = 1500;
 
     fn new(mark: &str, inside: IfName, outside: IfName) -> Self {
@@ -40,7 +43,8 @@ impl RouterToHostVethPair {
         }
     }
 
-    /// A pair whose outside end becomes a port of a bridge, and must not change that bridge's MAC.
+    /// Creates a pair whose host end becomes a bridge port. That end's MAC is chosen so that it
+    /// does not change the bridge's MAC.
     fn for_bridge_port(mark: &str, name: IfName) -> Self {
         Self {
             outside_mac: Mac::from_seed_for_bridge_port(format!("host {mark} {name}").as_bytes()),
@@ -49,7 +53,7 @@ impl RouterToHostVethPair {
     }
 }
 
-/// The router's link into the VLAN of a network.
+/// A router's veth pair into the bridge VLAN of a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterVlanLink {
     pub network: NetworkName,
@@ -58,30 +62,33 @@ pub struct RouterVlanLink {
     pub vlan: VlanId,
 }
 
-/// A router without the ports of containers, which `desired_objects_for_container_port` adds.
+/// The desired state of a router, without the containers' ports, which
+/// `desired_objects_for_container_port` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredRouter {
     pub netns: String,
-    /// The alias of its links on the host.
+    /// The owner mark that the router's links on the host have as their alias.
     pub mark: String,
-    /// None if all its networks are internal.
+    /// The veth pair to the host. `None` if all of the tenant's networks are internal.
     pub uplink: Option<RouterToHostVethPair>,
     pub legs: Vec<RouterVlanLink>,
-    /// Its links to the other hosts of a fabric. [`ManagedNetworks::build_remote_routing_objects`] has what leads
-    /// through them.
+    /// The router's tunnels to the other hosts of a fabric.
+    /// [`ManagedNetworks::build_remote_routing_objects`] returns the routes and entries that use
+    /// them.
     pub tunnels: Vec<DesiredOverlayLink>,
+    /// The desired state inside the router's namespace.
     pub inside: BTreeSet<NetnsConfigObject>,
-    /// The state of the uplink's end on the host.
+    /// The desired state of the uplink's end on the host.
     pub outside: BTreeSet<NetnsConfigObject>,
-    /// The subnets with outbound access.
+    /// The tenant's subnets that have outbound access through NAT.
     pub translated: Vec<IpNetwork>,
     pub table: NftTable,
-    /// Its other tables, which have no elements.
+    /// The router's ARP and bridge tables, which have rules but no set elements.
     pub guards: Vec<NftTable>,
 }
 
 impl DesiredRouter {
-    /// Leaves out the rules that drop VXLAN which the host's table has not marked as checked.
+    /// Removes the rules that drop VXLAN packets which the host's table has not marked as verified.
     pub fn omit_vxlan_sender_checks(&mut self) {
         let is_check = |term: &NftExpr| matches!(term, NftExpr::NotPriority(_));
         for table in self.guards.iter_mut().chain([&mut self.table]) {
@@ -93,7 +100,7 @@ impl DesiredRouter {
 }
 
 impl ManagedNetworks {
-    /// None for a tenant without networks.
+    /// Builds the desired state of a tenant's router. Returns `None` if the tenant has no networks.
     pub fn build_desired_router(
         &self,
         tenant: &TenantName,
@@ -102,73 +109,85 @@ impl ManagedNetworks {
         let number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
         let mut inside = BTreeSet::from([NetnsConfigObject::Up(names::lo_ifname())]);
-        let mut legs = Vec::new();
+        let mut vlan_links = Vec::new();
         let mut translated = Vec::new();
         let mut internal = Vec::new();
         let mut tunnels = Vec::new();
+
         if let Some(overlay) = &self.overlay {
-            let (tunnel, state) = overlay.desired_routed_vxlan(number, store);
+            let (tunnel, objects) = overlay.desired_routed_vxlan(number, store);
             tunnels.push(tunnel);
-            inside.extend(state);
+            inside.extend(objects);
         }
+
         for (network, spec) in self.networks_of_tenant(tenant) {
             if spec.internal {
                 internal.extend(&spec.subnets);
             } else {
                 translated.extend(&spec.subnets);
             }
+
             let stretched = self.overlay.as_ref().zip(self.segments.get(network));
-            let own_bridge =
+            let router_bridge =
                 (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
-            if let Some(bridge) = &own_bridge {
+            if let Some(bridge) = &router_bridge {
                 inside.extend(desired_in_router_bridge_objects(bridge, spec));
                 if let Some((overlay, segment)) = stretched {
-                    // VXLAN drops frames from its own MAC, so each host has only its own gateway.
+                    // Every host's gateway has the same MAC, and VXLAN drops frames from its own
+                    // MAC, so containers see only their local gateway.
                     let name = names::layer2_vxlan_ifname(network);
                     let vni = names::tenant_segment_to_vni(number, *segment);
                     inside.extend(port_master_and_up_objects(&name, bridge));
                     tunnels.push(overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store));
                 }
             }
+
             if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
                 let name = names::vlan_link_ifname(network);
-                match &own_bridge {
-                    Some(own) => inside.extend(port_master_and_up_objects(&name, own)),
+                match &router_bridge {
+                    Some(router_bridge) => {
+                        inside.extend(port_master_and_up_objects(&name, router_bridge))
+                    }
                     None => inside.extend(
                         gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip)),
                     ),
                 }
                 inside.insert(NetnsConfigObject::Up(name.clone()));
-                legs.push(RouterVlanLink {
+                vlan_links.push(RouterVlanLink {
                     network: network.clone(),
                     pair: RouterToHostVethPair::for_bridge_port(&mark, name),
                     bridge,
                     vlan,
                 });
             }
+
             if !spec.is_routed() || spec.layer2 {
                 continue;
             }
-            let own = spec.gateways.iter();
-            inside
-                .extend(own.map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())));
-            // Packets for free addresses end here, and nobody answers ARP for them.
+            let gateways = spec.gateways.iter();
+            inside.extend(
+                gateways.map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())),
+            );
+            // Add a blackhole route for each subnet: packets for free addresses end here, and the
+            // router does not answer ARP for them.
             inside.extend(
                 spec.subnets
                     .iter()
-                    .map(|to| build_route_object(*to, None, None)),
+                    .map(|subnet| build_route_object(*subnet, None, None)),
             );
         }
+
         let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
         inside.extend(desired_sysctls(has_ipv6));
-        let pair = || {
+
+        let new_uplink = || {
             RouterToHostVethPair::new(
                 &mark,
                 names::router_uplink_ifname(),
                 names::host_uplink_ifname(number),
             )
         };
-        let uplink = (!translated.is_empty()).then(pair);
+        let uplink = (!translated.is_empty()).then(new_uplink);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
             self.collect_uplink_objects(
@@ -180,6 +199,7 @@ impl ManagedNetworks {
                 &mut outside,
             );
         }
+
         let inputs = RouterTableInputs {
             translated: &translated,
             internal: &internal,
@@ -194,7 +214,7 @@ impl ManagedNetworks {
             guards: self.build_arp_and_bridge_tables(tenant, store),
             mark,
             uplink,
-            legs,
+            legs: vlan_links,
             tunnels,
             inside,
             outside,
@@ -213,13 +233,17 @@ impl ManagedNetworks {
     ) {
         add_desired_uplink_ip_config(pair, number, subnets, inside, outside);
         let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
-        // Containers that have a fabric's jumbo frames keep them as far as the host.
-        let mtu = self.overlay.map(|overlay| overlay.inner_mtu());
-        let mtu = mtu
+
+        // Give the uplink the fabric's MTU, so that containers can use jumbo frames as far as the
+        // host.
+        let mtu = self
+            .overlay
+            .map(|overlay| overlay.inner_mtu())
             .unwrap_or_default()
             .max(RouterToHostVethPair::DEFAULT_MTU);
         inside.insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
         outside.insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
+
         let route = self
             .uplinks
             .host_route_to_tenant(number)
@@ -230,8 +254,9 @@ impl ManagedNetworks {
                 exit::desired::kill_switch_multicast_mac_neighbour(&pair.inside, number, ipv6)
             }));
         } else if route.is_some() {
-            // The host ignores ARP from a link-local address that a VPN's rules route elsewhere.
-            let [host, _] = names::uplink_address_pair(number, false);
+            // Add a static neighbour entry: the host ignores ARP from a link-local address that a
+            // VPN's rules route elsewhere.
+            let [host, _] = names::uplink_address_pair(number, IpFamily::V4);
             let neighbour =
                 NetnsConfigObject::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
             inside.insert(neighbour);
@@ -240,19 +265,25 @@ impl ManagedNetworks {
     }
 
     fn build_arp_and_bridge_tables(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
-        let specs = self.networks_of_tenant(tenant).map(|(_, spec)| spec);
-        let routed = specs.filter(|spec| spec.is_routed() && !spec.layer2);
-        let mut all = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(store, routed));
-        let mut names = self.networks_of_tenant(tenant).map(|(name, _)| name);
-        let is_stretched = names.any(|name| self.segments.contains_key(name));
-        let overlay = self.overlay.as_ref().filter(|_| is_stretched);
-        all.extend(overlay.map(|overlay| {
-            underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store)
-        }));
-        all
+        let routed = self
+            .networks_of_tenant(tenant)
+            .map(|(_, spec)| spec)
+            .filter(|spec| spec.is_routed() && !spec.layer2);
+        let mut tables = Vec::from(proxy_arp_mac_rewrite::build_nft_tables(store, routed));
+
+        let is_stretched = self
+            .networks_of_tenant(tenant)
+            .any(|(name, _)| self.segments.contains_key(name));
+        if is_stretched && let Some(overlay) = &self.overlay {
+            tables.push(
+                underlay_firewall::desired::build_unverified_vxlan_bridge_table(overlay, store),
+            );
+        }
+        tables
     }
 
-    /// What leads from a tenant's router to the other hosts and their containers.
+    /// Returns the routes, neighbour entries and FDB entries that lead from a tenant's router to
+    /// the other hosts and their containers.
     pub fn build_remote_routing_objects(
         &self,
         tenant: &TenantName,
@@ -261,47 +292,53 @@ impl ManagedNetworks {
         let Some(overlay) = &self.overlay else {
             return Vec::new();
         };
-        let mut subnets = self
+
+        let has_ipv6 = self
             .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets);
-        let has_ipv6 = subnets.any(IpNetwork::is_ipv6);
-        let mut items =
+            .flat_map(|(_, spec)| &spec.subnets)
+            .any(IpNetwork::is_ipv6);
+        let mut objects =
             overlay.desired_next_hop_entries(&names::routed_vxlan_ifname(), &mesh.hosts, has_ipv6);
+
         for (network, _) in self.networks_of_tenant(tenant) {
-            // Routed also to layer 2, so that both directions of a connection pass both routers.
-            items.extend(
+            // Add routes for layer 2 networks too, so that both directions of a connection pass
+            // through both routers.
+            objects.extend(
                 mesh.routes_to_remote_containers(overlay, network)
                     .map(NetnsConfigObject::Route),
             );
             if self.segments.contains_key(network) {
-                items.extend(
+                objects.extend(
                     overlay
                         .desired_flood_entries(&names::layer2_vxlan_ifname(network), &mesh.hosts),
                 );
             }
         }
-        items
+        objects
     }
 }
 
-/// A network's bridge in the router, which has the gateway.
+/// Returns the desired state of a network's bridge inside the router, which has the gateway
+/// address.
 fn desired_in_router_bridge_objects(bridge: &IfName, spec: &NetworkSpec) -> Vec<NetnsConfigObject> {
-    let mut items = vec![
+    let mut objects = vec![
         NetnsConfigObject::Bridge(bridge.clone()),
         NetnsConfigObject::NoSnooping(bridge.clone()),
         NetnsConfigObject::Up(bridge.clone()),
     ];
-    items.extend(gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(bridge, ip)));
-    // The router's rules are for routed packets.
+    objects.extend(gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(bridge, ip)));
+
+    // Turn off br_netfilter, because the router's rules are meant for routed packets only.
     let filters = [
         "bridge/bridge-nf-call-iptables",
         "bridge/bridge-nf-call-ip6tables",
     ];
-    items.extend(filters.map(|key| NetnsConfigObject::new_global_sysctl(key, "0")));
-    items
+    objects.extend(filters.map(|key| NetnsConfigObject::new_global_sysctl(key, "0")));
+    objects
 }
 
-/// An address with the route to its subnet. The kernel adds that only once, so nothing would miss it.
+/// Returns an address and the route to its subnet. The route is listed explicitly because the
+/// kernel adds it only once, so its loss would otherwise go unnoticed.
 fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject; 2] {
     let subnet = names::build_ip_network(ip.network(), ip.prefix());
     [
@@ -310,24 +347,29 @@ fn address_and_subnet_route(link: &IfName, ip: IpNetwork) -> [NetnsConfigObject;
     ]
 }
 
-/// A new namespace copies IPv4's settings from the host, so each that matters is set.
+/// Returns the router's sysctls. A new namespace copies its IPv4 sysctls from the host, so every
+/// sysctl that matters is set explicitly.
 fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
     let disable_ipv6 = if has_ipv6 { "0" } else { "1" };
-    let mut all = vec![
+    let mut sysctls = vec![
         NetnsConfigObject::new_global_sysctl("ipv4/ip_forward", "1"),
-        // The kernel would look for a socket of the router's own for each packet that only passes.
+        // Early demux would look up a local socket for each packet, although most packets are only
+        // forwarded.
         NetnsConfigObject::new_global_sysctl("ipv4/ip_early_demux", "0"),
         NetnsConfigObject::new_global_sysctl("ipv6/conf/all/disable_ipv6", disable_ipv6),
         NetnsConfigObject::new_global_sysctl("ipv6/conf/all/forwarding", "1"),
-        // While no agent runs, a container asks its next DNS server as soon as it is told so.
+        // Do not rate-limit ICMP errors: while no agent runs, "port unreachable" makes a container
+        // try its next DNS server at once.
         NetnsConfigObject::new_global_sysctl("ipv4/icmp_ratelimit", "0"),
         NetnsConfigObject::new_global_sysctl("ipv6/icmp/ratelimit", "0"),
-        // A client that has closed its sending side may wait longer than the usual minute for its answer.
+        // A client that has closed its sending side may wait longer than the default of one minute
+        // for its response.
         NetnsConfigObject::new_global_sysctl(
             "netfilter/nf_conntrack_tcp_timeout_close_wait",
             "3600",
         ),
     ];
+
     for links in ["all", "default"] {
         let off = [
             "arp_filter",
@@ -337,16 +379,17 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
             "rp_filter",
             "send_redirects",
         ];
-        all.extend(off.map(|name| {
+        sysctls.extend(off.map(|name| {
             NetnsConfigObject::new_global_sysctl(&format!("ipv4/conf/{links}/{name}"), "0")
         }));
-        // Neighbour discovery would wait a second for the link-local address.
-        all.push(NetnsConfigObject::new_global_sysctl(
+        // Duplicate address detection would delay neighbour discovery by a second, until the
+        // link-local address is usable.
+        sysctls.push(NetnsConfigObject::new_global_sysctl(
             &format!("ipv6/conf/{links}/accept_dad"),
             "0",
         ));
     }
-    all
+    sysctls
 }
 
 fn add_desired_uplink_ip_config(
@@ -356,33 +399,40 @@ fn add_desired_uplink_ip_config(
     inside: &mut BTreeSet<NetnsConfigObject>,
     outside: &mut BTreeSet<NetnsConfigObject>,
 ) {
-    let has = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
+    let has_family = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
     let on_host = |directory, name, value| {
         NetnsConfigObject::new_link_sysctl(directory, &pair.outside, name, value)
     };
-    let disable_ipv6 = if has(true) { "0" } else { "1" };
+
+    let disable_ipv6 = if has_family(true) { "0" } else { "1" };
     inside.insert(NetnsConfigObject::Up(pair.inside.clone()));
     outside.extend([
         NetnsConfigObject::Up(pair.outside.clone()),
         on_host("ipv4/conf", "forwarding", "1"),
-        // For ports at 127.0.0.1. A router forwards nothing to such addresses.
+        // Needed for ports that are published on 127.0.0.1. It is safe because a router forwards
+        // nothing to loopback addresses.
         on_host("ipv4/conf", "route_localnet", "1"),
         on_host("ipv6/conf", "accept_ra", "0"),
         on_host("ipv6/conf", "disable_ipv6", disable_ipv6),
     ]);
-    if has(true) {
-        // The host asks for neighbours from a link-local address, and this one is usable at once.
-        let local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-        let local = names::build_ip_network(local.into(), 64);
-        outside.insert(NetnsConfigObject::Address(pair.outside.clone(), local));
+    if has_family(true) {
+        // The host sends neighbour solicitations from a link-local address, and this static address
+        // is usable at once.
+        let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+        let link_local = names::build_ip_network(link_local.into(), 64);
+        outside.insert(NetnsConfigObject::Address(pair.outside.clone(), link_local));
         outside.insert(on_host("ipv6/conf", "force_forwarding", "1"));
     }
-    let everywhere: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    for all in everywhere.into_iter().filter(|all| has(all.is_ipv6())) {
-        let [host, router] = names::uplink_address_pair(number, all.is_ipv6());
+
+    let unspecified_ips: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    for unspecified in unspecified_ips
+        .into_iter()
+        .filter(|unspecified| has_family(unspecified.is_ipv6()))
+    {
+        let [host, router] = names::uplink_address_pair(number, IpFamily::from_ip(unspecified));
         outside.insert(NetnsConfigObject::Address(pair.outside.clone(), host));
         inside.extend(address_and_subnet_route(&pair.inside, router));
-        let default = names::build_ip_network(all, 0);
+        let default = names::build_ip_network(unspecified, 0);
         inside.insert(build_route_object(
             default,
             Some(&pair.inside),

@@ -1,4 +1,4 @@
-//! The meaning of `lan`, `internet` and `host`, which follows from the host's addresses.
+//! Defines the access list keywords `lan`, `internet` and `host` in terms of the host's addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -11,11 +11,11 @@ use netpipe_sys::firewall::{
     IpFamily, NftDataType, NftExpr, NftSet, NftValue, PacketSide, SetElement, SetKeyField,
 };
 
-/// The address under which a container sees the host's loopback at a published port. No uplink has it, because
-/// the numbers of tenants begin at 1.
+/// The source address that a container sees when a client connects to a published port over the
+/// host's loopback. No uplink has this address, because tenant numbers start at 1.
 pub const HOST_LOOPBACK_SNAT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
 
-/// RFC 1918, RFC 6598 and RFC 4193.
+/// The private address ranges of RFC 1918, RFC 6598 and RFC 4193.
 pub const PRIVATE_SUBNETS: [(IpAddr, u8); 5] = [
     (IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
     (IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
@@ -42,22 +42,24 @@ pub(super) fn host_address_set(family: IpFamily) -> NftSet {
     )
 }
 
-/// The addresses under which this host's containers arrive at a published port.
+/// Returns the subnet of all tenants' uplinks. This host's containers have a source address in it
+/// when they connect to a published port.
 pub(super) fn all_tenant_router_uplinks_subnet(family: IpFamily) -> IpNetwork {
-    names::uplink_supernet(family == IpFamily::V6)
+    names::uplink_supernet(family)
 }
 
 impl HostLanAddresses {
     pub fn new(host_addresses: impl IntoIterator<Item = IpNetwork>) -> Self {
-        let counts = |own: &IpNetwork| match own.ip() {
+        let is_lan_address = |address: &IpNetwork| match address.ip() {
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
             IpAddr::V6(ip) => {
                 let is_uplink = all_tenant_router_uplinks_subnet(IpFamily::V6).contains(ip.into());
                 !ip.is_loopback() && !ip.is_unicast_link_local() && !is_uplink
             }
         };
-        let own = host_addresses.into_iter().filter(counts).collect();
-        Self { own }
+
+        let addresses = host_addresses.into_iter().filter(is_lan_address).collect();
+        Self { own: addresses }
     }
 
     fn subnets(&self) -> impl Iterator<Item = IpNetwork> {
@@ -72,56 +74,62 @@ impl HostLanAddresses {
             .chain([HOST_LOOPBACK_SNAT_ADDRESS.into()])
     }
 
-    /// Whether a destination is `lan`. All others are `internet`.
+    /// Returns whether a destination address matches `lan`. Every other destination matches
+    /// `internet`.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.subnets().any(|subnet| subnet.contains(ip))
     }
 
-    /// Whether an entry names a client that has come by the uplink.
-    pub fn client_matches_source(&self, who: &InboundSource, client: IpAddr) -> bool {
+    /// Returns whether an inbound list's `source` matches a client that has connected through the
+    /// uplink.
+    pub fn client_matches_source(&self, source: &InboundSource, client: IpAddr) -> bool {
         let is_lan = self.contains(client)
             && !all_tenant_router_uplinks_subnet(IpFamily::from_ip(client)).contains(client);
-        match who {
+        match source {
             InboundSource::Any => true,
             InboundSource::Lan => is_lan,
             InboundSource::Internet => !is_lan && client != HOST_LOOPBACK_SNAT_ADDRESS,
-            InboundSource::Host => self.host_addresses().any(|own| own == client),
+            InboundSource::Host => self.host_addresses().any(|host_ip| host_ip == client),
             InboundSource::Subnet(subnet) => subnet.contains(client),
             InboundSource::Network(_) | InboundSource::Name(_) => false,
         }
     }
 
-    /// The elements of the sets `lan` and `host`.
+    /// Returns the elements of the nftables sets `lan` and `host`.
     pub(super) fn build_set_elements(&self) -> Vec<SetElement> {
-        let host = |ip| {
+        let host_element = |ip| {
             SetElement::new(
                 host_address_set(IpFamily::from_ip(ip)).name,
                 &[NftValue::Address(ip)],
                 &[],
             )
         };
-        let mut all = Vec::from_iter(self.host_addresses().map(host));
+
+        let mut elements = Vec::from_iter(self.host_addresses().map(host_element));
         for family in IpFamily::ALL {
-            all.extend(self.build_interval_elements(family));
+            elements.extend(self.build_interval_elements(family));
         }
-        all
+        elements
     }
 
-    /// The bounds of the merged ranges, as nft writes them.
+    /// Merges the LAN subnets into ranges, and returns the ranges' bounds as interval set elements,
+    /// in the form that nft writes.
     fn build_interval_elements(&self, family: IpFamily) -> Vec<SetElement> {
-        let own = self
+        let sorted: BTreeSet<_> = self
             .subnets()
-            .filter(|it| IpFamily::from_ip(it.ip()) == family);
-        let sorted = BTreeSet::from_iter(
-            own.map(|it| (ip_to_u128(it.network()), ip_to_u128(it.broadcast()))),
-        );
+            .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family)
+            .map(|subnet| (ip_to_u128(subnet.network()), ip_to_u128(subnet.broadcast())))
+            .collect();
         let mut merged: Vec<(u128, u128)> = Vec::new();
         for (first, last) in sorted {
             match merged.last_mut() {
-                Some((_, end)) if first <= end.saturating_add(1) => *end = last.max(*end),
+                Some((_, range_end)) if first <= range_end.saturating_add(1) => {
+                    *range_end = last.max(*range_end)
+                }
                 _ => merged.push((first, last)),
             }
         }
+
         let bound = |bits: u128, value: &[NftValue]| {
             let ip = match family {
                 IpFamily::V4 => Ipv4Addr::from_bits(bits.try_into().ok()?).into(),
@@ -133,15 +141,16 @@ impl HostLanAddresses {
                 value,
             ))
         };
-        let end = |bits: u128| bound(bits, &[NftValue::RangeEnd]);
+        let range_end = |bits: u128| bound(bits, &[NftValue::RangeEnd]);
+
         let has_gap = merged.first().is_some_and(|(first, _)| *first > 0);
-        let mut all = Vec::from_iter(end(0).filter(|_| has_gap));
+        let mut elements = Vec::from_iter(range_end(0).filter(|_| has_gap));
         for (first, last) in merged {
-            all.extend(bound(first, &[]));
+            elements.extend(bound(first, &[]));
             // A range that ends with the last address has no upper bound.
-            all.extend(last.checked_add(1).and_then(end));
+            elements.extend(last.checked_add(1).and_then(range_end));
         }
-        all
+        elements
     }
 }
 
@@ -152,16 +161,16 @@ fn ip_to_u128(ip: IpAddr) -> u128 {
     }
 }
 
-pub(super) fn match_in_lan(family: IpFamily, end: PacketSide) -> NftExpr {
+pub(super) fn match_in_lan(family: IpFamily, side: PacketSide) -> NftExpr {
     NftExpr::In(
         lan_subnets_nft_set(family).name,
-        vec![SetKeyField::Peer(family, end)],
+        vec![SetKeyField::Peer(family, side)],
     )
 }
 
-pub(super) fn match_not_in_lan(family: IpFamily, end: PacketSide) -> NftExpr {
+pub(super) fn match_not_in_lan(family: IpFamily, side: PacketSide) -> NftExpr {
     NftExpr::NotIn(
         lan_subnets_nft_set(family).name,
-        vec![SetKeyField::Peer(family, end)],
+        vec![SetKeyField::Peer(family, side)],
     )
 }

@@ -1,6 +1,7 @@
-//! The host's part of the tenants' exits: the way that each family takes, with its routing and its nftables rules.
+//! Computes the host's configuration for the tenants' exits: the egress path of each IP family,
+//! with its routes, routing rules and nftables rules.
 //!
-//! docs/design/routers.md explains why no missing part lets a packet leave another way.
+//! docs/design/routers.md explains why a missing piece never lets a packet bypass the exit.
 
 mod egress_path;
 mod rules;
@@ -13,70 +14,76 @@ use std::net::IpAddr;
 use crate::managed_network::ManagedNetworks;
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_spec::{IfName, TenantExitSelector, TenantName};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::policy_routing::NonMainTableRoute;
 use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 
-/// A tenant's routing table has this number plus the tenant's.
+/// The ID of a tenant's exit routing table is this number plus the tenant's number.
 const ROUTING_TABLE_BASE: u32 = 7_110_000;
 
-/// The priority of the routing rules, unless another rule would come first. Tailscale's begin at 5210. `ip rule add`
-/// without a priority counts down from the first rule, and needs room to keep the order of wg-quick's rules.
+/// The priority of the exits' routing rules, unless a competing rule would come first. Tailscale's
+/// rules start at 5210. `ip rule add` without a priority counts down from the first rule, and needs
+/// free priorities to keep wg-quick's rules in order.
 const ROUTING_RULE_PRIORITY: u32 = 5000;
 
-/// The table of the host's own addresses (linux/rtnetlink.h).
+/// The ID of the `local` routing table, which has the host's own addresses (linux/rtnetlink.h).
 const RT_TABLE_LOCAL: u32 = 255;
 
-/// Whether a routing table is that of a tenant's exit.
+/// Returns whether a routing table ID belongs to a tenant's exit.
 pub fn is_exit_routing_table(table: u32) -> bool {
     (ROUTING_TABLE_BASE + 1..=ROUTING_TABLE_BASE + u32::from(names::MAX_TENANTS)).contains(&table)
 }
 
-/// One address family of a tenant with an exit.
+/// A tenant's exit for one IP family, resolved against the host's links and addresses.
 #[derive(Debug)]
 pub struct ResolvedExit {
     pub tenant: TenantName,
     pub number: u16,
     pub exit: TenantExitSelector,
-    /// The address under which the host sees the tenant.
+    /// The source address that the tenant's packets have when they reach the host.
     pub address: IpAddr,
     pub way: Result<EgressSourceIpAndLink, ExitUnavailable>,
 }
 
 impl ManagedNetworks {
-    /// The families in which tenants with an exit have outbound access, each with its way on this host.
+    /// Returns one `ResolvedExit` for each tenant with an exit and each IP family in which the
+    /// tenant has outbound access.
     pub fn resolve_exits(&self, host: &HostRoutingState) -> Vec<ResolvedExit> {
-        let mut all = Vec::new();
+        let mut exits = Vec::new();
         for (tenant, exit) in &self.exits {
             let Some(&number) = self.tenants.get(tenant) else {
                 continue;
             };
-            let has = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
-            all.extend(
+            let has_outbound_access = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
+            exits.extend(
                 [false, true]
                     .into_iter()
-                    .filter(has)
+                    .filter(has_outbound_access)
                     .map(|ipv6| ResolvedExit {
                         tenant: tenant.clone(),
                         number,
                         exit: exit.clone(),
-                        address: self.uplinks.tenant_address(number, ipv6),
+                        address: self
+                            .uplinks
+                            .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
                         way: host.resolve_egress_path(exit, ipv6),
                     }),
             );
         }
-        all
+        exits
     }
 }
 
-/// The entry by which a router sends to the host with a multicast MAC. The host forwards such a frame only after
-/// [`TABLE_NAME`] has taken it as its own, so nothing leaves while that table is missing.
+/// Returns the neighbour entry that makes a router send to the host with a multicast MAC. The host
+/// forwards these frames only after [`TABLE_NAME`] has marked them as addressed to the host, so no
+/// packet leaves while that table is missing.
 pub(crate) fn kill_switch_multicast_mac_neighbour(
     uplink: &IfName,
     number: u16,
     ipv6: bool,
 ) -> NetnsConfigObject {
-    let [host, _] = names::uplink_address_pair(number, ipv6);
+    let [host, _] = names::uplink_address_pair(number, IpFamily::from_is_ipv6(ipv6));
     NetnsConfigObject::Neighbour(uplink.clone(), host.ip(), names::PROXY_ARP_MAC)
 }
 
@@ -85,7 +92,8 @@ impl ResolvedExit {
         names::host_uplink_ifname(self.number)
     }
 
-    /// The link by which it has to leave, if there is one and it works.
+    /// Returns the link through which the tenant's packets must leave. `None` if the exit is
+    /// unavailable or the host's own routes choose the link.
     pub fn required_egress_link(&self) -> Option<&EgressLink> {
         self.way.as_ref().ok()?.bound.as_ref()
     }
@@ -94,31 +102,41 @@ impl ResolvedExit {
         ROUTING_TABLE_BASE + u32::from(self.number)
     }
 
-    /// The routes of its table, each after those that lead to its gateway.
+    /// Returns the routes of the exit's routing table. A route with a gateway comes after the
+    /// routes that reach the gateway.
     pub fn desired_routes(&self) -> impl Iterator<Item = NonMainTableRoute> {
         let table = self.routing_table_id();
-        let all = self.required_egress_link().into_iter();
-        let all = all.flat_map(|bound| bound.routes.iter().cloned());
-        all.map(move |route| NonMainTableRoute { table, route })
+        self.required_egress_link()
+            .into_iter()
+            .flat_map(|egress| egress.routes.iter().cloned())
+            .map(move |route| NonMainTableRoute { table, route })
     }
 
-    /// Its routing rules, ahead of all `others` that could route its packets. The second one keeps a VPN's default
-    /// route from taking the answers.
+    /// Returns the exit's two routing rules, with a priority ahead of all `others` that could route
+    /// the tenant's packets. The second rule stops a VPN's default route from capturing the
+    /// replies.
     pub fn desired_routing_rules(&self, others: &[RoutingRule]) -> Vec<TenantExitRule> {
         if self.required_egress_link().is_none() {
             return Vec::new();
         }
+
         let address = self.address;
         let uplink = self.uplink_name();
         let competes = |rule: &&RoutingRule| {
             rule.ipv6 == address.is_ipv6()
                 && rule.table.is_some_and(|table| table != RT_TABLE_LOCAL)
                 && rule.from.is_none_or(|from| from.contains(address))
-                && rule.input.as_ref().is_none_or(|it| it == uplink.as_str())
+                && rule
+                    .input
+                    .as_ref()
+                    .is_none_or(|input| input == uplink.as_str())
         };
-        let ahead = others.iter().filter(competes);
-        let ahead = ahead.map(|rule| rule.priority.unwrap_or(0).saturating_sub(1).max(1));
-        let priority = ahead.fold(ROUTING_RULE_PRIORITY, u32::min);
+        let priority = others
+            .iter()
+            .filter(competes)
+            .map(|rule| rule.priority.unwrap_or(0).saturating_sub(1).max(1))
+            .fold(ROUTING_RULE_PRIORITY, u32::min);
+
         Vec::from(
             [Some(self.routing_table_id()), None].map(|table| TenantExitRule {
                 priority,
