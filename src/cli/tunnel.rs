@@ -1,4 +1,4 @@
-//! `netpipe tunnel`
+//! The `netpipe tunnel` commands, which manage GRE, VXLAN and Geneve tunnels and their peers.
 
 use std::net::IpAddr;
 
@@ -94,16 +94,16 @@ impl RunCommand for TunnelCommand {
                 out.print_named_change("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
-                let all = tunnel::list_recorded_and_foreign(ctx)?;
+                let tunnels = tunnel::list_recorded_and_foreign(ctx)?;
                 out.print_json_or_table(
                     TABLE_HEADER,
-                    all.iter().map(TunnelView::from),
+                    tunnels.iter().map(TunnelView::from),
                     format_table_row,
                 );
             }
             Self::Show(TunnelNameArg { name }) => {
-                let listed = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
-                let view = TunnelView::from(&listed);
+                let entry = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
+                let view = TunnelView::from(&entry);
                 out.print_json(&view);
                 view.print_details(out);
             }
@@ -171,24 +171,31 @@ impl TunnelAddArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let dry_run = self.dry_run;
         let spec = self.to_spec();
+
         if self.exact {
             let name = spec.name.clone();
             let object = ExactObjectRequest::for_tunnel(ctx, spec)?;
             if dry_run {
                 return exact_output::print_dry_run(ctx, &object, out);
             }
+
             let result = object.apply(ctx)?;
             let view = json!(TunnelView::from(
                 &tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?
             ));
-            let what = format!("tunnel {name}, MTU {}", view["mtu"]);
-            exact_output::print_bridge_or_tunnel_outcome(&result, view, &what, out);
+            let description = format!("tunnel {name}, MTU {}", view["mtu"]);
+            exact_output::print_bridge_or_tunnel_outcome(&result, view, &description, out);
             return Ok(());
         }
 
         if dry_run {
-            return out.print_dry_run_commands(tunnel::dry_run_add(ctx, &spec, false));
+            return out.print_dry_run_commands(tunnel::dry_run_add(
+                ctx,
+                &spec,
+                tunnel::ExistingTunnelPolicy::Respect,
+            ));
         }
+
         let existed = ctx
             .registry()?
             .tunnel(&spec.name)
@@ -202,15 +209,16 @@ impl TunnelAddArgs {
             ctx,
             &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())],
         )?;
-        let listed = TunnelListEntry {
+
+        let entry = TunnelListEntry {
             record: Some(added.record),
             found: None,
             port: None,
         };
-        let mut view = json!(TunnelView::from(&listed));
+        let mut view = json!(TunnelView::from(&entry));
         view["state"] = "active".into();
-        let what = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
-        out.print_change("made", added.made, view, &what);
+        let description = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
+        out.print_change("made", added.made, view, &description);
         Ok(())
     }
 }
@@ -268,6 +276,7 @@ impl TunnelPeerCommand {
                     })
                 });
                 out.print_json(&views.collect::<Vec<_>>());
+
                 let rows = peers.iter().map(|peer| {
                     vec![
                         peer.host.to_string(),
@@ -319,8 +328,8 @@ define_json_view! {
         addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
         routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
         peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
-        /// `active`, `pending`, `removing`, or `missing` if it is recorded and not there; of
-        /// others' and Open vSwitch's `up` or `down`.
+        /// For a recorded tunnel: `active`, `pending`, `removing`, or `missing` if its link does
+        /// not exist. For a foreign or Open vSwitch tunnel: `up` or `down`.
         state: &'static str = match (record, link) {
             (Some(record), _) if link.is_some() || record.is_unfinished() => record.state_label(),
             (Some(_), _) if port.is_none() => "missing",
@@ -333,11 +342,11 @@ define_json_view! {
     }
 }
 
-fn encap_params_of_list_entry(listed: &TunnelListEntry) -> &TunnelEncapParams {
-    match (&listed.record, &listed.found, &listed.port) {
+fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
+    match (&entry.record, &entry.found, &entry.port) {
         (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
-        (None, Some(found), _) => &found.encap,
+        (None, Some(kernel_tunnel), _) => &kernel_tunnel.encap,
         (None, None, None) => &PLACEHOLDER_ENCAP,
     }
 }
@@ -347,13 +356,14 @@ const PLACEHOLDER_ENCAP: TunnelEncapParams =
 
 impl TunnelView<'_> {
     fn print_details(&self, out: &ConsolePrinter) {
-        let inherited = |number: u8, inherit: u8| {
-            if number == inherit {
+        let format_or_inherit = |number: u8, inherit_value: u8| {
+            if number == inherit_value {
                 "inherit".to_owned()
             } else {
                 number.to_string()
             }
         };
+
         out.print_line(self.name);
         out.print_field("kind", self.kind);
         out.print_field("state", self.state);
@@ -365,15 +375,17 @@ impl TunnelView<'_> {
             out.print_field("vni", comma_list_or_dash(self.vni));
             out.print_field("port", comma_list_or_dash(self.port));
         }
+
         out.print_field("dev", comma_list_or_dash(self.dev));
-        out.print_field("ttl", inherited(self.ttl, 0));
-        out.print_field("tos", inherited(self.tos, 1));
+        out.print_field("ttl", format_or_inherit(self.ttl, 0));
+        out.print_field("tos", format_or_inherit(self.tos, 1));
         if self.kind == TunnelKind::Vxlan {
             out.print_field("learning", if self.learning { "on" } else { "off" });
         }
         if self.kind == TunnelKind::Vxlan || !self.peers.is_empty() {
             out.print_field("peers", comma_list_or_dash(self.peers));
         }
+
         out.print_field("mtu", self.mtu);
         out.print_field("mac", comma_list_or_dash(self.mac));
         out.print_field("bridge", comma_list_or_dash(self.bridge));
