@@ -30,7 +30,8 @@ pub struct AttachmentDrift {
     pub drift: Vec<Drift>,
 }
 
-/// The identity of an attachment's namespace. Attachments that share it are checked with one read.
+/// Returns a key that identifies an attachment's network namespace. Attachments with equal keys are
+/// checked against one snapshot.
 fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
     let target = (&record.owner.target, &record.container, &record.engine);
     let cookies = (record.netns_cookie, record.host_cookie);
@@ -51,34 +52,36 @@ fn read_target_snapshot(
     resolved_target: &ResolvedTarget,
     records: Vec<AttachmentRecord>,
 ) -> Result<TargetSnapshotResult> {
-    let (inside, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
         list_sysctl_keys_of_records(&records)
     })?;
-    let guard = if records.iter().any(|record| record.router_port.is_some()) {
+    let dns_reject_table = if records.iter().any(|record| record.router_port.is_some()) {
         DockerDnsRejectTableState::read(&resolved_target.netns)?
     } else {
         DockerDnsRejectTableState::default()
     };
     Ok(Ok(TargetSnapshot {
-        inside,
-        guard,
+        inside: netns_state,
+        guard: dns_reject_table,
         processes: resolved_target.container_processes(),
         records,
     }))
 }
 
-/// Compares attachments with the kernel. Shared facts are read once, until something is repaired.
+/// Compares attachments with the kernel. Caches host and target state until `clear_cache` is called
+/// before a repair.
 pub struct DriftChecker<'a> {
     pub ctx: &'a Context,
     pub depth: ComparisonDepth,
-    /// All attachments of the host, if the caller has read them. It spares a read for each target.
+    /// All attachments of the host, if the caller has already read them. This saves a store read
+    /// for each target.
     pub records: Option<Vec<AttachmentRecord>>,
-    /// Whether one dump of all links of the host pays.
+    /// Whether to dump all host links at once, which is faster when many attachments are checked.
     is_for_many: bool,
     host: Option<HostLinkSnapshot<'a>>,
     target: Option<(AttachmentRecord, TargetSnapshotResult)>,
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
-    /// The unreachable engines, each with its error.
+    /// The container engines that could not be reached, each with its error message.
     silent: Vec<(Option<String>, String)>,
 }
 
@@ -96,8 +99,8 @@ impl<'a> DriftChecker<'a> {
         }
     }
 
-    /// The same for a single attachment. It looks up only the links of that one, and leaves out the
-    /// firewall rules that it shares with others.
+    /// Creates a checker for a single attachment. It looks up only that attachment's links, and
+    /// skips the firewall rules that are shared with other attachments.
     pub fn for_single_attachment(ctx: &'a Context) -> Self {
         Self {
             is_for_many: false,
@@ -105,14 +108,14 @@ impl<'a> DriftChecker<'a> {
         }
     }
 
-    /// Drops the facts, because the host is about to change.
+    /// Drops the cached state. Call this before changing the host.
     pub fn clear_cache(&mut self) {
         (self.host, self.target, self.records) = (None, None, None);
         self.networks.clear();
     }
 
-    /// Reads a target that the caller has found already, with its records, so that neither engine
-    /// nor store is asked again.
+    /// Reads a target that the caller has already resolved, so that neither the engine nor the
+    /// store is queried again.
     pub fn preload_target(
         &mut self,
         resolved_target: &ResolvedTarget,
@@ -120,7 +123,7 @@ impl<'a> DriftChecker<'a> {
     ) -> Result<()> {
         if let Some(record) = records
             .iter()
-            .find(|one| one.container == resolved_target.container)
+            .find(|record| record.container == resolved_target.container)
         {
             self.target = Some((
                 record.clone(),
@@ -130,13 +133,13 @@ impl<'a> DriftChecker<'a> {
         Ok(())
     }
 
-    /// Compares one attachment. A target that cannot be read counts as a drift, so that it does not
-    /// hide the others.
+    /// Compares one attachment with the kernel. A target that cannot be read is reported as drift
+    /// instead of an error, so that the other attachments are still checked.
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         Ok(match self.compare_with_kernel(record) {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
             Err(error) => vec![Drift::Unseen(error.to_string())],
-            // A missing lease holder matters only if link and lease are intact.
+            // A missing DHCP renewer is reported only if the link and its lease are intact.
             Ok(drift)
                 if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) =>
             {
@@ -147,26 +150,27 @@ impl<'a> DriftChecker<'a> {
     }
 
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-        let last = match self.target.take() {
-            Some(last)
-                if group_key_for_recorded_netns(&last.0)
+        let cached = match self.target.take() {
+            Some(cached)
+                if group_key_for_recorded_netns(&cached.0)
                     == group_key_for_recorded_netns(record) =>
             {
-                last
+                cached
             }
             _ => (record.clone(), self.resolve_and_read_target(record)?),
         };
-        let (_, looked) = self.target.insert(last);
+        let (_, snapshot_result) = self.target.insert(cached);
         let TargetSnapshot {
-            inside,
-            guard,
+            inside: netns_state,
+            guard: dns_reject_table,
             processes,
             records,
-        } = match looked {
-            Ok(looked) => looked,
-            Err(why) => return Ok(vec![why.clone()]),
+        } = match snapshot_result {
+            Ok(snapshot) => snapshot,
+            Err(reason) => return Ok(vec![reason.clone()]),
         };
-        let side = match &mut self.host {
+
+        let host_side = match &mut self.host {
             Some(host) => host.read_host_side(record)?,
             None if self.is_for_many => self
                 .host
@@ -182,20 +186,22 @@ impl<'a> DriftChecker<'a> {
                 )?
             }
         };
-        let mut found = self_managed::find_drift_unless_self_managed(
+
+        let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
             record,
             records,
-            &side,
-            inside,
+            &host_side,
+            netns_state,
         )?;
-        if found.is_empty() {
-            let difference = bypass_guard::find_docker_dns_block_drift(self.ctx, record, guard)?;
-            found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
+        if drift.is_empty() {
+            let difference =
+                bypass_guard::find_docker_dns_block_drift(self.ctx, record, dns_reject_table)?;
+            drift.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
-        found.extend(self.compare_with_network(record)?);
-        Ok(found)
+        drift.extend(self.compare_with_network(record)?);
+        Ok(drift)
     }
 
     fn compare_with_network(&mut self, record: &AttachmentRecord) -> Result<Option<Drift>> {
@@ -211,8 +217,10 @@ impl<'a> DriftChecker<'a> {
             return Ok(Some(Drift::LeftBehind));
         }
         let updated = inherited_settings::plan_record_matching_network(self.ctx, record, network)?;
-        Ok(updated.map(|it| {
-            Drift::NetworkChanged(inherited_settings::describe_inherited_changes(record, &it))
+        Ok(updated.map(|updated| {
+            Drift::NetworkChanged(inherited_settings::describe_inherited_changes(
+                record, &updated,
+            ))
         }))
     }
 
@@ -221,14 +229,16 @@ impl<'a> DriftChecker<'a> {
         record: &AttachmentRecord,
     ) -> Result<TargetSnapshotResult> {
         let target = &record.owner.target;
-        let of_engine = matches!(target, Target::Container(_));
-        let mut silent = self.silent.iter().filter(|_| of_engine);
-        if let Some((_, why)) = silent.find(|(engine, _)| *engine == record.engine) {
-            return Ok(Err(Drift::Unseen(why.clone())));
+        let is_container = matches!(target, Target::Container(_));
+        let mut unreachable_engines = self.silent.iter().filter(|_| is_container);
+        if let Some((_, reason)) = unreachable_engines.find(|(engine, _)| *engine == record.engine)
+        {
+            return Ok(Err(Drift::Unseen(reason.clone())));
         }
+
         let target_state =
             target_state::query_for_record(self.ctx, record).inspect_err(|error| {
-                if of_engine && error.kind() == ErrorKind::Unreachable {
+                if is_container && error.kind() == ErrorKind::Unreachable {
                     self.silent.push((record.engine.clone(), error.to_string()));
                 }
             })?;
@@ -236,15 +246,20 @@ impl<'a> DriftChecker<'a> {
             let name = (!record.awaits_engine_move()).then(|| target.to_string());
             return Ok(Err(Drift::Stopped(name)));
         }
-        let place = match target_state.into_resolved_or_reason(target) {
-            Ok(place) => place,
-            Err(why) => return Ok(Err(Drift::TargetGone(why))),
+
+        let resolved_target = match target_state.into_resolved_or_reason(target) {
+            Ok(resolved_target) => resolved_target,
+            Err(reason) => return Ok(Err(Drift::TargetGone(reason))),
         };
-        let is_own = |it: &&AttachmentRecord| it.owner.target == *target;
+
+        let is_of_target = |attachment: &&AttachmentRecord| attachment.owner.target == *target;
         match &self.records {
-            Some(all) => read_target_snapshot(&place, all.iter().filter(is_own).cloned().collect()),
+            Some(all_records) => read_target_snapshot(
+                &resolved_target,
+                all_records.iter().filter(is_of_target).cloned().collect(),
+            ),
             None => read_target_snapshot(
-                &place,
+                &resolved_target,
                 self.ctx
                     .registry()?
                     .attachment_list_of_target(target)?
@@ -254,7 +269,7 @@ impl<'a> DriftChecker<'a> {
     }
 }
 
-/// A target's attachments with their drift. Warns about unreadable records.
+/// Returns a target's attachments with their drift. Warns about unreadable records.
 pub fn list_attachments_with_drift(
     ctx: &Context,
     target: &Target,
@@ -262,122 +277,134 @@ pub fn list_attachments_with_drift(
 ) -> Result<Vec<AttachmentDrift>> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
-    let found = registry.attachment_list_of_target(&name)?;
-    let is_asked = |name: &IfName| ifname.is_none_or(|asked| asked == name);
-    let mut records = found.records;
-    records.retain(|record| is_asked(&record.owner.ifname));
-    // Include the veth pairs that end here, under their near ends.
-    let is_end = |record: &AttachmentRecord| {
+    let list = registry.attachment_list_of_target(&name)?;
+    let is_selected = |name: &IfName| ifname.is_none_or(|selected| selected == name);
+    let mut records = list.records;
+    records.retain(|record| is_selected(&record.owner.ifname));
+
+    // Include the veth pairs whose peer end is in this target. They are recorded under the other
+    // target.
+    let has_selected_peer = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
-        peer.is_some_and(|peer| is_asked(&peer.ifname))
+        peer.is_some_and(|peer| is_selected(&peer.ifname))
     };
     records.extend(
         registry
             .attachments_with_peer_in(&name)?
             .into_iter()
-            .filter(is_end),
+            .filter(has_selected_peer),
     );
-    for broken in found.broken {
+
+    for broken in list.broken {
         match &broken.owner {
-            Some(owner) if !is_asked(&owner.ifname) => {}
+            Some(owner) if !is_selected(&owner.ifname) => {}
             _ if records.is_empty() => return Err(broken.error),
             _ => ctx.warn(broken.to_string()),
         }
     }
+
     if records.is_empty() {
-        let what = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
-        let nothing = Error::not_found(format!("nothing is attached to `{target}`{what}"));
-        let there = ctx.resolve_target(target, None).is_ok();
-        let network = target.to_string().parse().ok().filter(|_| !there);
+        let ifname_suffix = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
+        let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
+        let target_exists = ctx.resolve_target(target, None).is_ok();
+        let network = target.to_string().parse().ok().filter(|_| !target_exists);
         let is_network = network.is_some_and(|name| {
-            matches!(ctx.registry().and_then(|it| it.network(&name)), Ok(Some(_)))
+            matches!(
+                ctx.registry().and_then(|registry| registry.network(&name)),
+                Ok(Some(_))
+            )
         });
         return Err(
-            match spelling::find_similar_target(ctx, target).filter(|_| !there) {
+            match spelling::find_similar_target(ctx, target).filter(|_| !target_exists) {
                 _ if is_network => {
-                    nothing.with_hint(format!("for the network: netpipe network show {target}"))
+                    error.with_hint(format!("for the network: netpipe network show {target}"))
                 }
-                Some(near) => {
-                    nothing.with_hint(format!("did you mean `{}`?", escape_and_truncate(&near)))
+                Some(similar) => {
+                    error.with_hint(format!("did you mean `{}`?", escape_and_truncate(&similar)))
                 }
-                None => nothing.with_hint("`netpipe list` shows all attachments"),
+                None => error.with_hint("`netpipe list` shows all attachments"),
             },
         );
     }
+
     renamed::warn_of_renamed_containers(ctx, &records);
     let mut checker = DriftChecker::new(ctx);
-    let checked = |record| {
+    let check = |record| {
         checker
             .find_drift(&record)
             .map(|drift| AttachmentDrift { record, drift })
     };
-    records.into_iter().map(checked).collect()
+    records.into_iter().map(check).collect()
 }
 
-/// Whether a record's target is a running container with `NET_ADMIN`.
+/// Returns whether a record's target is a running container with the `NET_ADMIN` capability.
 pub fn has_net_admin(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let Ok(TargetState::Here(place)) = target_state::query_for_record(ctx, record) else {
+    let Ok(TargetState::Here(resolved_target)) = target_state::query_for_record(ctx, record) else {
         return false;
     };
-    place
+    resolved_target
         .container_processes()
-        .is_some_and(|it| it.has_net_admin())
+        .is_some_and(|processes| processes.has_net_admin())
 }
 
-/// The records to check: all of this host's, or one target's.
+/// Loads the records to check: one target's, or all records of this host if `target` is `None`.
 pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
-    let found = match target {
+    let list = match target {
         Some(target) => {
             let name = ctx.recorded_target_name(target)?;
-            let mut found = ctx.registry()?.attachment_list_of_target(&name)?;
-            found
-                .records
+            let mut list = ctx.registry()?.attachment_list_of_target(&name)?;
+            list.records
                 .extend(ctx.registry()?.attachments_with_peer_in(&name)?);
-            if found.records.is_empty() && found.broken.is_empty() {
+            if list.records.is_empty() && list.broken.is_empty() {
                 spelling::reject_unknown_target(ctx, target)?;
             }
-            found
+            list
         }
         None => ctx.registry()?.attachments()?,
     };
-    renamed::warn_of_renamed_containers(ctx, &found.records);
-    Ok(found)
+
+    renamed::warn_of_renamed_containers(ctx, &list.records);
+    Ok(list)
 }
 
-/// Makes the kernel match an attachment's record, and restarts its lease holder. `rebuild` means
-/// that the link is recreated, which ends the old link's holder.
+/// Makes the kernel match an attachment's record, and restarts its DHCP renewer. `rebuild` means
+/// that the link is recreated, which ends the old link's renewer.
 pub fn repair_attachment_and_renewer(
     ctx: &Context,
     record: &AttachmentRecord,
     rebuild: bool,
 ) -> Result<()> {
     lock_and_repair_attachment(ctx, record)?;
-    // An engine writes the resolv.conf anew for a container that starts again.
+
+    // The engine rewrites `resolv.conf` when a container restarts, so add the name server again.
     if rebuild
         && record.container.is_some()
-        && let Some(mut now) = ctx.registry()?.attachment(&record.owner)?
+        && let Some(mut stored_record) = ctx.registry()?.attachment(&record.owner)?
     {
-        crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut now);
+        crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut stored_record);
     }
     renewer_process::restart_if_needed(ctx, &record.owner, rebuild)?;
 
-    let repaired = ctx.registry()?.attachment(&record.owner)?;
-    repaired.map_or(Ok(()), |it| {
-        network_change::sync_member_with_network(ctx, &it)
-    })
+    match ctx.registry()?.attachment(&record.owner)? {
+        Some(repaired) => network_change::sync_member_with_network(ctx, &repaired),
+        None => Ok(()),
+    }
 }
 
-fn lock_and_repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
-    let Some(locked) = target_state::query_and_lock_attachment(ctx, seen)? else {
+fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord) -> Result<()> {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, unlocked_record)? else {
         return Err(Error::failed("it was detached meanwhile"));
     };
     let record = &locked.record;
-    let place = locked
+    let resolved_target = locked
         .target_state
         .into_resolved_or_error(&record.owner.target);
-    let place = &*place.map_err(Error::into_generic_failure)?;
+    let resolved_target = &*resolved_target.map_err(Error::into_generic_failure)?;
+
     let record = if record.is_unfinished() {
-        match recover::complete_or_roll_back(ctx, Some(place), record)?.into_remaining_record() {
+        match recover::complete_or_roll_back(ctx, Some(resolved_target), record)?
+            .into_remaining_record()
+        {
             Some(recovered) => recovered,
             // Recovery finished an interrupted detach.
             None if record.detaching => return Ok(()),
@@ -390,10 +417,18 @@ fn lock_and_repair_attachment(ctx: &Context, seen: &AttachmentRecord) -> Result<
     } else {
         record.clone()
     };
+
     let records = ctx
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
         .records;
-    let mut site = OpenTarget::open_for_record(ctx, place, &record)?;
-    repair::repair_attachment(ctx, &mut site, &record, &records, NetAdminRepairMode::Skip).map(drop)
+    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &record)?;
+    repair::repair_attachment(
+        ctx,
+        &mut open_target,
+        &record,
+        &records,
+        NetAdminRepairMode::Skip,
+    )
+    .map(drop)
 }

@@ -1,5 +1,5 @@
-//! Notes of the running targets that netpipe has disconnected by itself. Their records are gone, so nothing else tells
-//! `status` that they lack a network.
+//! Marker files for running targets that netpipe has disconnected on its own. Their records are
+//! deleted, so `status` has no other way to know that they lack a network.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,12 +21,13 @@ pub struct TargetMissingItsNetwork {
     pub network: NetworkName,
     pub reason: String,
     netns_cookie: u64,
-    /// The engine that connects the container at each start.
+    /// The engine that connects the container at each start, if any.
     engine: Option<String>,
 }
 
 impl TargetMissingItsNetwork {
-    /// The command that connects the container again, if its engine does that.
+    /// Returns the command that restarts, and so reconnects, the container. `None` if no engine
+    /// connects it at start.
     pub fn format_restart_command(&self) -> Option<String> {
         Some(format!("{} restart {}", self.engine.as_ref()?, self.target))
     }
@@ -36,7 +37,8 @@ fn eviction_markers_dir_path(ctx: &Context) -> PathBuf {
     agent::per_boot_state_dir_path(&ctx.state_dir, "disconnected")
 }
 
-/// Call this before the attachment is removed, so that no crash loses the note.
+/// Writes the marker file for an evicted attachment. Call this before removing the attachment, so
+/// that a crash cannot lose the marker.
 pub(crate) fn write_eviction_marker(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -45,33 +47,35 @@ pub(crate) fn write_eviction_marker(
     let Some(network) = record.network.clone() else {
         return Ok(());
     };
-    let of_network = record
+
+    let network_engine = record
         .engine_network
         .as_ref()
-        .and_then(|it| it.engine_and_name());
+        .and_then(|membership| membership.engine_and_name());
     let is_podman = record
         .engine
         .as_ref()
-        .is_some_and(|it| it.contains("podman"));
-    let of_device = record
+        .is_some_and(|engine| engine.contains("podman"));
+    let hook_engine = record
         .at_start
         .as_ref()
         .map(|_| if is_podman { "podman" } else { "docker" });
-    let note = TargetMissingItsNetwork {
+
+    let marker = TargetMissingItsNetwork {
         target: record.owner.target.clone(),
         network,
         reason,
         netns_cookie: record.netns_cookie,
-        engine: of_network
+        engine: network_engine
             .map(|(engine, _)| engine)
-            .or(of_device)
+            .or(hook_engine)
             .map(str::to_owned),
     };
 
     let directory = eviction_markers_dir_path(ctx);
     file::create_private_dir(&directory).or_file_error("create", &directory)?;
-    let path = directory.join(format!("{}-{}", note.netns_cookie, record.mac));
-    let text = serde_json::to_vec(&note).or_fail_with(|| "cannot write a note".into())?;
+    let path = directory.join(format!("{}-{}", marker.netns_cookie, record.mac));
+    let text = serde_json::to_vec(&marker).or_fail_with(|| "cannot write a note".into())?;
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
@@ -81,33 +85,34 @@ fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork
         .flatten()
         .flatten();
     let read = |path: PathBuf| {
-        let note = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-        Some((path, note))
+        let marker = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+        Some((path, marker))
     };
     entries.filter_map(|entry| read(entry.path())).collect()
 }
 
-/// The notes whose network namespace still exists, and has no link in that network.
+/// Returns the markers whose network namespace still exists and still has no link in the marker's
+/// network.
 pub fn list_still_disconnected(ctx: &Context) -> Result<Vec<TargetMissingItsNetwork>> {
     let since = Instant::now();
-    let mut all = Vec::new();
-    for (_, note) in read_eviction_markers(ctx) {
-        let in_netns = AttachmentFilter::Netns(ctx.boot_id()?, note.netns_cookie);
-        let links = ctx.registry()?.find_attachments(&[in_netns])?;
-        let is_connected = links
+    let mut disconnected = Vec::new();
+    for (_, marker) in read_eviction_markers(ctx) {
+        let in_netns = AttachmentFilter::Netns(ctx.boot_id()?, marker.netns_cookie);
+        let attachments = ctx.registry()?.find_attachments(&[in_netns])?;
+        let is_connected = attachments
             .iter()
-            .any(|it| it.network.as_ref() == Some(&note.network));
-        if !is_connected && other_netns::find_path_by_cookie(note.netns_cookie, since).is_some() {
-            all.push(note);
+            .any(|record| record.network.as_ref() == Some(&marker.network));
+        if !is_connected && other_netns::find_path_by_cookie(marker.netns_cookie, since).is_some() {
+            disconnected.push(marker);
         }
     }
-    Ok(all)
+    Ok(disconnected)
 }
 
-/// Deletes a target's notes, because the user wants it detached.
+/// Deletes a target's marker files. Called when the user detaches the target on purpose.
 pub(crate) fn delete_eviction_markers(ctx: &Context, target: &Target) -> Result<()> {
-    for (path, note) in read_eviction_markers(ctx) {
-        if note.target == *target {
+    for (path, marker) in read_eviction_markers(ctx) {
+        if marker.target == *target {
             file::remove_if_exists(&path)?;
         }
     }

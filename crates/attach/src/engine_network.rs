@@ -1,4 +1,5 @@
-//! Connects containers to an engine's networks and disconnects them, on the engine's call.
+//! Connects containers to an engine's networks and disconnects them, when the engine calls netpipe
+//! as a plugin.
 
 use ipnetwork::IpNetwork;
 
@@ -22,25 +23,28 @@ use netpipe_registry::record::{
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Refuses to connect a container that already has the interface. A call that has lost the store leaves a record
-/// without a link, which must not stop its repetition.
+/// Fails if the container already has the interface. An unfinished record without a link does not
+/// count: a call that lost its store connection leaves such a record, and the call must be
+/// repeatable.
 fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let _lock = ctx.lock_target(target)?;
-    let Some(there) = ctx
+    let Some(record) = ctx
         .registry()?
         .attachment(&ctx.attachment_id(target, ifname))?
     else {
         return Ok(());
     };
-    if there.is_unfinished()
+
+    if record.is_unfinished()
         && read_container_netns_snapshot(ctx, target)?
             .link(ifname)
             .is_none()
     {
         return Ok(());
     }
+
     let cookie = ctx.resolve_target(target, None)?.netns.cookie()?;
-    if there.is_in_netns(ctx.boot_id()?, cookie) {
+    if record.is_in_netns(ctx.boot_id()?, cookie) {
         Err(Error::conflict(format!(
             "`{target}` has `{ifname}` already"
         )))
@@ -49,27 +53,28 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
     }
 }
 
-/// The links, addresses and routes that the call's container has now.
+/// Reads the links, addresses and routes that the container currently has.
 pub fn read_container_netns_snapshot(ctx: &Context, target: &Target) -> Result<NetnsSnapshot> {
-    let place = ctx.resolve_target(target, None)?;
-    Ok(NetnsSnapshot::read(&place.netns, |_| Vec::new())?.0)
+    let resolved_target = ctx.resolve_target(target, None)?;
+    Ok(NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?.0)
 }
 
-/// Gives a link that was connected without addresses those of `request`, and its routes. The link
-/// stays, because a DHCP client may be listening on it.
+/// Adds the addresses and routes of `request` to a link that was connected without addresses. The
+/// link is not recreated, because a DHCP client may be listening on it.
 pub fn add_addresses_and_routes(
     ctx: &Context,
     request: &AttachRequest,
 ) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_target(&request.target)?;
-    let mut addressed = request.clone();
-    addressed.gateways.clear();
-    addressed.default_route = false;
-    addressed.metric = None;
-    addressed.routes.clear();
-    addressed.aliases.clear();
-    let record = attach::attach_target(ctx, &addressed, None)?.record;
-    let routed = AttachmentRecord {
+    let mut address_request = request.clone();
+    address_request.gateways.clear();
+    address_request.default_route = false;
+    address_request.metric = None;
+    address_request.routes.clear();
+    address_request.aliases.clear();
+    let record = attach::attach_target(ctx, &address_request, None)?.record;
+
+    let record_with_routes = AttachmentRecord {
         gateways: request.gateways.clone(),
         default_route: request.default_route,
         metric: request.metric,
@@ -77,25 +82,27 @@ pub fn add_addresses_and_routes(
         aliases: request.aliases.clone(),
         ..record.clone()
     };
-    if routed != record {
-        attach::addresses::check_gateways_and_mtu(&routed)?;
-        ctx.registry()?.update_attachment(&record, &routed)?;
+    if record_with_routes != record {
+        attach::addresses::check_gateways_and_mtu(&record_with_routes)?;
+        ctx.registry()?
+            .update_attachment(&record, &record_with_routes)?;
         attach::restore_torn_down_attachment(
             ctx,
             &ctx.resolve_target(&request.target, None)?,
-            &routed,
+            &record_with_routes,
         )?;
     }
-    Ok(routed)
+    Ok(record_with_routes)
 }
 
-/// The recorded namespace of an engine's container, whatever its name is.
+/// Returns the network namespace recorded for an engine's container, looked up by container id
+/// instead of by name.
 pub fn find_recorded_container_netns(
     ctx: &Context,
     container: &str,
     ifname: &IfName,
 ) -> Result<Option<Target>> {
-    Ok(find_attachment_by_container_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
+    Ok(find_attachment_by_container_id(ctx, container, ifname)?.and_then(|record| record.sandbox))
 }
 
 fn find_attachment_by_container_id(
@@ -103,14 +110,15 @@ fn find_attachment_by_container_id(
     id: &str,
     ifname: &IfName,
 ) -> Result<Option<AttachmentRecord>> {
-    let mut all = ctx
+    let mut records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::EngineId(id)])?
         .into_iter();
-    Ok(all.find(|record| record.owner.ifname == *ifname))
+    Ok(records.find(|record| record.owner.ifname == *ifname))
 }
 
-/// Connects the call's container. One that was connected before a restart gets its addresses back.
+/// Connects the container of a plugin call. A container that was connected before a restart gets
+/// its previous addresses again.
 ///
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
@@ -119,100 +127,110 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
         return attach::attach_target(ctx, request, None);
     };
     check_not_connected(ctx, &request.target, ifname)?;
+
     let owner = ctx.attachment_id(&request.target, ifname);
-    let before = match ctx.registry()?.attachment(&owner)? {
-        Some(named) if is_record_of_plugin_call_container(ctx, &named) => Some(named),
-        Some(former) => match (
+    let previous = match ctx.registry()?.attachment(&owner)? {
+        Some(record) if is_record_of_plugin_call_container(ctx, &record) => Some(record),
+        Some(other_container_record) => match (
             find_record_of_renamed_container(ctx, ifname)?,
-            rename_record_to_id_if_running(ctx, &former)?,
+            rename_record_to_id_if_running(ctx, &other_container_record)?,
         ) {
-            (None, false) => Some(former),
-            (own, true) => own,
-            (own, false) => {
-                // Both containers were renamed before a reboot; each must find its own record.
-                match record_to_container_id_target(&former)? {
+            (None, false) => Some(other_container_record),
+            (own_record, true) => own_record,
+            (own_record, false) => {
+                // Both containers were renamed before a reboot. Move the other container's record
+                // to its id, so that each container finds its own record.
+                match record_to_container_id_target(&other_container_record)? {
                     Some(target) => {
-                        move_record_to_container_name(ctx, &former, target).map(drop)?;
+                        move_record_to_container_name(ctx, &other_container_record, target)
+                            .map(drop)?;
                     }
-                    None => detach_by_record(ctx, &former)?,
+                    None => detach_by_record(ctx, &other_container_record)?,
                 }
-                own
+                own_record
             }
         },
         None => find_record_of_renamed_container(ctx, ifname)?,
     };
-    match before {
-        Some(before) => reattach_restarted_container(ctx, request, &before),
+
+    match previous {
+        Some(previous) => reattach_restarted_container(ctx, request, &previous),
         None => match find_pre_outage_record(ctx, &owner)? {
-            Some(before) => attach_with_previous_addresses(ctx, request, &before, false),
+            Some(previous) => attach_with_previous_addresses(ctx, request, &previous, false),
             None => attach::attach_target(ctx, request, None),
         },
     }
 }
 
-/// The record of a container that was disconnected while the shared store is unreachable. Its addresses are
-/// the only ones that it can get until the store answers.
+/// Returns the pre-outage record of a container that was disconnected while the shared store is
+/// unreachable. Until the store is back, the container can only get that record's addresses.
 fn find_pre_outage_record(ctx: &Context, owner: &AttachmentId) -> Result<Option<AttachmentRecord>> {
     let key = keys::attachment_key(owner);
     let value = ctx.records.read_pre_outage_values(&key)?.remove(&key);
     value.map(|value| decode(&key, &value)).transpose()
 }
 
-/// Whether a record belongs to the call's container.
+/// Returns whether a record belongs to the container of the current plugin call.
 fn is_record_of_plugin_call_container(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let called = ctx.origin.engine_network();
-    let own = record.engine_network.as_ref();
-    called.is_some_and(|called| own.is_some_and(|own| own.container == called.container))
+    let caller = ctx.origin.engine_network();
+    let recorded = record.engine_network.as_ref();
+    caller.is_some_and(|caller| {
+        recorded.is_some_and(|recorded| recorded.container == caller.container)
+    })
 }
 
-/// The record of the call's container under its previous name.
+/// Finds the record of the plugin call's container by its id, in case the container has been
+/// renamed.
 fn find_record_of_renamed_container(
     ctx: &Context,
     ifname: &IfName,
 ) -> Result<Option<AttachmentRecord>> {
     let network = ctx.origin.engine_network();
-    network.map_or(Ok(None), |it| {
-        find_attachment_by_container_id(ctx, &it.container, ifname)
+    network.map_or(Ok(None), |membership| {
+        find_attachment_by_container_id(ctx, &membership.container, ifname)
     })
 }
 
-/// Frees a name that another container's record has. Returns whether that container is still
-/// running, in which case its record is renamed to its id.
-fn rename_record_to_id_if_running(ctx: &Context, former: &AttachmentRecord) -> Result<bool> {
+/// Frees a container name that another container's record uses. If that container is still running,
+/// renames its record to its id and returns true.
+fn rename_record_to_id_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     match (
-        target_state::query_for_record(ctx, former)?,
-        &former.engine_network,
+        target_state::query_for_record(ctx, record)?,
+        &record.engine_network,
     ) {
-        (TargetState::Here(place), Some(_))
-            if let Some(target) = record_to_container_id_target(former)? =>
+        (TargetState::Here(resolved_target), Some(_))
+            if let Some(target) = record_to_container_id_target(record)? =>
         {
-            rekey_record_and_update_link_mark(ctx, former, &place, target).map(|()| true)
+            rekey_record_and_update_link_mark(ctx, record, &resolved_target, target).map(|()| true)
         }
         (TargetState::Here(_) | TargetState::Stopped, _) => {
-            Err(name_taken_by_container_error(&former.owner))
+            Err(name_taken_by_container_error(&record.owner))
         }
         _ => Ok(false),
     }
 }
 
-/// Records a running container under its id, because one of Docker's has the same name. DNS keeps the name.
+/// Renames a running container's record to its id, because a Docker container has the same name.
+/// The old name is kept as a DNS alias.
 pub fn rename_record_to_id_with_alias(
     ctx: &Context,
-    former: &AttachmentRecord,
+    record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
 ) -> Result<()> {
-    let target = record_to_container_id_target(former)?.filter(|id| *id != former.owner.target);
-    let target = target.ok_or_else(|| name_taken_by_container_error(&former.owner))?;
-    let mut named = former.clone();
-    let name = former.owner.target.to_string().parse().ok();
-    named
+    let target = record_to_container_id_target(record)?.filter(|id| *id != record.owner.target);
+    let target = target.ok_or_else(|| name_taken_by_container_error(&record.owner))?;
+
+    let mut aliased = record.clone();
+    let name = record.owner.target.to_string().parse().ok();
+    aliased
         .aliases
-        .extend(name.filter(|name| !former.aliases.contains(name)));
-    ctx.registry()?.update_attachment(former, &named)?;
-    rekey_record_and_update_link_mark(ctx, &named, resolved_target, target)
+        .extend(name.filter(|name| !record.aliases.contains(name)));
+
+    ctx.registry()?.update_attachment(record, &aliased)?;
+    rekey_record_and_update_link_mark(ctx, &aliased, resolved_target, target)
 }
 
-/// The record's container, named by its id.
+/// Returns the record's container as a target named by its id, shortened if it is a full id.
 fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Target>> {
     let network = record.engine_network.as_ref();
     let id = network.map(|network| {
@@ -234,40 +252,45 @@ pub fn name_taken_by_container_error(AttachmentId { ifname, target, .. }: &Attac
 /// Moves a record to another target name.
 fn move_record_to_container_name(
     ctx: &Context,
-    former: &AttachmentRecord,
+    record: &AttachmentRecord,
     target: Target,
 ) -> Result<AttachmentRecord> {
-    let mut aside = former.clone();
-    aside.owner.target = target;
-    ctx.registry()?.rename_attachment(former, &aside)?;
-    converge(ctx, ConvergeScope::Renamed(former, &aside))?;
-    Ok(aside)
+    let mut renamed = record.clone();
+    renamed.owner.target = target;
+    ctx.registry()?.rename_attachment(record, &renamed)?;
+    converge(ctx, ConvergeScope::Renamed(record, &renamed))?;
+    Ok(renamed)
 }
 
 /// Moves a running container's record to another name, and updates its link's mark.
 pub fn rekey_record_and_update_link_mark(
     ctx: &Context,
-    former: &AttachmentRecord,
+    record: &AttachmentRecord,
     resolved_target: &ResolvedTarget,
     target: Target,
 ) -> Result<()> {
-    let aside = move_record_to_container_name(ctx, former, target)?;
-    let mut site = OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(former))?;
-    site.executor(ctx)
-        .run_steps(&[owner_mark_step_after_rename(former, &aside)])
+    let renamed = move_record_to_container_name(ctx, record, target)?;
+    let mut open_target =
+        OpenTarget::open(ctx, resolved_target, |_| inspect::list_sysctl_keys(record))?;
+    open_target
+        .executor(ctx)
+        .run_steps(&[owner_mark_step_after_rename(record, &renamed)])
 }
 
-/// The step that updates a link's mark to its renamed record.
-pub fn owner_mark_step_after_rename(before: &AttachmentRecord, after: &AttachmentRecord) -> Step {
-    let (side, name) = match &after.host_ifname {
+/// Returns the step that updates a link's owner mark to match its renamed record.
+pub fn owner_mark_step_after_rename(
+    previous: &AttachmentRecord,
+    renamed: &AttachmentRecord,
+) -> Step {
+    let (side, name) = match &renamed.host_ifname {
         Some(name) => (NetnsSide::Host, name),
-        None => (NetnsSide::Target, &after.owner.ifname),
+        None => (NetnsSide::Target, &renamed.owner.ifname),
     };
     Step::SetAlias {
         side,
         name: name.clone(),
-        alias: after.owner_mark(),
-        before: before.owner_mark(),
+        alias: renamed.owner_mark(),
+        before: previous.owner_mark(),
     }
 }
 
@@ -275,43 +298,49 @@ pub fn owner_mark_step_after_rename(before: &AttachmentRecord, after: &Attachmen
 fn reattach_restarted_container(
     ctx: &Context,
     request: &AttachRequest,
-    before: &AttachmentRecord,
+    previous: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
-    detach_by_record(ctx, before)?;
-    attach_with_previous_addresses(ctx, request, before, true)
+    detach_by_record(ctx, previous)?;
+    attach_with_previous_addresses(ctx, request, previous, true)
 }
 
-/// `has_leases` is false after a disconnect, which has returned them.
+/// Attaches a container with the addresses of its `previous` record if possible. `has_leases` is
+/// false after a disconnect, which has released the leases.
 fn attach_with_previous_addresses(
     ctx: &Context,
     request: &AttachRequest,
-    before: &AttachmentRecord,
+    previous: &AttachmentRecord,
     has_leases: bool,
 ) -> Result<AttachOutcome> {
     let mut request = request.clone();
-    let network = |own: &EngineNetworkMembership| own.name.clone();
-    let called = ctx.origin.engine_network().map(network);
-    let is_same =
-        before.link == request.link.name && before.engine_network.as_ref().map(network) == called;
-    let had = |address: &StaticAddress| before.addresses.contains(&address.ip);
-    let is_free = request.wants_auto_address() && request.static_addresses().all(had);
-    let keeps = is_same && is_free && !before.addresses.is_empty();
-    let any = request.addresses.clone();
-    if keeps {
-        request.addresses = before
+    let network_name = |membership: &EngineNetworkMembership| membership.name.clone();
+    let requested_network = ctx.origin.engine_network().map(network_name);
+    let is_same_network = previous.link == request.link.name
+        && previous.engine_network.as_ref().map(network_name) == requested_network;
+    let was_assigned = |address: &StaticAddress| previous.addresses.contains(&address.ip);
+    let allows_previous_addresses =
+        request.wants_auto_address() && request.static_addresses().all(was_assigned);
+    let keeps_addresses =
+        is_same_network && allows_previous_addresses && !previous.addresses.is_empty();
+
+    let requested_addresses = request.addresses.clone();
+    if keeps_addresses {
+        request.addresses = previous
             .addresses
             .iter()
             .copied()
             .map(ip_to_static_address_spec)
             .collect();
     }
-    let earlier =
-        Some(before).filter(|_| has_leases && is_same && before.vlan == request.port_vlan());
-    match attach::attach_with_previous_leases(ctx, &request, earlier) {
-        // Another container that starts concurrently has taken the address.
-        Err(error) if keeps && error.kind() == ErrorKind::Conflict => {
-            request.addresses = any;
-            attach::attach_with_previous_leases(ctx, &request, earlier)
+
+    let lease_source = Some(previous)
+        .filter(|_| has_leases && is_same_network && previous.vlan == request.port_vlan());
+    match attach::attach_with_previous_leases(ctx, &request, lease_source) {
+        // Another container, starting concurrently, has taken the previous address. Retry with the
+        // addresses as requested.
+        Err(error) if keeps_addresses && error.kind() == ErrorKind::Conflict => {
+            request.addresses = requested_addresses;
+            attach::attach_with_previous_leases(ctx, &request, lease_source)
         }
         outcome => outcome,
     }
@@ -321,21 +350,29 @@ fn ip_to_static_address_spec(ip: IpNetwork) -> AddressSpec {
     AddressSpec::Static(StaticAddress { ip, gateway: None })
 }
 
-/// Disconnects the call's container, and succeeds if it is not connected. Its name may belong to
-/// another container by now, since engines rename containers and clean up late.
+/// Disconnects the container of a plugin call. Succeeds if it is not connected. The name `target`
+/// may belong to another container by now, because engines rename containers and clean up late.
 pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    let named = ctx
+    let record_by_name = ctx
         .registry()?
-        .attachment(&ctx.attachment_id(target, ifname))?;
-    let named = named.filter(|named| is_record_of_plugin_call_container(ctx, named));
-    if let Some(own) = named.map_or_else(
-        || find_record_of_renamed_container(ctx, ifname),
-        |it| Ok(Some(it)),
-    )? {
-        return detach_by_record(ctx, &own);
+        .attachment(&ctx.attachment_id(target, ifname))?
+        .filter(|record| is_record_of_plugin_call_container(ctx, record));
+    let record = match record_by_name {
+        Some(record) => Some(record),
+        None => find_record_of_renamed_container(ctx, ifname)?,
+    };
+    if let Some(record) = record {
+        return detach_by_record(ctx, &record);
     }
-    // Without a journal, the local copy may lack a record that was written just before the outage.
-    let has_link = |it: NetnsSnapshot| it.links.iter().any(|link| link.name == ifname.as_str());
+
+    // Without a journal, the local copy of the store may lack a record that was written just before
+    // the outage. So fail if the link exists.
+    let has_link = |netns_state: NetnsSnapshot| {
+        netns_state
+            .links
+            .iter()
+            .any(|link| link.name == ifname.as_str())
+    };
     match ctx.records.outage_error() {
         Some(outage) if read_container_netns_snapshot(ctx, target).is_ok_and(has_link) => {
             Err(outage)
@@ -359,47 +396,52 @@ fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         })),
         None => ctx.clone(),
     };
+
     let _lock = ctx.lock_target(target)?;
     check_same_container(ctx, record)?;
     detach::detach_interfaces(ctx, target, &InterfaceSelector::Named(ifname.clone())).map(drop)
 }
 
-/// Fails if another process has given the name to another container meanwhile.
+/// Fails if the record's name has meanwhile been given to another container.
 fn check_same_container(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match ctx.registry()?.attachment(&record.owner)? {
-        Some(now) if now.engine_network != record.engine_network => {
-            Err(name_taken_by_container_error(&now.owner))
+        Some(stored_record) if stored_record.engine_network != record.engine_network => {
+            Err(name_taken_by_container_error(&stored_record.owner))
         }
         _ => Ok(()),
     }
 }
 
-/// The link's addresses and the destinations of the routes, as the last plugin of a chain told them.
+/// The link's addresses and route destinations, as reported by the last plugin of a CNI chain.
 #[derive(Debug)]
 pub struct CniPrevResult {
     pub addresses: Vec<IpNetwork>,
     pub routes: Vec<IpNetwork>,
 }
 
-/// Fails if the container is not connected as its record says, or lacks a listed address. A route
-/// that is not listed was removed on purpose.
+/// Fails if the container is not connected as its record says, or lacks an address of
+/// `prev_result`. A route that `prev_result` does not list was removed on purpose, and may be
+/// missing.
 pub fn check_link_matches_record(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
-    listed: Option<&CniPrevResult>,
+    prev_result: Option<&CniPrevResult>,
 ) -> Result<()> {
-    let checked = check::list_attachments_with_drift(ctx, target, Some(ifname))?.into_iter();
-    let mut drift: Vec<_> = checked.flat_map(|one| one.drift).collect();
-    if let Some(listed) = listed {
-        drift.retain(|one| !matches!(one, Drift::NoRoute(to, _) if !listed.routes.contains(to)));
+    let attachments = check::list_attachments_with_drift(ctx, target, Some(ifname))?.into_iter();
+    let mut drift: Vec<_> = attachments
+        .flat_map(|attachment| attachment.drift)
+        .collect();
+    if let Some(prev_result) = prev_result {
+        drift.retain(|item| !matches!(item, Drift::NoRoute(destination, _) if !prev_result.routes.contains(destination)));
         if drift.is_empty() {
-            let held = read_container_netns_snapshot(ctx, target)?.addresses;
-            let lacks = |ip: &&IpNetwork| held.iter().all(|held| held.ip != **ip);
-            let missing = listed.addresses.iter().filter(lacks);
+            let addresses = read_container_netns_snapshot(ctx, target)?.addresses;
+            let is_missing = |ip: &&IpNetwork| addresses.iter().all(|address| address.ip != **ip);
+            let missing = prev_result.addresses.iter().filter(is_missing);
             drift.extend(missing.map(|ip| Drift::NoAddress(*ip)));
         }
     }
+
     let drift: Vec<_> = drift.iter().map(ToString::to_string).collect();
     if drift.is_empty() {
         Ok(())
@@ -408,8 +450,8 @@ pub fn check_link_matches_record(
     }
 }
 
-/// Disconnects a network's containers that its engine no longer has. One failure does not stop the
-/// others.
+/// Disconnects a network's containers that the engine no longer knows. A failure for one container
+/// does not stop the remaining disconnects.
 pub fn detach_containers_gone_from_engine(
     ctx: &Context,
     network: &EngineNetworkName,
@@ -418,22 +460,24 @@ pub fn detach_containers_gone_from_engine(
     let records = ctx.registry()?.attachments()?.records;
     let mut errors = Vec::new();
     for record in records {
-        let (Some(own), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
+        let (Some(membership), Some(sandbox)) = (&record.engine_network, &record.sandbox) else {
             continue;
         };
         let target = &record.owner.target;
         let ifname = &record.owner.ifname;
-        if own.name != *network || is_valid(own, ifname) {
+        if membership.name != *network || is_valid(membership, ifname) {
             continue;
         }
+
         let ctx = &ctx.for_origin(RequestOrigin::Driver(NetworkDriverCall {
             target: target.clone(),
             sandbox: Some(sandbox.clone()),
-            network: own.clone(),
+            network: membership.clone(),
             binds_ports: false,
         }));
         errors.extend(detach_for_plugin_call(ctx, target, ifname).err());
     }
+
     if errors.is_empty() {
         Ok(())
     } else {

@@ -1,5 +1,6 @@
-//! Disconnects a container whose address or tenant a fabric has given up or given away, while this host was cut off
-//! from the store. The store's record wins, because all other hosts route by it.
+//! Disconnects a container whose address or tenant was removed or reassigned in the fabric while
+//! this host was cut off from the store. The store's record wins, because all other hosts route by
+//! it.
 
 use crate::change::remove;
 use crate::disconnected;
@@ -10,7 +11,8 @@ use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::LinkKind;
 
-/// Says why an attachment with a disputed address must go; none if it may stay.
+/// Returns the reason why an attachment with a disputed address must be removed, or `None` if it
+/// may stay.
 pub fn explain_lost_address_or_network(
     ctx: &Context,
     owner: &AttachmentId,
@@ -18,10 +20,11 @@ pub fn explain_lost_address_or_network(
     if ctx.fabric_overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
         return Ok(None);
     }
-    let record = ctx.registry()?.attachment(owner)?;
-    record.map_or(Ok(None), |record| {
-        explain_if_record_lost_ip_or_network(ctx, &record)
-    })
+
+    match ctx.registry()?.attachment(owner)? {
+        Some(record) => explain_if_record_lost_ip_or_network(ctx, &record),
+        None => Ok(None),
+    }
 }
 
 fn explain_if_record_lost_ip_or_network(
@@ -31,46 +34,57 @@ fn explain_if_record_lost_ip_or_network(
     let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
         return Ok(None);
     };
+
     let registry = ctx.registry()?;
     let network = registry.network_record(name)?;
-    let number = network.filter(|it| it.spec.tenant.as_ref() == Some(tenant));
-    // A later tenant of the same name has another number.
-    let is_its = |number| {
-        record.kind != LinkKind::Routed || names::host_uplink_ifname(number) == record.link
+    let tenant_network = network.filter(|network| network.spec.tenant.as_ref() == Some(tenant));
+    // Compare the router number too: a tenant that was recreated with the same name has a different
+    // number.
+    let is_records_router = |router_number| {
+        record.kind != LinkKind::Routed || names::host_uplink_ifname(router_number) == record.link
     };
-    if !number
+    if !tenant_network
         .and_then(|network| network.router)
-        .is_some_and(is_its)
+        .is_some_and(is_records_router)
     {
-        let why = format!("network `{name}` of tenant `{tenant}` was removed");
-        return Ok(Some(why));
+        let reason = format!("network `{name}` of tenant `{tenant}` was removed");
+        return Ok(Some(reason));
     }
+
     for address in &record.addresses {
-        if let Some(held) = registry.address_record(name, address.ip())?
-            && held.owner_host().is_some_and(|host| host != ctx.host)
-            && !held.is_for_stopped_container()
+        if let Some(address_record) = registry.address_record(name, address.ip())?
+            && address_record
+                .owner_host()
+                .is_some_and(|host| host != ctx.host)
+            && !address_record.is_for_stopped_container()
         {
-            return Ok(Some(format!("it belongs to {}", held.describe_owner())));
+            return Ok(Some(format!(
+                "it belongs to {}",
+                address_record.describe_owner()
+            )));
         }
     }
     Ok(None)
 }
 
-/// Removes the attachment if there is still a [`explain_lost_address_or_network`].
+/// Locks the attachment, and removes it if [`explain_lost_address_or_network`] would still give a
+/// reason.
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
-    let seen = ctx.registry()?.attachment(owner)?;
-    let locked = seen.map(|seen| target_state::query_and_lock_attachment(ctx, &seen));
-    let Some(locked) = locked.transpose()?.flatten() else {
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(());
+    };
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, &record)? else {
         return Ok(());
     };
     let Some(reason) = explain_if_record_lost_ip_or_network(ctx, &locked.record)? else {
         return Ok(());
     };
+
     if matches!(locked.target_state, TargetState::Here(_)) {
         disconnected::write_eviction_marker(ctx, &locked.record, reason)?;
     }
     let presence = match &locked.target_state {
-        TargetState::Here(place) => TargetPresence::Here(place),
+        TargetState::Here(resolved_target) => TargetPresence::Here(resolved_target),
         _ => TargetPresence::Gone,
     };
     remove::remove_attachment(ctx, presence, &locked.record)

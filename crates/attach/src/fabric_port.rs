@@ -1,5 +1,5 @@
-//! Admits the ports that every host opens, and keeps the ports of single hosts away from them. The attachments of
-//! this host are the concern of `publish`.
+//! Validates fabric ports, which every host opens, and checks them for conflicts with ports
+//! published on single hosts. Conflicts among this host's own attachments are checked in `publish`.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -10,21 +10,22 @@ use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, converge, lookup, mesh};
 
-/// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
+/// Returns whether two attachments may publish the same host port: both must be backends of one
+/// service, and use the same host address and the same `fabric:` setting.
 pub fn may_share_host_port(
-    one: &PortMapping,
+    mapping: &PortMapping,
     service: Option<&ServiceId>,
     other: &PortMapping,
-    its_service: Option<&ServiceId>,
+    other_service: Option<&ServiceId>,
 ) -> bool {
     service.is_some()
-        && service == its_service
-        && (one.address, one.fabric) == (other.address, other.fabric)
+        && service == other_service
+        && (mapping.address, mapping.fabric) == (other.address, other.fabric)
 }
 
-/// Refuses a port on every host without a service.
+/// Rejects a fabric port that has no service, and a service with too many fabric ports.
 pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>) -> Result<()> {
-    match (ports.iter().find(|one| one.fabric), service) {
+    match (ports.iter().find(|mapping| mapping.fabric), service) {
         (Some(port), None) => Err(Error::usage(format!(
             "port {port} cannot be published: a port on every host needs a service"
         ))
@@ -38,8 +39,9 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
     }
 }
 
-/// Refuses ports that clash with those of other hosts, or that netpipe uses itself. Returns those that are not open
-/// for the service yet. Other hosts' attachments are read only for a new port on every host, or after a clash.
+/// Rejects ports that conflict with ports published on other hosts, or that netpipe itself uses.
+/// Returns the ports that are not yet open for the service. Other hosts' attachments are read only
+/// for a new fabric port, or for a port that overlaps a claim.
 pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
@@ -48,50 +50,70 @@ pub fn check_ports_against_other_hosts(
     if ports.is_empty() {
         return Ok(Vec::new());
     }
+
     let claims = port_claims::read_fabric_port_claims(ctx)?;
-    let lacking = |ports: &[PortMapping]| {
-        let wanted = service.map(|service| FabricPortClaims::from_published_ports(service, ports));
-        wanted.unwrap_or_default().difference(&claims)
+    let missing_claims = |ports: &[PortMapping]| {
+        let requested =
+            service.map(|service| FabricPortClaims::from_published_ports(service, ports));
+        requested.unwrap_or_default().difference(&claims)
     };
-    let mut new = ports.to_vec();
-    new.retain(|one| !one.fabric || !lacking(&[*one]).is_empty());
-    reject_ports_used_by_netpipe(ctx, &new)?;
-    let doubtful = Vec::from_iter(new.iter().filter(|one| one.fabric || claims.overlaps(one)));
-    let Some(first) = doubtful.first().filter(|_| ctx.fabric_overlay().is_some()) else {
-        return Ok(new);
+    let mut new_ports = ports.to_vec();
+    new_ports.retain(|mapping| !mapping.fabric || !missing_claims(&[*mapping]).is_empty());
+    reject_ports_used_by_netpipe(ctx, &new_ports)?;
+
+    let possible_conflicts = Vec::from_iter(
+        new_ports
+            .iter()
+            .filter(|mapping| mapping.fabric || claims.overlaps(mapping)),
+    );
+    let Some(first) = possible_conflicts
+        .first()
+        .filter(|_| ctx.fabric_overlay().is_some())
+    else {
+        return Ok(new_ports);
     };
     if let Some(outage) = ctx.records.outage_error() {
         return Err(outage.with_prefix(&format!("cannot publish port {first}")));
     }
-    let all = ctx.registry()?.port_publishers_on_all_hosts()?.records;
-    for record in all.iter().filter(|record| record.owner.host != ctx.host) {
-        let its = record.published_ports_service_id();
-        for (one, other) in record.publish.iter().flat_map(|other| {
-            let each = doubtful.iter();
-            each.map(move |one| (*one, other))
+
+    let publishers = ctx.registry()?.port_publishers_on_all_hosts()?.records;
+    for record in publishers
+        .iter()
+        .filter(|record| record.owner.host != ctx.host)
+    {
+        let other_service = record.published_ports_service_id();
+        for (mapping, other) in record.publish.iter().flat_map(|other| {
+            let candidates = possible_conflicts.iter();
+            candidates.map(move |mapping| (*mapping, other))
         }) {
-            let matters = (one.fabric || other.fabric)
-                && !may_share_host_port(one, service, other, its.as_ref());
-            if let Some(port) = one.conflicting_host_port(other).filter(|_| matters) {
+            let is_exclusive = (mapping.fabric || other.fabric)
+                && !may_share_host_port(mapping, service, other, other_service.as_ref());
+            if let Some(port) = mapping
+                .conflicting_host_port(other)
+                .filter(|_| is_exclusive)
+            {
                 return Err(port_claims::published_port_taken_error(
-                    one.protocol,
+                    mapping.protocol,
                     port,
                     record,
                 ));
             }
         }
     }
-    let mut all = lacking(&new);
-    all.add_unclaimed(claims);
-    port_claims::check_fabric_port_limit(&all)?;
-    Ok(new)
+
+    let mut all_claims = missing_claims(&new_ports);
+    all_claims.add_unclaimed(claims);
+    port_claims::check_fabric_port_limit(&all_claims)?;
+    Ok(new_ports)
 }
 
-/// Refuses netpipe's own ports for every host. Only some hosts have sockets at them, and that changes.
+/// Rejects fabric ports that netpipe itself uses. Checking this host's sockets is not enough: only
+/// some hosts listen on these ports, and which hosts do can change.
 fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
-    if !ports.iter().any(|one| one.fabric) {
+    if !ports.iter().any(|mapping| mapping.fabric) {
         return Ok(());
     }
+
     let dns = |protocol| {
         (
             protocol,
@@ -99,52 +121,57 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
             "netpipe's DNS server",
         )
     };
-    let mut own = Vec::from(PortProtocol::ALL.map(dns));
+    let mut reserved = Vec::from(PortProtocol::ALL.map(dns));
     if let Some(membership) = &ctx.membership {
         let fabric = &membership.fabric;
-        own.push((
+        reserved.push((
             PortProtocol::Tcp,
             fabric.control_port,
             "the fabric's managers",
         ));
         if membership.etcd.is_none() {
             let store = [fabric.client_port(), fabric.peer_port()];
-            own.extend(store.map(|port| (PortProtocol::Tcp, port, "the fabric's store")));
+            reserved.extend(store.map(|port| (PortProtocol::Tcp, port, "the fabric's store")));
         }
         let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
         let tunnels = hosts.filter_map(|(_, vtep)| vtep.port).chain(fabric.port);
-        own.extend(tunnels.map(|port| (PortProtocol::Udp, port, "the fabric's tunnels")));
+        reserved.extend(tunnels.map(|port| (PortProtocol::Udp, port, "the fabric's tunnels")));
     }
-    for (protocol, port, holder) in own {
-        let has_it = |one: &PortMapping| {
-            one.fabric && one.protocol == protocol && one.host_ports().contains(&port)
+
+    for (protocol, port, user) in reserved {
+        let covers_port = |mapping: &PortMapping| {
+            mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
         };
-        if ports.iter().any(has_it) {
-            let why = format!("port {port}/{protocol} is taken by {holder}");
-            return Err(Error::conflict(why).with_hint("publish another port"));
+        if ports.iter().any(covers_port) {
+            let message = format!("port {port}/{protocol} is taken by {user}");
+            return Err(Error::conflict(message).with_hint("publish another port"));
         }
     }
     Ok(())
 }
 
-/// Has the record of the ports follow an attachment that was changed in place. The caller converges it afterwards.
+/// Updates the fabric port claims in the store after an attachment was changed in place. The caller
+/// must converge the attachment afterwards.
 pub(super) fn update_port_claims(
     ctx: &Context,
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> Result<()> {
-    let [had, has] = [before, after].map(|record| FabricPortClaims::from_backends([record]));
-    if had == has {
+    let [old_claims, new_claims] =
+        [before, after].map(|record| FabricPortClaims::from_backends([record]));
+    if old_claims == new_claims {
         return Ok(());
     }
+
     port_claims::claim_fabric_ports(ctx, after)?;
-    if had.difference(&has).is_empty() {
+    if old_claims.difference(&new_claims).is_empty() {
         return Ok(());
     }
     release_unused_port_claims(ctx)
 }
 
-/// Takes back the claims of attachments that have failed. The caller converges them afterwards.
+/// Rolls back the fabric port claims of attachments that failed. The caller must converge the
+/// attachments afterwards.
 pub(super) fn roll_back_port_claims(ctx: &Context, records: &[&AttachmentRecord]) -> Result<()> {
     if !records.iter().any(|record| record.has_fabric_ports()) {
         return Ok(());
@@ -159,8 +186,8 @@ fn release_unused_port_claims(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Removes the ports that no backend has any more, closes them on this host, and returns them. The caller holds no
-/// lock of a link.
+/// Deletes the fabric port claims that no backend uses any more, closes those ports on this host,
+/// and returns the deleted claims. The caller must not hold a link lock.
 pub fn release_and_close_unused_ports(ctx: &Context) -> Result<FabricPortClaims> {
     let unused = port_claims::delete_unused_claims(ctx)?;
     if !unused.is_empty() {
@@ -169,7 +196,7 @@ pub fn release_and_close_unused_ports(ctx: &Context) -> Result<FabricPortClaims>
     Ok(unused)
 }
 
-/// Claims the ports of local backends that the store has lost.
+/// Restores the fabric port claims of local backends that are missing from the store.
 pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
     let lost = FabricPortClaims::from_backends(&port_claims::find_backends_missing_claims(ctx)?);
     let claimed = port_claims::restore_missing_claims(ctx);
@@ -195,14 +222,15 @@ mod tests {
 
     #[test]
     fn only_backends_of_one_service_share_a_port_that_they_publish_alike() {
-        let side = |text: &str| -> (PortMapping, Option<ServiceId>) {
+        let parse_side = |text: &str| -> (PortMapping, Option<ServiceId>) {
             let (port, service) = text.split_once(' ').unwrap();
             let service = service.split_once('/');
             let parse =
                 |(tenant, name): (&str, &str)| (tenant.parse().unwrap(), name.parse().unwrap());
             (port.parse().unwrap(), service.map(parse))
         };
-        for (one, other, shares) in [
+
+        for (left_text, right_text, expected) in [
             ("80:80 a/api", "80:81 a/api", true),
             ("fabric:80:80 a/api", "fabric:80:81 a/api", true),
             ("fabric:80:80 a/api", "80:80 a/api", false),
@@ -211,10 +239,11 @@ mod tests {
             ("80:80 a/api", "80:80 a/web", false),
             ("80:80 -", "80:80 -", false),
         ] {
-            let left = side(one);
-            let right = side(other);
-            let found = may_share_host_port(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
-            assert_eq!(found, shares, "{one} and {other}");
+            let left = parse_side(left_text);
+            let right = parse_side(right_text);
+            let may_share =
+                may_share_host_port(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
+            assert_eq!(may_share, expected, "{left_text} and {right_text}");
         }
     }
 }

@@ -17,7 +17,8 @@ use netpipe_registry::segment::Segment;
 use netpipe_spec::{LinkKind, NetworkSpec, join_with_commas};
 use netpipe_tenants::ipam::{member_settings, network};
 
-/// An attachment's registered network. One that a newer release has written does not stop a repair.
+/// Reads the record of an attachment's registered network. Returns `None` if it is unreadable, for
+/// example because a newer release wrote it, so that a repair can continue.
 pub(crate) fn read_attachment_network_record(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -26,8 +27,9 @@ pub(crate) fn read_attachment_network_record(
     ctx.registry().ok()?.network_record(name).ok()?
 }
 
-/// The record that a member of `network` should have, or none if it is up to date. A new subnet stands in for the
-/// address that `auto` will choose in it.
+/// Returns the record that a member of `network` should have, or `None` if the record is up to
+/// date. For a new subnet, the result has the subnet itself as a placeholder for the address that
+/// `auto` will choose.
 pub(crate) fn plan_record_matching_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -46,8 +48,8 @@ pub(crate) fn list_subnets_needing_address(
     network: &NetworkRecord,
 ) -> Vec<IpNetwork> {
     let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
-    inherited.map_or_else(Vec::new, |it| {
-        member_settings::list_subnets_needing_address(record, &it, &network.spec)
+    inherited.map_or_else(Vec::new, |inherited| {
+        member_settings::list_subnets_needing_address(record, &inherited, &network.spec)
     })
 }
 
@@ -60,7 +62,7 @@ fn plan_updated_record_with_new_ips(
     let spec = &network.spec;
     let settings = InheritedNetworkSettings::from(spec);
     let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
-    let Some(mut inherited) = inherited.filter(|it| it.settings != settings) else {
+    let Some(mut inherited) = inherited.filter(|inherited| inherited.settings != settings) else {
         return Ok(None);
     };
     if is_on_old_bridge_or_vlan(ctx, record, network)? {
@@ -70,9 +72,9 @@ fn plan_updated_record_with_new_ips(
     let mut updated =
         member_settings::build_updated_attachment_record(record, &inherited, spec, added);
     if record.has_port_security() && !updated.has_port_security() {
-        // Another network in the same bridge and VLAN may still ask for it.
-        let all = ctx.registry()?.readable_networks()?;
-        let mut others = all
+        // Keep port security if another network on the same bridge and VLAN still requires it.
+        let networks = ctx.registry()?.readable_networks()?;
+        let mut others = networks
             .iter()
             .filter(|(name, _)| Some(name) != record.network.as_ref());
         if others.any(|(_, other)| {
@@ -83,7 +85,9 @@ fn plan_updated_record_with_new_ips(
             updated.port_security = record.port_security;
         }
     }
-    // A member without routes still has the gateway as its DNS server.
+
+    // Even with an unchanged record, a gateway change matters: a member without routes still uses
+    // the gateway as its DNS server.
     if updated == *record
         && member_settings::find_obsolete_gateway(record, &inherited.settings, spec).is_none()
     {
@@ -93,15 +97,16 @@ fn plan_updated_record_with_new_ips(
     if updated.gateways.is_empty() {
         updated
             .metric
-            .take_if(|it| *it == multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
+            .take_if(|metric| *metric == multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
     } else if record.gateways.is_empty() {
         let others = ctx
             .registry()?
             .attachments_of_target(&record.owner.target)?;
-        // Taking the default route from another interface would cut that one's connections.
+        // Use a backup metric: taking the default route from another interface would break that
+        // interface's connections.
         if others
             .iter()
-            .any(|it| it.default_route || !it.gateways.is_empty())
+            .any(|other| other.default_route || !other.gateways.is_empty())
         {
             updated
                 .metric
@@ -121,15 +126,16 @@ fn plan_updated_record_with_new_ips(
     Ok(Some(updated))
 }
 
-/// Whether the gateway of a new family would replace another interface's default route. A metric cannot prevent
-/// that, because it applies to both families.
+/// Returns whether the gateway of a newly added address family would replace another interface's
+/// default route. A metric cannot prevent that, because the metric applies to both families.
 fn gateway_displaces_default_route(
     record: &AttachmentRecord,
     gateway: IpAddr,
     others: &[AttachmentRecord],
 ) -> bool {
-    let has_family = |it: &AttachmentRecord| {
-        it.gateways
+    let has_family = |attachment: &AttachmentRecord| {
+        attachment
+            .gateways
             .iter()
             .any(|ip| ip.is_ipv4() == gateway.is_ipv4())
     };
@@ -139,19 +145,21 @@ fn gateway_displaces_default_route(
         })
 }
 
-/// How `auto` chooses a member's addresses in a new family.
+/// The inputs that guide how `auto` chooses a member's addresses in a new address family.
 #[derive(Default)]
 pub(crate) struct FormerIpsAndRetryCount<'a> {
-    /// The addresses that it had before a change that is being undone.
+    /// The member's addresses from before a change that is being rolled back. They are preferred on
+    /// the first attempt.
     pub former: &'a [IpNetwork],
-    /// How often another process was faster.
+    /// How many times another process has taken the chosen address first.
     pub lost: u32,
 }
 
-/// Brings a record up to date with its stored network. Writes nothing, so the caller reserves new addresses.
+/// Updates a record in memory to match its stored network. Writes nothing, so the caller must
+/// reserve any new addresses.
 ///
 /// # Errors
-/// Also while probes are due: the caller has them sent, and tries again.
+/// Also fails while address probes are queued. The caller must then send the probes and try again.
 pub(crate) fn merge_network_into_record(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -170,7 +178,9 @@ pub(crate) fn merge_network_into_record(
     Ok(())
 }
 
-/// The same for a link that is recreated. A container starts without the shared store too, but gets no new address.
+/// Like `merge_network_into_record`, for a link that is being recreated. If the shared store is
+/// unreachable and the record would need a new address, leaves the record unchanged so that the
+/// container can still start.
 pub(crate) fn merge_network_for_link_rebuild(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -184,7 +194,7 @@ pub(crate) fn merge_network_for_link_rebuild(
     merge_network_into_record(ctx, record, &FormerIpsAndRetryCount::default())
 }
 
-/// A free address in each subnet of `network`.
+/// Chooses a free address in each subnet of `network`.
 fn choose_free_ip_per_new_subnet(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -198,26 +208,35 @@ fn choose_free_ip_per_new_subnet(
     else {
         return Ok(Vec::new());
     };
+
     let mut former = choice.former.to_vec();
-    former.retain(|own| network.subnets.iter().any(|it| it.contains(own.ip())));
+    former.retain(|address| {
+        network
+            .subnets
+            .iter()
+            .any(|subnet| subnet.contains(address.ip()))
+    });
     if choice.lost == 0 && !former.is_empty() {
         return Ok(former);
     }
 
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut beside = address::list_segment_address_spaces(
+    let mut other_spaces = address::list_segment_address_spaces(
         ctx,
         &networks,
         Segment::from_attachment(record).as_ref(),
         None,
     )?;
-    beside.retain(|space| space != name);
+    other_spaces.retain(|space| space != name);
 
     let mut host = ctx.open_host_netlink()?;
     let mut used = record.gateways.clone();
     used.extend(ctx.probes.addresses_in_use());
-    for (_, other) in networks.iter().filter(|(name, _)| beside.contains(name)) {
+    for (_, other) in networks
+        .iter()
+        .filter(|(name, _)| other_spaces.contains(name))
+    {
         used.extend(&other.gateways);
     }
     if record.kind != LinkKind::Routed {
@@ -227,13 +246,14 @@ fn choose_free_ip_per_new_subnet(
     }
 
     let pool = AddressPool {
-        beside: &beside,
+        beside: &other_spaces,
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         ..AddressPool::new(name, network, &used)
     };
     let chosen = pool.find_free_addresses(&registry, choice.lost)?;
 
-    // A NIC that is not on the host cannot probe.
+    // Skip the probe if the attach point cannot be resolved, as for a NIC that has moved off the
+    // host.
     if let Ok(link) = nic::resolve_recorded_attach_point(ctx, &mut host, record) {
         neighbour_probe::reject_ips_taken_before_restore(
             ctx,
@@ -246,24 +266,28 @@ fn choose_free_ip_per_new_subnet(
     Ok(chosen)
 }
 
-/// Whether the network has moved to another bridge or VLAN without this member, as after a killed `apply`.
+/// Returns whether the network has moved to another bridge or VLAN without this member, as happens
+/// after a killed `apply`.
 pub(crate) fn is_on_old_bridge_or_vlan(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
 ) -> Result<bool> {
     let inherited = member_settings::find_inherited_settings(record, network.original.as_deref());
-    let has_left = |spec: &NetworkSpec| {
+    let has_moved = |spec: &NetworkSpec| {
         let inherited = inherited.as_ref();
-        inherited
-            .is_some_and(|it| member_settings::is_on_old_bridge_or_vlan(record, &it.settings, spec))
+        inherited.is_some_and(|inherited| {
+            member_settings::is_on_old_bridge_or_vlan(record, &inherited.settings, spec)
+        })
     };
-    // The network may only have another name for the same bridge.
-    Ok(has_left(&network.spec)
-        && has_left(&network::resolve_bridge_altname(ctx, network.spec.clone())?))
+    // Check again with alternative names resolved: the network may just use another name for the
+    // same bridge.
+    Ok(has_moved(&network.spec)
+        && has_moved(&network::resolve_bridge_altname(ctx, network.spec.clone())?))
 }
 
-/// What a member gets by following its network, such as `the gateway 10.0.0.2`.
+/// Describes what changes for a member when it is updated to match its network, such as
+/// `the gateway 10.0.0.2`.
 pub(crate) fn describe_inherited_changes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -272,9 +296,13 @@ pub(crate) fn describe_inherited_changes(
     for address in after
         .addresses
         .iter()
-        .filter(|it| !before.addresses.contains(it))
+        .filter(|candidate| !before.addresses.contains(candidate))
     {
-        if before.addresses.iter().any(|it| it.ip() == address.ip()) {
+        if before
+            .addresses
+            .iter()
+            .any(|candidate| candidate.ip() == address.ip())
+        {
             parts.push(format!("the address {address}"));
         } else {
             parts.push(format!("an address in {address}"));
@@ -283,8 +311,9 @@ pub(crate) fn describe_inherited_changes(
     for address in find_freed_addresses(before, after) {
         parts.push(format!("no address in place of {address}"));
     }
+
     match after.gateways.as_slice() {
-        same if same == before.gateways => {}
+        gateways if gateways == before.gateways => {}
         [] => parts.push("no default route".into()),
         gateways => parts.extend(gateways.iter().map(|ip| format!("the gateway {ip}"))),
     }
@@ -292,6 +321,7 @@ pub(crate) fn describe_inherited_changes(
         let negation = if after.has_port_security() { "" } else { "no " };
         parts.push(format!("{negation}port security"));
     }
+
     if parts.is_empty() {
         return "the new gateway".into();
     }

@@ -1,4 +1,7 @@
-//! The links of containers and namespaces: attach, detach, check and repair. It must not know any engine's protocol.
+//! Attaches, detaches, checks and repairs the links of containers and network namespaces. This
+//! crate must not know any container engine's protocol.
+//!
+//! Start reading at `attach::attach_target`.
 //!
 //! Each layer uses only those below it:
 //!

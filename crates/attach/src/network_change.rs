@@ -1,7 +1,8 @@
 //! Changes a network together with its members on this host.
 //!
-//! The network's record is written first. A member that lags behind it has drifted, so `check --repair` and the agent
-//! finish a killed change in the same way as they bring it to other hosts.
+//! The network's record is written first. A member that does not match that record counts as drift.
+//! So `check --repair` and the agent finish an interrupted change in the same way as they apply the
+//! change on other hosts.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +27,9 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
-/// Replaces a network that is still as the caller saw it, and changes its members in place: all or nothing. The
-/// caller itself moves the members in `moving` to the network's new bridge or VLAN, and holds no lock.
+/// Replaces a network's record if it still equals `before`, and updates its members in place. Rolls
+/// everything back on failure. The members in `moving` are skipped: the caller moves them to the
+/// network's new bridge or VLAN. The caller must hold no lock.
 pub fn update_network_and_members(
     ctx: &Context,
     name: &NetworkName,
@@ -35,10 +37,10 @@ pub fn update_network_and_members(
     after: &NetworkRecord,
     moving: &[AttachmentId],
 ) -> Result<()> {
-    let former = ctx
+    let former_records = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Network(name)])?;
-    let update = |ctx: &Context| update_members_restoring_former_ips(ctx, name, &former);
+    let update = |ctx: &Context| update_members_restoring_former_ips(ctx, name, &former_records);
     network_update::replace_network_and_update_members(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::sync_cdi_and_podman_networks_or_warn(ctx);
 
@@ -55,7 +57,8 @@ pub fn update_network_and_members(
     Ok(())
 }
 
-/// Like [`network_defaults::store_network_access_lists_exit_ipv6`], and with `ipv6` the members get their addresses.
+/// Like [`network_defaults::store_network_access_lists_exit_ipv6`]. If `ipv6` is set, also gives
+/// the members their IPv6 addresses.
 pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -74,13 +77,14 @@ pub fn set_access_lists_exit_and_ipv6(
     let has_changed = network_defaults::store_network_access_lists_exit_ipv6(
         ctx, name, before, lists, exit, ipv6, &update,
     )?;
+
     if ipv6 && has_changed {
         warn_of_outdated_members(ctx, name, before);
     }
     Ok(has_changed)
 }
 
-/// One line for each member on this host that differs from `network`.
+/// Returns one line of text for each member on this host that differs from `network`.
 pub fn describe_member_updates(
     ctx: &Context,
     name: &NetworkName,
@@ -93,8 +97,10 @@ pub fn describe_member_updates(
     {
         let AttachmentId { target, ifname, .. } = &member.owner;
         if let Some(updated) = plan_record_matching_network(ctx, &member, network)? {
-            let what = describe_inherited_changes(&member, &updated);
-            lines.push(format!("`{ifname}` of `{target}` follows, and gets {what}"));
+            let changes = describe_inherited_changes(&member, &updated);
+            lines.push(format!(
+                "`{ifname}` of `{target}` follows, and gets {changes}"
+            ));
         } else if is_this_attachment_mid_update(&member) {
             lines.push(format!(
                 "the change of `{ifname}` of `{target}` is unfinished"
@@ -104,10 +110,13 @@ pub fn describe_member_updates(
     Ok(lines)
 }
 
-/// Whether a process was killed, or is still at work, while it changed what the member takes from its network.
+/// Returns whether an update of the member's inherited network settings is unfinished, because its
+/// process was killed or is still running.
 fn is_this_attachment_mid_update(member: &AttachmentRecord) -> bool {
-    let earlier = member.replaces.as_ref();
-    earlier.is_some_and(|it| it.network == member.network && it.inherited != member.inherited)
+    let previous = member.replaces.as_ref();
+    previous.is_some_and(|previous| {
+        previous.network == member.network && previous.inherited != member.inherited
+    })
 }
 
 /// Makes this host's members match the stored network.
@@ -115,29 +124,32 @@ pub fn sync_local_attachments_to_network(ctx: &Context, name: &NetworkName) -> R
     update_members_restoring_former_ips(ctx, name, &[])
 }
 
-/// A member that regains an address family gets its address in `former` back.
+/// Updates this host's members to match the stored network. A member that regains an address family
+/// gets back its address from `former_records`.
 fn update_members_restoring_former_ips(
     ctx: &Context,
     name: &NetworkName,
-    former: &[AttachmentRecord],
+    former_records: &[AttachmentRecord],
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
     };
 
-    // New addresses come in the order of the existing ones.
+    // Sort the members, so that new addresses are allocated in the same order as the existing
+    // addresses.
     let mut members = registry.find_attachments(&[AttachmentFilter::Network(name)])?;
-    members.sort_by_key(|it| it.addresses.first().map(IpNetwork::ip));
+    members.sort_by_key(|record| record.addresses.first().map(IpNetwork::ip));
     for member in members {
-        let former = former
+        let former_record = former_records
             .iter()
-            .find(|it| it.owner == member.owner)
+            .find(|record| record.owner == member.owner)
             .unwrap_or(&member);
         let AttachmentId { target, ifname, .. } = &member.owner;
-        apply_network_settings_to_member(ctx, &member, &network, &former.addresses).map_err(
-            |error| error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow")),
-        )?;
+        apply_network_settings_to_member(ctx, &member, &network, &former_record.addresses)
+            .map_err(|error| {
+                error.with_prefix(&format!("`{ifname}` of `{target}` cannot follow"))
+            })?;
     }
     Ok(())
 }
@@ -146,7 +158,7 @@ fn apply_network_settings_to_member(
     ctx: &Context,
     member: &AttachmentRecord,
     network: &NetworkRecord,
-    former: &[IpNetwork],
+    former_addresses: &[IpNetwork],
 ) -> Result<()> {
     let updated = plan_record_matching_network(ctx, member, network)?;
     if let Some(updated) = &updated {
@@ -156,19 +168,22 @@ fn apply_network_settings_to_member(
         return Ok(());
     }
 
-    let mut choice = FormerIpsAndRetryCount { former, lost: 0 };
+    let mut choice = FormerIpsAndRetryCount {
+        former: former_addresses,
+        lost: 0,
+    };
     loop {
         let mut chosen = Vec::new();
-        let edited = lock_and_update_attachment(ctx, &member.owner, |record| {
+        let result = lock_and_update_attachment(ctx, &member.owner, |record| {
             inherited_settings::merge_network_into_record(ctx, record, &choice)?;
             chosen.clone_from(&record.addresses);
             Ok(())
         });
-        let Err(error) = edited else {
+        let Err(error) = result else {
             return Ok(());
         };
 
-        // The agents of all hosts choose at the same moment.
+        // Retry on a conflict, because the agents of all hosts choose addresses at the same moment.
         if error.kind() == ErrorKind::Conflict
             && choice.lost < MAX_CAS_ATTEMPTS
             && is_any_ip_taken_by_other(ctx, member, &chosen)?
@@ -196,32 +211,41 @@ fn is_any_ip_taken_by_other(
     Ok(false)
 }
 
-/// Refuses a new or larger subnet that the target already routes elsewhere, as a new attachment would.
+/// Rejects a new or enlarged subnet that the target already routes elsewhere, as `attach` would for
+/// a new attachment.
 fn reject_subnets_routed_in_container(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
 ) -> Result<()> {
-    let find_old = |new: IpNetwork| member.addresses.iter().find(|it| it.ip() == new.ip());
+    let find_old = |new: IpNetwork| member.addresses.iter().find(|old| old.ip() == new.ip());
     let mut grown = updated.addresses.clone();
     grown.retain(|new| find_old(*new).is_none_or(|old| new.prefix() < old.prefix()));
     if grown.is_empty() {
         return Ok(());
     }
+
     if member.is_host_target() {
         return check_subnets_against_host_routes(ctx, updated).map(drop);
     }
-    let TargetState::Here(place) = target_state::query_for_record(ctx, member)? else {
+    let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, member)? else {
         return Ok(());
     };
 
-    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
-    if is_self_managed(ctx, place.container_processes().as_ref(), member, &inside)? {
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
+    if is_self_managed(
+        ctx,
+        resolved_target.container_processes().as_ref(),
+        member,
+        &netns_state,
+    )? {
         return Ok(());
     }
+
     let check =
-        |address| inside.check_address_free(address, &member.owner.ifname, member.same_subnet);
-    // A later interface may share the subnet on purpose.
+        |address| netns_state.check_address_free(address, &member.owner.ifname, member.same_subnet);
+    // Skip a subnet that already overlapped before the change: a later interface may share that
+    // subnet on purpose.
     grown.retain(|new| find_old(*new).is_none_or(|old| check(*old).is_ok()));
     for new in grown {
         check(new)
@@ -246,7 +270,7 @@ pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord)
     apply_network_settings_to_member(ctx, member, &network, &[])
 }
 
-/// Tells of the members that this process has not brought fully up to date.
+/// Warns about the members that this process could not fully update.
 fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
     if let Err(error) = try_warn_of_outdated_members(ctx, name, before) {
         ctx.warn(format!("cannot check the members of `{name}`: {error}"));
@@ -265,7 +289,7 @@ fn try_warn_of_outdated_members(
     let mut new_subnets = network.spec.subnets.clone();
     new_subnets.retain(|subnet| !before.spec.subnets.contains(subnet));
 
-    let mut hosts = BTreeSet::new();
+    let mut outdated_hosts = BTreeSet::new();
     let mut other_prefix = BTreeSet::new();
     let mut missing_family = BTreeSet::new();
     let mut new_resolver = BTreeSet::new();
@@ -280,7 +304,7 @@ fn try_warn_of_outdated_members(
 
         let updated = plan_record_matching_network(ctx, &member, &network)?;
         if updated.is_some() {
-            hosts.insert(escape_and_truncate(&member.owner.host));
+            outdated_hosts.insert(escape_and_truncate(&member.owner.host));
         }
 
         let member = updated.unwrap_or(member);
@@ -288,7 +312,7 @@ fn try_warn_of_outdated_members(
         for subnet in &new_subnets {
             if addresses
                 .iter()
-                .any(|it| subnet.contains(it.ip()) && subnet.prefix() != it.prefix())
+                .any(|address| subnet.contains(address.ip()) && subnet.prefix() != address.prefix())
             {
                 other_prefix.insert(member.owner.target.to_string());
             }
@@ -298,9 +322,9 @@ fn try_warn_of_outdated_members(
         }
     }
 
-    for (names, what) in [
+    for (names, message) in [
         (
-            hosts,
+            outdated_hosts,
             "follow through their host's agent, or at `netpipe check --repair` (releases up to 0.5.0 do not), on",
         ),
         (
@@ -318,7 +342,7 @@ fn try_warn_of_outdated_members(
     ] {
         if !names.is_empty() {
             ctx.warn(format!(
-                "members of `{name}` {what} {}",
+                "members of `{name}` {message} {}",
                 join_with_commas(names)
             ));
         }

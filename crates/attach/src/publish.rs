@@ -1,5 +1,6 @@
-//! Who may publish a port of the host. The records of this host's attachments say who has which, and are
-//! written under the lock of NAT. The backends of a service share their ports.
+//! Decides which attachment may publish a host port. The records of this host's attachments are the
+//! source of truth for port ownership, and are written under the NAT lock. The backends of one
+//! service share their ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +25,8 @@ use netpipe_sys::route::route_get;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, host_member};
 
-/// The ports that are chosen for whoever names none. They are above those that the kernel gives to clients by
-/// default, and above the agent's.
+/// The host ports that netpipe chooses from when the user specifies none. The range is above the
+/// kernel's default ephemeral ports and above the agent's ports.
 pub const AUTO_PORT_RANGE: std::ops::RangeInclusive<u16> = 61100..=65000;
 
 /// Checks that an attachment's network and addresses allow its ports.
@@ -37,6 +38,7 @@ pub fn check_network_can_publish_ports(
     if ports.is_empty() {
         return Ok(());
     }
+
     PortMapping::validate_list(ports)?;
     match network {
         Some(spec) if spec.has_outbound_nat() => {}
@@ -56,12 +58,13 @@ pub fn check_network_can_publish_ports(
             ));
         }
     }
-    let is_lost = |port: &&PortMapping| {
+
+    let lacks_family = |port: &&PortMapping| {
         !addresses
             .iter()
-            .any(|own| port.covers_ip_family(own.is_ipv6()))
+            .any(|address| port.covers_ip_family(address.is_ipv6()))
     };
-    if let Some(port) = ports.iter().find(is_lost) {
+    if let Some(port) = ports.iter().find(lacks_family) {
         return Err(Error::usage(format!(
             "port {port} cannot be published: the interface has no fixed address of that family"
         )));
@@ -69,20 +72,27 @@ pub fn check_network_can_publish_ports(
     Ok(())
 }
 
-/// Leaves out an engine's ports at host addresses of a family that the network lacks. One list of ports is
-/// for all of a container's networks.
-fn drop_ports_of_missing_family(ctx: &Context, ports: &mut Vec<PortMapping>, own: &[IpNetwork]) {
-    let is_lost =
-        |port: &mut PortMapping| !own.iter().any(|own| port.covers_ip_family(own.is_ipv6()));
-    for port in ports.extract_if(.., is_lost) {
+/// Drops, with a warning, the ports bound to a host address of a family that the network lacks. An
+/// engine passes the same port list for all networks of a container.
+fn drop_ports_of_missing_family(
+    ctx: &Context,
+    ports: &mut Vec<PortMapping>,
+    subnets: &[IpNetwork],
+) {
+    let lacks_family = |port: &mut PortMapping| {
+        !subnets
+            .iter()
+            .any(|subnet| port.covers_ip_family(subnet.is_ipv6()))
+    };
+    for port in ports.extract_if(.., lacks_family) {
         ctx.warn(format!(
             "port {port} is not published: the network has no subnet of that family"
         ));
     }
 }
 
-/// Those of a container's ports that a further network publishes. Engines tell each network of all, and the
-/// first that can gets them.
+/// Returns the container's ports that this network should publish. Engines pass all ports to each
+/// network, and the first network that can publish a port gets it.
 pub fn select_ports_for_network(
     ctx: &Context,
     target: &Target,
@@ -93,21 +103,27 @@ pub fn select_ports_for_network(
     if ports.is_empty() {
         return Ok(ports);
     }
+
     let container = ctx
         .origin
         .engine_network()
         .map(|network| &network.container);
     for record in ctx.registry()?.attachments_of_target(target)? {
-        let own = record.engine_network.as_ref().map(|own| &own.container);
-        if own == container && record.owner.ifname != *ifname {
+        let record_container = record
+            .engine_network
+            .as_ref()
+            .map(|membership| &membership.container);
+        if record_container == container && record.owner.ifname != *ifname {
             ports.retain(|port| find_port_owner(&[*port], [&record]).is_none());
         }
     }
+
     drop_ports_of_missing_family(ctx, &mut ports, &network.subnets);
     Ok(ports)
 }
 
-/// Checks an attachment's ports, and lets it reach them itself.
+/// Checks an attachment's published ports, and enables hairpin mode so that the container can reach
+/// its own published ports.
 pub fn check_ports_and_set_hairpin_flag(
     record: &mut AttachmentRecord,
     network: Option<&NetworkSpec>,
@@ -116,7 +132,9 @@ pub fn check_ports_and_set_hairpin_flag(
         return Ok(());
     }
     check_network_can_publish_ports(&record.publish, &record.addresses, network)?;
-    // br_netfilter sends a container's packet for its own port back through the port that it came by.
+
+    // br_netfilter sends a container's packet for its own published port back out of the bridge
+    // port that it came in on, which needs hairpin mode.
     let is_bridged = record.kind == LinkKind::Bridge && record.tenant.is_none();
     if is_bridged && !record.bridge_flags.contains(&BridgeOrPortFlag::Hairpin) {
         record.bridge_flags.push(BridgeOrPortFlag::Hairpin);
@@ -124,79 +142,89 @@ pub fn check_ports_and_set_hairpin_flag(
     Ok(())
 }
 
-/// The first of `all` that has one of these ports, with that port. An attachment has its ports only in the
-/// families of its addresses.
+/// Returns the first of `records` that publishes one of `ports`, with the conflicting host port and
+/// protocol. An attachment publishes ports only in the address families that it has.
 fn find_port_owner<'r>(
     ports: &[PortMapping],
-    all: impl IntoIterator<Item = &'r AttachmentRecord>,
+    records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
-    find_attachment_with_clashing_port(ports, None, all)
+    find_attachment_with_clashing_port(ports, None, records)
 }
 
-/// The same for a backend, which shares ports with the other backends of its service.
+/// Like `find_port_owner`, but ignores ports that may be shared with other backends of `service`.
 pub(super) fn find_attachment_with_clashing_port<'r>(
     ports: &[PortMapping],
     service: Option<&ServiceId>,
-    all: impl IntoIterator<Item = &'r AttachmentRecord>,
+    records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
-    all.into_iter().find_map(|record| {
-        let its = record.published_ports_service_id();
-        let may_clash = |one: &&PortMapping| {
-            one.address.is_none()
+    records.into_iter().find_map(|record| {
+        let other_service = record.published_ports_service_id();
+        let may_clash = |mapping: &&PortMapping| {
+            mapping.address.is_none()
                 || record
                     .addresses
                     .iter()
-                    .any(|own| one.covers_ip_family(own.is_ipv6()))
+                    .any(|address| mapping.covers_ip_family(address.is_ipv6()))
         };
         let mut pairs = ports
             .iter()
             .filter(may_clash)
-            .flat_map(|one| record.publish.iter().map(move |other| (one, other)))
-            .filter(|&(one, other)| !may_share_host_port(one, service, other, its.as_ref()));
-        pairs.find_map(|(one, other)| {
-            Some((record, one.conflicting_host_port(other)?, one.protocol))
+            .flat_map(|mapping| record.publish.iter().map(move |other| (mapping, other)))
+            .filter(|&(mapping, other)| {
+                !may_share_host_port(mapping, service, other, other_service.as_ref())
+            });
+        pairs.find_map(|(mapping, other)| {
+            Some((
+                record,
+                mapping.conflicting_host_port(other)?,
+                mapping.protocol,
+            ))
         })
     })
 }
 
-fn port_in_use_error(port: u16, protocol: PortProtocol, holder: &str) -> Error {
-    Error::conflict(format!("port {port}/{protocol} is taken by {holder}"))
+fn port_in_use_error(port: u16, protocol: PortProtocol, user: &str) -> Error {
+    Error::conflict(format!("port {port}/{protocol} is taken by {user}"))
         .with_hint("publish another port of the host")
 }
 
-/// Refuses ports that another attachment, a socket of the host or a service on every host has.
+/// Rejects ports that are in use by another attachment, by a socket on the host, or as a service's
+/// fabric port.
 pub fn check_ports_free(ctx: &Context, owner: &AttachmentId, ports: &[PortMapping]) -> Result<()> {
     check_new_ports_free(ctx, owner, None, ports, &[])
 }
 
-/// The same for an attachment that may be a backend. The attachment may keep the ports that it `had`.
+/// Like `check_ports_free`, for an attachment that may be a backend of `service`. Ports in
+/// `existing_ports` are not checked again.
 fn check_new_ports_free(
     ctx: &Context,
     owner: &AttachmentId,
     service: Option<&ServiceId>,
     ports: &[PortMapping],
-    had: &[PortMapping],
+    existing_ports: &[PortMapping],
 ) -> Result<()> {
-    let new: Vec<_> = ports
+    let new_ports: Vec<_> = ports
         .iter()
-        .filter(|one| !had.contains(one))
+        .filter(|mapping| !existing_ports.contains(mapping))
         .copied()
         .collect();
-    if new.is_empty() {
+    if new_ports.is_empty() {
         return Ok(());
     }
-    let all = ctx.registry()?.attachments_publishing_ports()?;
-    let others = all
+
+    let publishers = ctx.registry()?.attachments_publishing_ports()?;
+    let others = publishers
         .iter()
-        .filter(|one| one.owner != *owner && !one.detaching);
-    reject_ports_of_other_attachments(ctx, &new, service, others)?;
+        .filter(|record| record.owner != *owner && !record.detaching);
+    reject_ports_of_other_attachments(ctx, &new_ports, service, others)?;
     check_host_ip_and_port_available(
         ctx,
-        &fabric_port::check_ports_against_other_hosts(ctx, &new, service)?,
+        &fabric_port::check_ports_against_other_hosts(ctx, &new_ports, service)?,
     )
 }
 
-/// Refuses ports that one of these attachments has, unless that shares them with the service.
+/// Rejects ports that one of `others` publishes, unless that attachment may share them as a backend
+/// of `service`.
 pub fn reject_ports_of_other_attachments<'r>(
     ctx: &Context,
     ports: &[PortMapping],
@@ -207,8 +235,9 @@ pub fn reject_ports_of_other_attachments<'r>(
     else {
         return Ok(());
     };
-    let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
-    let mut error = if names_host && ctx.fabric_overlay().is_some() {
+
+    let is_fabric_wide = record.has_fabric_ports() || ports.iter().any(|mapping| mapping.fabric);
+    let mut error = if is_fabric_wide && ctx.fabric_overlay().is_some() {
         port_claims::published_port_taken_error(protocol, port, record)
     } else {
         port_in_use_error(port, protocol, &port_claims::describe_attachment(record))
@@ -218,6 +247,7 @@ pub fn reject_ports_of_other_attachments<'r>(
             "or publish it as that backend does: the same address, or both with `fabric:`",
         );
     }
+
     let AttachmentId { target, ifname, .. } = &record.owner;
     Err(match record.engine_network {
         Some(_) => error,
@@ -225,81 +255,96 @@ pub fn reject_ports_of_other_attachments<'r>(
     })
 }
 
-/// Whether programs may listen at an address that the host does not have yet, as on a standby host.
+/// Returns whether programs may bind an address that the host does not have yet, as on a standby
+/// host.
 fn allows_nonlocal_bind(ip: std::net::IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-    netpipe_sys::sysctl::get(&format!("net/{family}/ip_nonlocal_bind")).is_some_and(|it| it != "0")
+    netpipe_sys::sysctl::get(&format!("net/{family}/ip_nonlocal_bind"))
+        .is_some_and(|value| value != "0")
 }
 
-/// Refuses ports that a socket of the host has, and addresses that the host lacks.
+/// Rejects ports that a socket on the host already uses, and host addresses that the host does not
+/// have.
 pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
-    let is_bound = ctx
+    let engine_binds_ports = ctx
         .origin
         .driver_call()
         .is_some_and(|call| call.binds_ports);
     let mut host = ctx.open_host_netlink()?;
-    for one in ports {
-        let named = one
+
+    for mapping in ports {
+        let specific_ip = mapping
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
-        if let Some(ip) = named
-            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|way| way.is_own)
+        if let Some(ip) = specific_ip
+            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|route| route.is_own)
             && !allows_nonlocal_bind(ip)
         {
             return Err(Error::usage(format!(
-                "port {one} cannot be published: {ip} is not an address of this host"
+                "port {mapping} cannot be published: {ip} is not an address of this host"
             ))
             .with_hint("see `ip address`, or leave the address out")
             .with_hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
         }
-        if let Some(ip) = named
+
+        if let Some(ip) = specific_ip
             && host_member::compare::list_host_attachments(ctx)?
                 .iter()
-                .any(|it| it.has_address(it.network.as_ref(), ip))
+                .any(|record| record.has_address(record.network.as_ref(), ip))
         {
             return Err(Error::usage(format!(
-                "port {one} cannot be published: {ip} is the host's address inside a tenant"
+                "port {mapping} cannot be published: {ip} is the host's address inside a tenant"
             ))
             .with_hint("specify another address of the host, or none"));
         }
-        let transport = netpipe_tenants::ports::desired::to_l4_protocol(one.protocol);
-        if (one.fabric || !is_bound)
-            && let Some((port, holder)) = listeners::find_first_used_port_and_process(
+
+        let transport = netpipe_tenants::ports::desired::to_l4_protocol(mapping.protocol);
+        if (mapping.fabric || !engine_binds_ports)
+            && let Some((port, process)) = listeners::find_first_used_port_and_process(
                 transport,
-                one.address,
-                one.host_ports(),
+                mapping.address,
+                mapping.host_ports(),
             )
         {
-            let host = one
+            let host_suffix = mapping
                 .fabric
                 .then(|| format!(" on host `{}`", escape_and_truncate(&ctx.host)));
             return Err(port_in_use_error(
                 port,
-                one.protocol,
-                &(holder + &host.unwrap_or_default()),
+                mapping.protocol,
+                &(process + &host_suffix.unwrap_or_default()),
             ));
         }
     }
     Ok(())
 }
 
-/// Admits the ports of a record that is about to be written in the place of `known`. Nobody else gets them while
-/// the lock is held.
+/// Checks the ports of a record that is about to replace `existing` in the store. Returns the lock
+/// that keeps other processes from taking these ports, or `None` if the record has no ports.
 pub(super) fn lock_and_check_ports(
     ctx: &Context,
     record: &AttachmentRecord,
-    known: Option<&AttachmentRecord>,
+    existing: Option<&AttachmentRecord>,
 ) -> Result<Option<FileLock>> {
     if record.publish.is_empty() {
         return Ok(None);
     }
+
     let service = record.published_ports_service_id();
     fabric_port::validate_fabric_ports(&record.publish, service.as_ref())?;
     let lock = ctx.lock_routes()?;
-    // With another service, it shares its ports with other attachments.
-    let known = known.filter(|one| one.published_ports_service_id() == service);
-    let had = known.map_or(&[][..], |one| &one.publish);
-    check_new_ports_free(ctx, &record.owner, service.as_ref(), &record.publish, had)?;
+    // If the service changes, check all ports again, because they are now shared with different
+    // attachments.
+    let existing = existing.filter(|existing| existing.published_ports_service_id() == service);
+    let existing_ports = existing.map_or(&[][..], |existing| &existing.publish);
+    check_new_ports_free(
+        ctx,
+        &record.owner,
+        service.as_ref(),
+        &record.publish,
+        existing_ports,
+    )?;
+
     if let Some(name) = &record.network {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
             netpipe_tenants::firewall_check::check_published_ports(
@@ -312,36 +357,44 @@ pub(super) fn lock_and_check_ports(
     Ok(Some(lock))
 }
 
-/// Refuses in a dry run the ports that `lock_and_check_ports` would refuse. Those of the target itself, and of targets
-/// that are gone, will be free by then.
+/// Runs the checks of `lock_and_check_ports` for a dry run. Ports of the target itself, and of
+/// targets that no longer exist, count as free, because a real run would release them.
 pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest) -> Result<()> {
     let mut ports = request.publish.clone();
     if ports.is_empty() {
         return Ok(());
     }
+
     let target = ctx.recorded_target_name(&request.target)?;
     let registry = ctx.registry()?;
     let network = request.network.as_ref().map(|name| registry.network(name));
     let tenant = network.transpose()?.flatten().and_then(|spec| spec.tenant);
-    let own = registry.attachments_of_target(&target)?;
-    let own = own.iter().find(|one| one.network == request.network);
-    let service = choose_service_owning_ports(request, tenant, own);
+    let target_records = registry.attachments_of_target(&target)?;
+    let existing = target_records
+        .iter()
+        .find(|record| record.network == request.network);
+    let service = choose_service_owning_ports(request, tenant, existing);
     fabric_port::validate_fabric_ports(&ports, service.as_ref())?;
+
     for record in registry.attachments_publishing_ports()? {
-        let is_its = |port: &PortMapping| find_port_owner(&[*port], [&record]).is_some();
-        if ports.iter().any(is_its)
+        let is_published_by_record =
+            |port: &PortMapping| find_port_owner(&[*port], [&record]).is_some();
+        if ports.iter().any(is_published_by_record)
             && (record.owner.target == target
                 || netpipe_host::address::is_owner_gone(ctx, &record.owner)?)
         {
-            ports.retain(|port| !is_its(port));
+            ports.retain(|port| !is_published_by_record(port));
         }
     }
-    // The interface may have no name yet, and no attachment has this one.
-    let nobody = ctx.attachment_id(&target, &netpipe_plan::router::names::lo_ifname());
-    check_new_ports_free(ctx, &nobody, service.as_ref(), &ports, &[])
+
+    // The new interface may have no name yet, so use `lo` as a placeholder: no attachment has that
+    // name.
+    let placeholder_id = ctx.attachment_id(&target, &netpipe_plan::router::names::lo_ifname());
+    check_new_ports_free(ctx, &placeholder_id, service.as_ref(), &ports, &[])
 }
 
-/// The service that a request's ports will belong to. A request that names none keeps that of its record.
+/// Returns the service that a request's ports will belong to. A request that names no service keeps
+/// the service of its existing record.
 pub fn choose_service_owning_ports(
     request: &netpipe_spec::AttachRequest,
     tenant: Option<TenantName>,
@@ -352,7 +405,7 @@ pub fn choose_service_owning_ports(
     tenant.zip(request.services.first().or(kept).cloned())
 }
 
-/// Chooses ports that nothing on the host has. Successive choices are consecutive where they can be.
+/// Chooses host ports that are not in use. Successive choices are consecutive where possible.
 pub struct HostPortAllocator {
     published: Vec<AttachmentRecord>,
     everywhere: FabricPortClaims,
@@ -363,7 +416,8 @@ pub struct HostPortAllocator {
 
 impl HostPortAllocator {
     pub fn load(ctx: &Context) -> Result<Self> {
-        // A random start keeps callers apart that have not written their choices yet.
+        // Start at a random port, so that concurrent callers that have not yet stored their choices
+        // pick different ports.
         let random = netpipe_spec::link_creation_group_for_owner_mark(
             &netpipe_spec::StoreId::random().to_string(),
         );
@@ -375,23 +429,24 @@ impl HostPortAllocator {
         })
     }
 
-    /// Gives `wanted` a port of the host, other than those of `own`.
+    /// Returns `requested` with a free host port that also avoids `already_chosen`.
     pub fn choose_free_port(
         &mut self,
-        wanted: PortMapping,
-        own: &[PortMapping],
+        requested: PortMapping,
+        already_chosen: &[PortMapping],
     ) -> Result<PortMapping> {
-        let transport = netpipe_tenants::ports::desired::to_l4_protocol(wanted.protocol);
-        let sockets = self.sockets.entry(wanted.protocol);
+        let transport = netpipe_tenants::ports::desired::to_l4_protocol(requested.protocol);
+        let sockets = self.sockets.entry(requested.protocol);
         let sockets = sockets.or_insert_with(|| listeners::list_bound_ports(transport));
+
         for host in AUTO_PORT_RANGE
             .cycle()
             .skip(self.next)
             .take(AUTO_PORT_RANGE.len())
         {
             self.next = (self.next + 1) % AUTO_PORT_RANGE.len();
-            let mapping = PortMapping { host, ..wanted };
-            if own
+            let mapping = PortMapping { host, ..requested };
+            if already_chosen
                 .iter()
                 .all(|other| other.conflicting_host_port(&mapping).is_none())
                 && find_port_owner(&[mapping], &self.published).is_none()
@@ -401,17 +456,19 @@ impl HostPortAllocator {
                 return Ok(mapping);
             }
         }
+
         let first = AUTO_PORT_RANGE.start();
         let last = AUTO_PORT_RANGE.end();
         Err(Error::conflict(format!(
             "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
-            wanted.port
+            requested.port
         ))
         .with_hint("specify the host's ports, as in -p 8000-8009:8000-8009"))
     }
 }
 
-/// Replaces the ports of an attachment, all or none. An engine may tell them after the link is made.
+/// Replaces all published ports of an attachment, or none on failure. An engine may report the
+/// ports after the link has been created.
 pub fn replace_published_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -427,20 +484,29 @@ pub fn replace_published_ports(
         check_ports_and_set_hairpin_flag(after, network.transpose()?.flatten().as_ref())?;
         lock_and_check_ports(ctx, after, Some(before))
     };
-    let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
+
+    let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         fabric_port::update_port_claims(ctx, before, after)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
-        let gets_flag = after.bridge_flags.len() > before.bridge_flags.len();
-        let port = after.host_ifname.iter().filter(|_| gets_flag);
+        let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
+        let port = after.host_ifname.iter().filter(|_| gains_hairpin);
         let steps = Vec::from_iter(
             port.map(|port| Step::new_enable_bridge_flag(port, BridgeOrPortFlag::Hairpin)),
         );
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     };
-    record_update::update_attachment_and_host(ctx, &record.owner, "its ports", change, follow)
+
+    record_update::update_attachment_and_host(
+        ctx,
+        &record.owner,
+        "its ports",
+        change,
+        apply_to_host,
+    )
 }
 
-/// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.
+/// Removes the published ports, access lists and DNS names of attachments whose records were
+/// deleted or rolled back. Signals do not interrupt this.
 pub(super) fn withdraw_ports_and_access_lists(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -458,7 +524,8 @@ pub(super) fn withdraw_ports_and_access_lists(
     Ok(())
 }
 
-/// [`withdraw_ports_and_access_lists`] after a failure, which stays the error.
+/// Rolls back port claims and calls [`withdraw_ports_and_access_lists`] after a failure. Returns
+/// the original `error`, with a hint if the rollback fails too.
 pub(super) fn roll_back_published_ports(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -467,8 +534,8 @@ pub(super) fn roll_back_published_ports(
     let released = fabric_port::roll_back_port_claims(&ctx.to_uninterruptible(), records);
     match withdraw_ports_and_access_lists(ctx, records).and(released) {
         Ok(()) => error,
-        Err(why) => error.with_hint(format!(
-            "ports may still be published ({why}): netpipe check --repair"
+        Err(rollback_error) => error.with_hint(format!(
+            "ports may still be published ({rollback_error}): netpipe check --repair"
         )),
     }
 }

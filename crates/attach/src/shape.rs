@@ -23,6 +23,7 @@ use netpipe_sys::qdisc::RootQdiscOwnership;
 #[derive(Debug, Clone)]
 struct AttachmentEnd {
     record: AttachmentRecord,
+    /// Whether this is the peer end of a veth pair, instead of the end in the record's own target.
     far: bool,
 }
 
@@ -56,39 +57,40 @@ fn find_attachment_or_veth_peer(
     if let Some(record) = registry.attachment(&ctx.attachment_id(&name, ifname))? {
         return Ok(AttachmentEnd { record, far: false });
     }
-    let is_end = |record: &AttachmentRecord| {
+
+    let has_peer_ifname = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
     };
     let veth = registry
         .attachments_with_peer_in(&name)?
         .into_iter()
-        .find(is_end);
+        .find(has_peer_ifname);
     veth.map(|record| AttachmentEnd { record, far: true })
         .ok_or_else(|| {
-            let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
-            Error::not_found(what).with_hint(format!(
+            let message = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
+            Error::not_found(message).with_hint(format!(
                 "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
              qdisc add dev {ifname} …"
             ))
         })
 }
 
-/// The result of a change.
+/// The result of setting or clearing an attachment's traffic shaping.
 #[derive(Debug)]
 pub struct ShapingOutcome {
     pub record: AttachmentRecord,
     pub changed: bool,
 }
 
-/// A planned change: the new record, and the steps.
+/// A planned shaping change: the attachment before and after, and the steps that apply the change.
 struct PlannedChange {
     end: AttachmentEnd,
     after: AttachmentEnd,
     steps: Vec<Step>,
 }
 
-/// Shapes an attachment's outgoing traffic, or clears the shape if it is none.
+/// Shapes an attachment's outgoing traffic, or clears the shaping if `shape` is `None`.
 pub fn set_or_clear_shaping(
     ctx: &Context,
     target: &Target,
@@ -96,19 +98,24 @@ pub fn set_or_clear_shaping(
     shape: Option<TrafficShape>,
 ) -> Result<ShapingOutcome> {
     with_error_context(&format_error_context(target, ifname), || {
-        let seen = find_attachment_or_veth_peer(ctx, target, ifname)?;
-        // Keep the same end, even if the record has changed by the time it is locked.
-        let locked = target_state::query_and_lock_attachment(ctx, &seen.record)?;
+        let unlocked_end = find_attachment_or_veth_peer(ctx, target, ifname)?;
+        // Lock the attachment and reread its record, but keep the end (own or peer) that was found
+        // before locking.
+        let locked = target_state::query_and_lock_attachment(ctx, &unlocked_end.record)?;
         let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
         let record = locked.record;
         let _locks = locked.locks;
-        let place = locked
+        let resolved_target = locked
             .target_state
             .into_resolved_or_error(&record.owner.target)?;
-        let end = AttachmentEnd { record, ..seen };
-        let end = recover_interrupted_attach_or_detach(ctx, &place, end)?;
-        let (mut site, change) = plan_qdisc_change(ctx, &place, end, shape)?;
-        write_record_and_set_qdiscs(ctx, &mut site, change)
+
+        let end = AttachmentEnd {
+            record,
+            ..unlocked_end
+        };
+        let end = recover_interrupted_attach_or_detach(ctx, &resolved_target, end)?;
+        let (mut open_target, change) = plan_qdisc_change(ctx, &resolved_target, end, shape)?;
+        write_record_and_set_qdiscs(ctx, &mut open_target, change)
     })
 }
 
@@ -116,7 +123,8 @@ fn format_error_context(target: &Target, ifname: &IfName) -> String {
     format!("cannot shape `{ifname}` of `{target}`")
 }
 
-/// The steps [`set_or_clear_shaping`] would run, as commands. Nothing is changed.
+/// Returns the steps that [`set_or_clear_shaping`] would run, as shell commands. Nothing is
+/// changed.
 pub fn dry_run_shaping(
     ctx: &Context,
     target: &Target,
@@ -126,16 +134,16 @@ pub fn dry_run_shaping(
     with_error_context(&format_error_context(target, ifname), || {
         let end = find_attachment_or_veth_peer(ctx, target, ifname)?;
         let target_state = target_state::query_for_record(ctx, &end.record)?;
-        let place = target_state.into_resolved_or_error(&end.record.owner.target)?;
-        let (_, change) = plan_qdisc_change(ctx, &place, end, shape)?;
+        let resolved_target = target_state.into_resolved_or_error(&end.record.owner.target)?;
+        let (_, change) = plan_qdisc_change(ctx, &resolved_target, end, shape)?;
         Ok(steps_to_shell_commands(
             &change.steps,
-            &place.nsenter_command(),
+            &resolved_target.nsenter_command(),
         ))
     })
 }
 
-/// Recovers the record first if a crash left it unfinished.
+/// Completes or rolls back the attachment if a crash left its record unfinished.
 fn recover_interrupted_attach_or_detach(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -165,35 +173,38 @@ fn plan_qdisc_change<'p>(
     end: AttachmentEnd,
     shape: Option<TrafficShape>,
 ) -> Result<(OpenTarget<'p>, PlannedChange)> {
-    let mut site = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
-    site.far = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
+    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
+    open_target.far = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
     let after = end.with_shape(shape);
     let view = after.to_record()?;
-    let wanted = desired_qdiscs(&view)?;
-    let far = site.far.as_ref().filter(|_| end.far);
-    let inside = far.map_or(&site.inside, |far| &far.inside);
+    let desired = desired_qdiscs(&view)?;
+
+    let peer = open_target.far.as_ref().filter(|_| end.far);
+    let netns_state = peer.map_or(&open_target.inside, |peer| &peer.inside);
     let dev = &view.owner.ifname;
-    let is_same = view.is_in_netns(ctx.boot_id()?, inside.cookie);
-    let link = inside.link(dev);
-    let link = link.filter(|link| is_same && inspect::is_attachment_link(&view, link));
+    let is_same_netns = view.is_in_netns(ctx.boot_id()?, netns_state.cookie);
+    let link = netns_state.link(dev);
+    let link = link.filter(|link| is_same_netns && inspect::is_attachment_link(&view, link));
     let link = link.ok_or_else(|| missing_link_error(&view.owner))?;
-    let root = inside.root_qdisc(link.index);
-    if matches!(root, RootQdiscOwnership::Foreign(..)) && !wanted.is_empty() {
+
+    let root = netns_state.root_qdisc(link.index);
+    if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
         return Err(foreign_qdisc_error(dev, &root));
     }
+
     let mut steps = Vec::new();
-    if !wanted.matches_within_rounding(&root.netpipe_shaping()) {
-        let step = set_qdiscs_step(dev, wanted, root.netpipe_shaping());
-        steps.push(match far {
-            Some(far) => veth_step::step_in_peer_netns(&far.enter, step),
+    if !desired.matches_within_rounding(&root.netpipe_shaping()) {
+        let step = set_qdiscs_step(dev, desired, root.netpipe_shaping());
+        steps.push(match peer {
+            Some(peer) => veth_step::step_in_peer_netns(&peer.enter, step),
             None => step,
         });
     }
-    Ok((site, PlannedChange { end, after, steps }))
+    Ok((open_target, PlannedChange { end, after, steps }))
 }
 
-/// Writes the record, then runs the steps. A crash in between leaves drift, which the same command
-/// or a repair fixes.
+/// Writes the record, then runs the steps. A crash in between leaves drift, which repeating the
+/// command or a repair fixes.
 fn write_record_and_set_qdiscs(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -201,99 +212,112 @@ fn write_record_and_set_qdiscs(
 ) -> Result<ShapingOutcome> {
     let PlannedChange { end, after, steps } = change;
     let registry = ctx.registry()?;
-    let recorded = after.record != end.record;
-    if recorded {
+    let record_changed = after.record != end.record;
+    if record_changed {
         ctx.interrupt.fail_if_interrupted()?;
         registry.update_attachment(&end.record, &after.record)?;
     }
+
     let mut executor = open_target.executor(ctx);
     let outcome =
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
     keep_or_roll_back_steps(executor, outcome, || {
-        if recorded {
+        if record_changed {
             registry.update_attachment(&after.record, &end.record)
         } else {
             Ok(())
         }
     })?;
-    let changed = recorded || !steps.is_empty();
+
+    let changed = record_changed || !steps.is_empty();
     let record = after.to_record()?;
     Ok(ShapingOutcome { record, changed })
 }
 
-/// The interface of a target that has one attachment.
+/// Returns the interface name of a target's only attachment. Fails if the target has no attachment
+/// or several.
 pub fn require_only_ifname_of_target(ctx: &Context, target: &Target) -> Result<IfName> {
-    let found = check::load_attachments_to_check(ctx, Some(target))?;
+    let list = check::load_attachments_to_check(ctx, Some(target))?;
     let name = ctx.recorded_target_name(target)?;
-    let ends = found.records.into_iter();
-    let ends = ends
+    let ifnames: Vec<_> = list
+        .records
+        .into_iter()
         .flat_map(|record| [record.peer_view(), Some(record)])
-        .flatten();
-    let own = ends.map(|end| end.owner).filter(|end| end.target == name);
-    match &own.map(|end| end.ifname).collect::<Vec<_>>()[..] {
+        .flatten()
+        .map(|end| end.owner)
+        .filter(|end| end.target == name)
+        .map(|end| end.ifname)
+        .collect();
+
+    match &ifnames[..] {
         [only] => Ok(only.clone()),
         [] => Err(Error::not_found(format!("`{target}` has no attachment"))
             .with_hint("`netpipe list` shows those that can be shaped")),
-        all @ [first, ..] => {
-            let why = format!(
+        ifnames @ [first, ..] => {
+            let message = format!(
                 "`{target}` has several interfaces: {}",
-                netpipe_spec::join_with_commas(all)
+                netpipe_spec::join_with_commas(ifnames)
             );
-            Err(Error::usage(why)
+            Err(Error::usage(message)
                 .with_hint(format!("specify one: netpipe shape {target} {first} …")))
         }
     }
 }
 
-/// The shaped ends of this host's attachments, or of one target's, each as seen from that end.
-/// Warns about unreadable records.
+/// Returns the shaped interfaces of this host's attachments, or of one target's attachments. A
+/// shaped veth peer is returned as a record seen from the peer's side. Warns about unreadable
+/// records.
 pub fn list_shaped_interfaces(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let found = check::load_attachments_to_check(ctx, target)?;
+    let list = check::load_attachments_to_check(ctx, target)?;
     let name = target
         .map(|target| ctx.recorded_target_name(target))
         .transpose()?;
-    for broken in &found.broken {
+    for broken in &list.broken {
         ctx.warn(broken.to_string());
     }
+
     let mut ends = Vec::new();
-    for record in found.records {
+    for record in list.records {
         ends.extend(record.peer_view());
         ends.push(record);
     }
-    let is_asked = |end: &AttachmentRecord| {
-        let named = name.as_ref();
-        end.shape.is_some() && named.is_none_or(|name| end.owner.target == *name)
+
+    let is_selected = |end: &AttachmentRecord| {
+        let name = name.as_ref();
+        end.shape.is_some() && name.is_none_or(|name| end.owner.target == *name)
     };
-    ends.retain(is_asked);
-    ends.sort_by(|one, other| one.owner.cmp(&other.owner));
+    ends.retain(is_selected);
+    ends.sort_by(|a, b| a.owner.cmp(&b.owner));
     Ok(ends)
 }
 
-/// One end of an attachment, with a description of its shape's drift, if any.
+/// Returns the record of one end of an attachment, and a description of how its shaping differs in
+/// the kernel, if it does.
 pub fn read_shaping_with_drift(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
 ) -> Result<(AttachmentRecord, Option<String>)> {
     let view = find_attachment_or_veth_peer(ctx, target, ifname)?.to_record()?;
-    let found = match target_state::query_for_record(ctx, &view) {
+    let resolved = match target_state::query_for_record(ctx, &view) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => Err(error.to_string()),
         Ok(target_state) => target_state.into_resolved_or_reason(&view.owner.target),
     };
-    let place = match found {
-        Ok(place) => place,
-        Err(why) => return Ok((view, Some(why))),
+    let resolved_target = match resolved {
+        Ok(resolved_target) => resolved_target,
+        Err(reason) => return Ok((view, Some(reason))),
     };
-    let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
+
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
     let missing = || Some(format!("`{}` is missing in the target", view.owner.ifname));
-    let differs = match inside.link(&view.owner.ifname) {
-        Some(link) => find_qdisc_mismatch(&view, link, &inside)
-            .map(|differ| Drift::Shape(view.owner.ifname.clone(), differ).to_string()),
+    let drift = match netns_state.link(&view.owner.ifname) {
+        Some(link) => find_qdisc_mismatch(&view, link, &netns_state)
+            .map(|mismatch| Drift::Shape(view.owner.ifname.clone(), mismatch).to_string()),
         None => missing(),
     };
-    Ok((view, differs))
+    Ok((view, drift))
 }

@@ -1,4 +1,5 @@
-//! Links in live namespaces that have the mark of this host and store, and no record.
+//! Finds and adopts stray links: links in live namespaces that carry the owner mark of this host
+//! and store, but have no record.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
@@ -35,95 +36,119 @@ use netpipe_tenants::{ConvergeScope, lookup};
 #[derive(Debug, Clone)]
 pub struct StrayLink {
     pub mark: String,
-    /// None if the mark is too long to name it.
+    /// The attachment that the mark names, or `None` if the mark may have been truncated or cannot
+    /// be parsed.
     pub owner: Option<AttachmentId>,
-    /// The link that has the mark.
+    /// The link that carries the owner mark.
     pub link: Link,
-    /// The cookie of that link's namespace; none for the host's end of a pair.
+    /// The cookie of the link's network namespace, or `None` for the host end of a veth pair.
     pub cookie: Option<u64>,
 }
 
-/// Whether a link of the host leads into a container. The kernel removes it with that namespace.
+/// Returns whether a link is a veth whose peer is in another namespace. The kernel deletes such a
+/// link together with that namespace.
 pub fn is_cross_netns_veth(link: &Link) -> bool {
     link.peer_elsewhere && link.kind.as_deref() == Some("veth")
 }
 
-/// Reads something in each of these namespaces. One that is gone by now, or cannot be entered, is left out.
+/// Runs `read` in each network namespace of `paths`. Skips namespaces that no longer exist or
+/// cannot be entered.
 fn read_in_each_netns<T: Send>(
-    all: &[PathBuf],
+    paths: &[PathBuf],
     read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync,
 ) -> Vec<T> {
     let visit = || read(&mut NetlinkSocket::open().ok()?);
     let enter = |path: &PathBuf| Netns::open(path).ok()?.run_inside(visit).ok()?;
-    other_netns::run_on_helper_thread(|| all.iter().filter_map(enter).collect())
+    other_netns::run_on_helper_thread(|| paths.iter().filter_map(enter).collect())
 }
 
-/// Whether the host or one of its containers has an address of a network. Other tenants, and namespaces
-/// without a link to the host, may have the same one.
+/// Returns whether the host or one of its containers has `ip` on this network. The same address in
+/// another tenant, or in a namespace without a link to the host, does not count.
 pub fn is_address_in_use(
     ctx: &Context,
     network: &NetworkName,
     ip: std::net::IpAddr,
 ) -> Result<bool> {
     let spec = ctx.registry()?.network(network)?.unwrap_or_default();
-    let side = match spec.tenant.as_ref().filter(|_| spec.bridge.is_none()) {
+    let gateway_netns = match spec.tenant.as_ref().filter(|_| spec.bridge.is_none()) {
         Some(tenant) => open_tenant_router(ctx, tenant)?.map(|router| router.netns),
         None => Some(Netns::current()?),
     };
-    let Some(side) = side else {
+    let Some(gateway_netns) = gateway_netns else {
         return Ok(false);
     };
-    let inside = read_in_each_netns(&other_netns::list_netns_paths_except_current(), |netlink| {
-        let all = addr::list(netlink).ok()?.into_iter();
-        all.filter(|one| one.ip.ip() == ip).find(|one| {
-            let link = link::get_by_index(netlink, one.link).ok().flatten();
-            link.is_some_and(|link| {
-                let is_nic = link.kind.is_none() && !link.is_loopback();
-                is_nic || other_netns::is_peer_or_parent_in_netns(netlink, &link, side.as_fd())
-            })
-        })
-    });
-    let own = links::list_non_tenant_addresses(&mut ctx.open_host_netlink()?)?;
-    Ok(!inside.is_empty() || own.iter().any(|one| one.ip.ip() == ip))
+
+    let container_addresses =
+        read_in_each_netns(&other_netns::list_netns_paths_except_current(), |netlink| {
+            let addresses = addr::list(netlink).ok()?.into_iter();
+            addresses
+                .filter(|address| address.ip.ip() == ip)
+                .find(|address| {
+                    let link = link::get_by_index(netlink, address.link).ok().flatten();
+                    link.is_some_and(|link| {
+                        let is_nic = link.kind.is_none() && !link.is_loopback();
+                        is_nic
+                            || other_netns::is_peer_or_parent_in_netns(
+                                netlink,
+                                &link,
+                                gateway_netns.as_fd(),
+                            )
+                    })
+                })
+        });
+    let host_addresses = links::list_non_tenant_addresses(&mut ctx.open_host_netlink()?)?;
+    Ok(!container_addresses.is_empty()
+        || host_addresses.iter().any(|address| address.ip.ip() == ip))
 }
 
-/// Refuses an address that an engine has reserved for a container which has it at this moment.
+/// Rejects an address that an engine has reserved on this host, if a container is using it right
+/// now.
 pub fn reject_ip_in_use_by_engine(
     ctx: &Context,
     network: &NetworkName,
     ip: std::net::IpAddr,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let is_own =
-        |held: &AddressRecord| held.is_engine_reservation() && held.owner_host() == Some(&ctx.host);
-    match registry.address_record(network, ip)?.filter(is_own) {
-        Some(held) if is_address_in_use(ctx, network, ip)? => {
-            Err(registry.build_address_conflict(held, network, ip).into())
-        }
+    let is_local_reservation = |reservation: &AddressRecord| {
+        reservation.is_engine_reservation() && reservation.owner_host() == Some(&ctx.host)
+    };
+    match registry
+        .address_record(network, ip)?
+        .filter(is_local_reservation)
+    {
+        Some(reservation) if is_address_in_use(ctx, network, ip)? => Err(registry
+            .build_address_conflict(reservation, network, ip)
+            .into()),
         _ => Ok(()),
     }
 }
 
 fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
-    let own = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
-    let inside = read_in_each_netns(paths, |it| {
-        Some((Some(it.netns_cookie()), link::list(it).ok()?))
+    let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let netns_links = read_in_each_netns(paths, |netlink| {
+        Some((Some(netlink.netns_cookie()), link::list(netlink).ok()?))
     });
-    let mut ends = links::list(&mut ctx.open_host_netlink()?)?;
-    ends.retain(is_cross_netns_veth);
-    let mut all = BTreeMap::new();
-    for (cookie, links) in inside.into_iter().chain([(None, ends)]) {
+    let mut host_ends = links::list(&mut ctx.open_host_netlink()?)?;
+    host_ends.retain(is_cross_netns_veth);
+
+    let mut strays = BTreeMap::new();
+    for (cookie, links) in netns_links.into_iter().chain([(None, host_ends)]) {
         for link in links {
-            let Some(mark) = link.alias.clone().filter(|it| !tunnel::is_tunnel_mark(it)) else {
+            let Some(mark) = link
+                .alias
+                .clone()
+                .filter(|alias| !tunnel::is_tunnel_mark(alias))
+            else {
                 continue;
             };
-            let Some(rest) = mark.strip_prefix(&own) else {
+            let Some(owner_path) = mark.strip_prefix(&mark_prefix) else {
                 continue;
             };
-            let rest = rest
+
+            let owner_path = owner_path
                 .rsplit_once(OLD_NAME_SEPARATOR)
-                .map_or(rest, |(owner, _)| owner);
-            let parts = rest
+                .map_or(owner_path, |(owner, _)| owner);
+            let parts = owner_path
                 .rsplit_once('/')
                 .filter(|_| !mark_may_be_truncated(&mark));
             let owner = parts.and_then(|(target, ifname)| {
@@ -135,83 +160,98 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
                 };
                 Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
             });
+
             let stray = StrayLink {
                 mark: mark.clone(),
                 owner,
                 link,
                 cookie,
             };
-            all.insert(mark, stray);
+            strays.insert(mark, stray);
         }
     }
-    Ok(all.into_values().collect())
+    Ok(strays.into_values().collect())
 }
 
-/// Those of the links that no record describes.
-fn keep_links_without_record(ctx: &Context, mut all: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
-    let found = ctx.registry()?.attachments()?;
-    let unreadable: HashSet<_> = found.broken.into_iter().filter_map(|it| it.owner).collect();
+/// Returns the links that no record describes.
+fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result<Vec<StrayLink>> {
+    let list = ctx.registry()?.attachments()?;
+    let unreadable: HashSet<_> = list
+        .broken
+        .into_iter()
+        .filter_map(|broken| broken.owner)
+        .collect();
+
     let mut marks = HashSet::new();
     let mut names = HashSet::new();
     let mut macs = HashSet::new();
-    for record in found.records {
-        let others = [record.peer_view(), record.replaces.as_deref().cloned()];
-        for one in others.into_iter().flatten().chain([record]) {
-            marks.insert(one.owner_mark());
-            // The link of a container that was renamed keeps its mark.
-            let cookie = Some(one.netns_cookie);
-            names.insert((cookie, one.owner.ifname.to_string()));
-            macs.insert((cookie, Some(one.mac)));
-            names.extend(one.host_ifname.map(|name| (None, name.to_string())));
+    for record in list.records {
+        let related = [record.peer_view(), record.replaces.as_deref().cloned()];
+        for described in related.into_iter().flatten().chain([record]) {
+            marks.insert(described.owner_mark());
+            // Also match by name and MAC: the link of a renamed container keeps its old mark.
+            let cookie = Some(described.netns_cookie);
+            names.insert((cookie, described.owner.ifname.to_string()));
+            macs.insert((cookie, Some(described.mac)));
+            names.extend(described.host_ifname.map(|name| (None, name.to_string())));
         }
     }
-    all.retain(|one| {
-        !marks.contains(&one.mark)
-            && !names.contains(&(one.cookie, one.link.name.clone()))
-            && !macs.contains(&(one.cookie, one.link.mac))
-            && !one.owner.as_ref().is_some_and(|it| unreadable.contains(it))
+
+    links.retain(|stray| {
+        !marks.contains(&stray.mark)
+            && !names.contains(&(stray.cookie, stray.link.name.clone()))
+            && !macs.contains(&(stray.cookie, stray.link.mac))
+            && !stray
+                .owner
+                .as_ref()
+                .is_some_and(|owner| unreadable.contains(owner))
     });
-    Ok(all)
+    Ok(links)
 }
 
-/// The links without a record.
+/// Returns the stray links in all network namespaces.
 pub fn find_all(ctx: &Context) -> Result<Vec<StrayLink>> {
     find_in_namespaces(ctx, &other_netns::list_netns_paths_except_current())
 }
 
-/// Those of the host, and of the namespace with this cookie.
+/// Returns the stray links on the host and in the network namespace with the given cookie.
 pub fn find_in_host_and_netns(ctx: &Context, cookie: Option<u64>) -> Result<Vec<StrayLink>> {
     find_in_namespaces(
         ctx,
-        cookie.and_then(|it| ctx.find_netns_path(it)).as_slice(),
+        cookie
+            .and_then(|cookie| ctx.find_netns_path(cookie))
+            .as_slice(),
     )
 }
 
 fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
-    let mut found = find_links_with_our_owner_mark(ctx, paths)?;
-    if !found.is_empty() {
-        found = keep_links_without_record(ctx, found)?;
+    let mut strays = find_links_with_our_owner_mark(ctx, paths)?;
+    if !strays.is_empty() {
+        strays = keep_links_without_record(ctx, strays)?;
     }
-    if !found.is_empty() {
-        // A detach may have ended between the look at the links and that at the records.
-        let still: HashSet<_> = find_links_with_our_owner_mark(ctx, paths)?
+
+    if !strays.is_empty() {
+        // List the links again: a detach may have finished between reading the links and reading
+        // the records.
+        let remaining_marks: HashSet<_> = find_links_with_our_owner_mark(ctx, paths)?
             .into_iter()
-            .map(|one| one.mark)
+            .map(|stray| stray.mark)
             .collect();
-        found.retain(|one| still.contains(&one.mark));
+        strays.retain(|stray| remaining_marks.contains(&stray.mark));
     }
-    Ok(found)
+    Ok(strays)
 }
 
-/// Removes the host's link of this name if Docker has handed it back from a container, which may be after its record
-/// was pruned. Returns whether it was such a link.
+/// Deletes the host link `name` if it is an endpoint that Docker has moved back from a container,
+/// which can happen after the endpoint's record was pruned. Returns whether the link was deleted.
 pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<bool> {
     let mut host = ctx.open_host_netlink()?;
     let id = name.as_str().strip_prefix("npi").unwrap_or_default();
-    let is_endpoint = id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
+    let is_endpoint = id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     let Some(link) = links::find(&mut host, &name)?.filter(|_| is_endpoint) else {
         return Ok(false);
     };
+
     let side = NetnsSide::Host;
     let mac = link.mac;
     let mark = link.alias;
@@ -224,35 +264,49 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
     run_steps_or_roll_back(ctx, &mut host, &[step]).map(|()| true)
 }
 
-/// Refuses to remove routed networks in which such a link is, for it would be cut off.
+/// Refuses to remove a routed network that has a stray link, because that link would be cut off.
+/// `is_being_removed` selects the networks to check.
 pub fn refuse_network_removal_if_strays(
     ctx: &Context,
-    is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
+    is_being_removed: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
     for (name, spec) in lookup::read_managed_networks(ctx)?.networks {
-        let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
+        let Some(tenant) = spec
+            .tenant
+            .as_ref()
+            .filter(|_| is_being_removed(&name, &spec))
+        else {
             continue;
         };
         let Some(mut router) = open_tenant_router(ctx, tenant)? else {
             continue;
         };
-        let there = router.read_snapshot()?;
-        let routes = there.routes.iter();
-        let inside =
-            routes.filter(|route| spec.subnets.iter().any(|it| it.contains(route.to.ip())));
-        let ports = inside.filter_map(|route| there.links.get(&route.link?));
-        let ports: HashSet<_> = ports.map(|port| port.name.as_str()).collect();
+
+        let router_state = router.read_snapshot()?;
+        let ports: HashSet<_> = router_state
+            .routes
+            .iter()
+            .filter(|route| {
+                spec.subnets
+                    .iter()
+                    .any(|subnet| subnet.contains(route.to.ip()))
+            })
+            .filter_map(|route| router_state.links.get(&route.link?))
+            .map(|port| port.name.as_str())
+            .collect();
         if ports.is_empty() {
             continue;
         }
-        let is_in = |one: &StrayLink| {
-            one.router_port_name()
+
+        let is_in_network = |stray: &StrayLink| {
+            stray
+                .router_port_name()
                 .is_some_and(|port| ports.contains(port.as_str()))
         };
-        if let Some(found) = find_all(ctx)?.into_iter().find(is_in) {
+        if let Some(stray) = find_all(ctx)?.into_iter().find(is_in_network) {
             return Err(Error::conflict(format!(
                 "{} is in network `{name}`, and has no record",
-                found.display_name()
+                stray.display_name()
             ))
             .with_hint("`netpipe check --repair` records it"));
         }
@@ -268,13 +322,13 @@ fn open_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Route
 }
 
 impl StrayLink {
-    /// The name of its other end, if that is in a router.
+    /// Returns the name that this link's veth peer would have in a tenant's router.
     fn router_port_name(&self) -> Option<IfName> {
         let cookie = self.cookie.filter(|_| is_cross_netns_veth(&self.link))?;
         names::derive_host_ifname(self.owner.as_ref()?, cookie).ok()
     }
 
-    /// Its name in reports.
+    /// Returns the name that identifies this link in reports.
     pub fn display_name(&self) -> String {
         match &self.owner {
             Some(owner) => format!("{} {}", owner.target, owner.ifname),
@@ -282,37 +336,41 @@ impl StrayLink {
         }
     }
 
-    /// Writes its record: the one that the host remembers, or else one of what the kernel has. The link
-    /// is not touched. Returns the record.
+    /// Writes a record for this link, and returns it. Uses the record from the host's journal if
+    /// there is one, and otherwise builds a record from the kernel's state. The link itself is not
+    /// changed.
     pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
-        let boot = ctx.boot_id()?;
-        let remembered = ctx.records.journal_records().into_iter();
-        let remembered = remembered.filter(|(key, _)| keys::parse_attachment_id(key).is_some());
-        let mut remembered = remembered
-            .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok());
-        let record =
-            match remembered.find(|one| one.owner_mark() == self.mark && one.boot_id == boot) {
-                Some(record) => record,
-                None => self.build_record_from_kernel(ctx)?,
-            };
+        let boot_id = ctx.boot_id()?;
+        let journal_record = ctx
+            .records
+            .journal_records()
+            .into_iter()
+            .filter(|(key, _)| keys::parse_attachment_id(key).is_some())
+            .filter_map(|(key, value)| attachment_list::decode_attachment(&key, &value).ok())
+            .find(|record| record.owner_mark() == self.mark && record.boot_id == boot_id);
+        let record = match journal_record {
+            Some(record) => record,
+            None => self.build_record_from_kernel(ctx)?,
+        };
+
         let _locks = ctx.lock_target_and_peer(&record)?;
-        let now = find_in_host_and_netns(ctx, self.cookie)?;
-        if now.iter().any(|one| one.mark == self.mark) {
+        let current_strays = find_in_host_and_netns(ctx, self.cookie)?;
+        if current_strays.iter().any(|stray| stray.mark == self.mark) {
             ctx.registry()?.adopt_attachment(&record)?;
-            // A repair withdraws the ports that have no record.
+            // Publish the record's ports again: a repair withdraws ports that have no record.
             netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[&record]))?;
         }
         Ok(record)
     }
 
-    fn cannot_adopt_error(&self, why: &str) -> Error {
+    fn cannot_adopt_error(&self, reason: &str) -> Error {
         let name = escape_and_truncate(&self.link.name);
         let remedy = match self.cookie {
             None => "`netpipe gc --force`".into(),
             Some(_) => format!("`ip link del {name}` in its namespace"),
         };
         Error::failed(format!(
-            "its record cannot be made, because {why}: remove it with {remedy}, and attach it again"
+            "its record cannot be made, because {reason}: remove it with {remedy}, and attach it again"
         ))
     }
 
@@ -320,97 +378,123 @@ impl StrayLink {
         let owner = self.owner.as_ref();
         let owner =
             owner.ok_or_else(|| self.cannot_adopt_error("its mark does not name its owner"))?;
-        let place = ctx.resolve_target(&owner.target, None);
-        let place = place.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
-        let (inside, _) = NetnsSnapshot::read(&place.netns, |_| Vec::new())?;
-        let is_it = |link: &&Link| match self.cookie {
+        let resolved_target = ctx.resolve_target(&owner.target, None);
+        let resolved_target =
+            resolved_target.map_err(|error| self.cannot_adopt_error(&error.to_string()))?;
+        let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
+
+        let is_this_link = |link: &&Link| match self.cookie {
             None => Some(link.index) == self.link.peer && link.peer == Some(self.link.index),
-            Some(cookie) => cookie == inside.cookie && link.index == self.link.index,
+            Some(cookie) => cookie == netns_state.cookie && link.index == self.link.index,
         };
-        let link = inside.link(&owner.ifname).filter(is_it);
+        let link = netns_state.link(&owner.ifname).filter(is_this_link);
         let link = link.ok_or_else(|| self.cannot_adopt_error("it is not where its mark says"))?;
-        let own = inside
+
+        let addresses: Vec<IpNetwork> = netns_state
             .addresses_on_link(link.index)
-            .filter(|one| !one.temporary);
-        let addresses: Vec<IpNetwork> = own.map(|one| one.ip).collect();
-        let routes = inside.routes.iter().filter(|it| it.link == link.index);
-        let is_static = |ip: &std::net::IpAddr| addresses.iter().any(|own| own.contains(*ip));
-        let gateways = routes
-            .filter(|it| it.is_default())
-            .filter_map(|it| it.gateway);
-        let gateways: Vec<_> = gateways.filter(is_static).collect();
-        let (plug, network) = match self.detect_routed_network(ctx, &addresses)? {
-            Some(both) => both,
+            .filter(|address| !address.temporary)
+            .map(|address| address.ip)
+            .collect();
+        let gateways: Vec<_> = netns_state
+            .routes
+            .iter()
+            .filter(|route| route.link == link.index && route.is_default())
+            .filter_map(|route| route.gateway)
+            .filter(|gateway| addresses.iter().any(|address| address.contains(*gateway)))
+            .collect();
+
+        let (attach_point, network) = match self.detect_routed_network(ctx, &addresses)? {
+            Some(detected) => detected,
             None => {
-                let plug = self.detect_attach_point(ctx, owner)?;
-                let network = infer_network(ctx, owner, &plug, &addresses)?;
-                (plug, network)
+                let attach_point = self.detect_attach_point(ctx, owner)?;
+                let network = infer_network(ctx, owner, &attach_point, &addresses)?;
+                (attach_point, network)
             }
         };
-        let end = self.cookie.is_none().then_some(&self.link);
+
+        let host_end = self.cookie.is_none().then_some(&self.link);
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
-            netns_cookie: inside.cookie,
+            netns_cookie: netns_state.cookie,
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
-            container: place.container,
-            engine: place.engine,
-            sandbox: place.sandbox,
-            vlan: plug.vlan.map(PortVlanMode::Access),
-            nic: plug.nic,
-            host_ifname: end.map(|end| end.name.parse()).transpose()?,
-            host_mac: end.and_then(|end| end.mac),
-            firewall: plug.kind == LinkKind::Bridge,
+            container: resolved_target.container,
+            engine: resolved_target.engine,
+            sandbox: resolved_target.sandbox,
+            vlan: attach_point.vlan.map(PortVlanMode::Access),
+            nic: attach_point.nic,
+            host_ifname: host_end.map(|host_end| host_end.name.parse()).transpose()?,
+            host_mac: host_end.and_then(|host_end| host_end.mac),
+            firewall: attach_point.kind == LinkKind::Bridge,
             network: Some(network.clone()),
             addresses,
             gateways,
-            ..AttachmentRecord::from_existing_link(owner, plug.kind, &plug.link, link)?
+            ..AttachmentRecord::from_existing_link(
+                owner,
+                attach_point.kind,
+                &attach_point.link,
+                link,
+            )?
         };
+
         let table = record.host_ifname.as_ref().map(PortIngressTable);
-        record.port_security = table.is_some_and(|it| it.is_present()).then_some(true);
+        record.port_security = table
+            .is_some_and(|table| table.is_present())
+            .then_some(true);
         let spec = ctx.registry()?.network(&network)?;
-        if let Some(spec) = spec
-            .filter(|it| it.tenant.is_some() && managed_network::is_on_gateway_link(&record, it))
-        {
+        if let Some(spec) = spec.filter(|spec| {
+            spec.tenant.is_some() && managed_network::is_on_gateway_link(&record, spec)
+        }) {
             managed_network::fill_tenant_and_router_port(&mut record, Some(&spec))?;
-            managed_network::fill_routes_and_check_ports(&mut record, Some(&spec), false)?;
+            managed_network::fill_routes_and_check_ports(
+                &mut record,
+                Some(&spec),
+                managed_network::NetworkDefaultRouteMode::Add,
+            )?;
         }
         Ok(record)
     }
 
-    /// The router and the network of a link whose other end is in a tenant's router.
+    /// Returns the attach point and the network of this link if its peer is in a tenant's router.
     fn detect_routed_network(
         &self,
         ctx: &Context,
-        all: &[IpNetwork],
+        addresses: &[IpNetwork],
     ) -> Result<Option<(DetectedAttachPoint, NetworkName)>> {
         let Some(port) = self.router_port_name() else {
             return Ok(None);
         };
+
         for tenant in lookup::list_tenants_with_router(ctx)? {
-            let found = open_tenant_router(ctx, &tenant)?
+            let router_port = open_tenant_router(ctx, &tenant)?
                 .map(|mut router| links::find(&mut router.netlink, &port));
-            if found.transpose()?.flatten().is_none() {
+            if router_port.transpose()?.flatten().is_none() {
                 continue;
             }
-            let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
-            let served = lookup::read_managed_networks(ctx)?;
-            let mut networks = served.networks_of_tenant(&tenant);
+
+            let has_address = |subnet: &IpNetwork| {
+                addresses
+                    .iter()
+                    .any(|address| subnet.contains(address.ip()))
+            };
+            let managed_networks = lookup::read_managed_networks(ctx)?;
+            let mut networks = managed_networks.networks_of_tenant(&tenant);
             let Some((name, _)) =
-                networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
+                networks.find(|(_, spec)| spec.is_routed() && spec.subnets.iter().any(has_address))
             else {
-                let why = format!(
+                let reason = format!(
                     "no network of tenant `{tenant}` has its address, unless you add that again"
                 );
-                return Err(self.cannot_adopt_error(&why));
+                return Err(self.cannot_adopt_error(&reason));
             };
-            let plug = DetectedAttachPoint {
+
+            let attach_point = DetectedAttachPoint {
                 kind: LinkKind::Routed,
                 link: lookup::require_router_attach_point(ctx, Some(name))?.0,
                 vlan: None,
                 nic: None,
             };
-            return Ok(Some((plug, name.clone())));
+            return Ok(Some((attach_point, name.clone())));
         }
         Ok(None)
     }
@@ -422,8 +506,9 @@ impl StrayLink {
     ) -> Result<DetectedAttachPoint> {
         let mut netlink = ctx.open_host_netlink()?;
         let links = links::list(&mut netlink)?;
-        let at = |index: Option<u32>| links.iter().find(|link| Some(link.index) == index);
-        let plug = |kind, name: &str, vlan, nic| -> Result<DetectedAttachPoint> {
+        let link_by_index =
+            |index: Option<u32>| links.iter().find(|link| Some(link.index) == index);
+        let build = |kind, name: &str, vlan, nic| -> Result<DetectedAttachPoint> {
             let link = name.parse()?;
             Ok(DetectedAttachPoint {
                 kind,
@@ -432,22 +517,24 @@ impl StrayLink {
                 nic,
             })
         };
+
         if self.cookie.is_none() {
-            if let Some(bridge) = at(self.link.master).filter(|link| link.is_bridge()) {
+            if let Some(bridge) = link_by_index(self.link.master).filter(|link| link.is_bridge()) {
                 let vlans =
                     bridge_vlan::get_port_vlans(&mut netlink, self.link.index).unwrap_or_default();
                 if !vlans.tagged.is_empty() {
                     return Err(self.cannot_adopt_error("it is a trunk"));
                 }
                 let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
-                return plug(LinkKind::Bridge, &bridge.name, vlan, None);
+                return build(LinkKind::Bridge, &bridge.name, vlan, None);
             }
-            let switches = ctx
+
+            let ovs_bridges = ctx
                 .has_ovs()
                 .then(|| ovsdb::list_bridges(&mut ctx.connect_ovsdb()?));
-            for bridge in switches.transpose()?.unwrap_or_default() {
-                if let Some(port) = bridge.ports.iter().find(|it| it.name == self.link.name) {
-                    return plug(
+            for bridge in ovs_bridges.transpose()?.unwrap_or_default() {
+                if let Some(port) = bridge.ports.iter().find(|port| port.name == self.link.name) {
+                    return build(
                         LinkKind::Ovs,
                         &bridge.name,
                         port.tag.and_then(VlanId::new),
@@ -457,14 +544,16 @@ impl StrayLink {
             }
             return Err(self.cannot_adopt_error("it is in no bridge"));
         }
+
         if self.link.kind.as_deref() == Some("dummy") {
-            return plug(LinkKind::Dummy, owner.ifname.as_str(), None, None);
+            return build(LinkKind::Dummy, owner.ifname.as_str(), None, None);
         }
-        let (Some(mode), Some(parent)) = (self.link.nic_mode, at(self.link.peer)) else {
+        let (Some(mode), Some(parent)) = (self.link.nic_mode, link_by_index(self.link.peer)) else {
             return Err(
                 self.cannot_adopt_error("the kernel does not tell enough of a link of its kind")
             );
         };
+
         let nic = MacvlanOrIpvlanRecord {
             mode,
             sources: self.link.sources.clone(),
@@ -473,15 +562,18 @@ impl StrayLink {
             host_shim: false,
         };
         let kind = mode.link_kind();
-        let is_made = parent.alias == Some(auto_vlan_owner_mark(Some(ctx.store_id()?)));
-        match (parent.vlan, at(parent.peer).filter(|_| is_made)) {
-            (Some((id, _)), Some(below)) => plug(kind, &below.name, Some(id), Some(nic)),
-            _ => plug(kind, &parent.name, None, Some(nic)),
+        let is_auto_vlan = parent.alias == Some(auto_vlan_owner_mark(Some(ctx.store_id()?)));
+        match (
+            parent.vlan,
+            link_by_index(parent.peer).filter(|_| is_auto_vlan),
+        ) {
+            (Some((id, _)), Some(lower_link)) => build(kind, &lower_link.name, Some(id), Some(nic)),
+            _ => build(kind, &parent.name, None, Some(nic)),
         }
     }
 }
 
-/// What a link is plugged into.
+/// The attach point of a stray link, as detected from the kernel.
 struct DetectedAttachPoint {
     kind: LinkKind,
     link: IfName,
@@ -489,27 +581,31 @@ struct DetectedAttachPoint {
     nic: Option<MacvlanOrIpvlanRecord>,
 }
 
-/// The network that still lists the owner, or else one of the segment that has its subnet.
+/// Returns the network whose address record still names the owner, or else a network on the segment
+/// whose subnet contains the link's first address.
 fn infer_network(
     ctx: &Context,
     owner: &AttachmentId,
-    plug: &DetectedAttachPoint,
-    all: &[IpNetwork],
+    attach_point: &DetectedAttachPoint,
+    addresses: &[IpNetwork],
 ) -> Result<NetworkName> {
     let registry = ctx.registry()?;
-    let mut found = NetworkName::default_for_link(&plug.link, plug.vlan);
-    let Some(ip) = all.first().map(IpNetwork::ip) else {
-        return Ok(found);
+    let mut network = NetworkName::default_for_link(&attach_point.link, attach_point.vlan);
+    let Some(ip) = addresses.first().map(IpNetwork::ip) else {
+        return Ok(network);
     };
-    for space in registry.link_address_spaces(&plug.link, plug.vlan)? {
-        let held = registry.address_record(&space, ip)?;
-        if let Some(held) = held.filter(|held| held.owner.as_ref() == Some(owner)) {
-            return Ok(held.of.unwrap_or(space));
+
+    for space in registry.link_address_spaces(&attach_point.link, attach_point.vlan)? {
+        let address_record = registry.address_record(&space, ip)?;
+        if let Some(address_record) =
+            address_record.filter(|address_record| address_record.owner.as_ref() == Some(owner))
+        {
+            return Ok(address_record.of.unwrap_or(space));
         }
         let spec = registry.network(&space)?;
         if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
-            found = space;
+            network = space;
         }
     }
-    Ok(found)
+    Ok(network)
 }

@@ -1,4 +1,4 @@
-//! Finds the networks of an engine on which a container's access lists do not apply.
+//! Finds the container engine's own networks, on which a container's access lists do not apply.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,20 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, NetworkSpec, escape_and_truncate};
 
-/// A warning for each of a container's networks that is not netpipe's. `links` are all its attachments.
+/// Returns a warning for each of a container's networks that netpipe does not manage. `links` are
+/// all attachments of the container.
 pub(super) fn format_bypass_warnings(
     endpoints: &[ContainerEndpoint],
     links: &[AttachmentRecord],
 ) -> Vec<String> {
-    let is_netpipes = |endpoint: &&ContainerEndpoint| {
-        let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
-        own.any(|own| {
-            let name = own.engine_and_name().map(|(_, name)| name);
-            own.container == endpoint.id || name == Some(endpoint.network.as_str())
-        })
+    let is_managed_by_netpipe = |endpoint: &ContainerEndpoint| {
+        links
+            .iter()
+            .filter_map(|link| link.engine_network.as_ref())
+            .any(|membership| {
+                let name = membership.engine_and_name().map(|(_, name)| name);
+                membership.container == endpoint.id || name == Some(endpoint.network.as_str())
+            })
     };
     let describe = |endpoint: &ContainerEndpoint| {
         format!(
@@ -28,11 +31,14 @@ pub(super) fn format_bypass_warnings(
             escape_and_truncate(&endpoint.network)
         )
     };
-    let foreign = endpoints.iter().filter(|it| !is_netpipes(it));
-    foreign.map(describe).collect()
+    endpoints
+        .iter()
+        .filter(|endpoint| !is_managed_by_netpipe(endpoint))
+        .map(describe)
+        .collect()
 }
 
-/// Whether a link is in a network that has default lists.
+/// Returns whether an attachment is in a network that has default access lists.
 pub(super) fn network_has_default_lists(
     networks: &BTreeMap<NetworkName, NetworkSpec>,
     link: &AttachmentRecord,
@@ -41,7 +47,8 @@ pub(super) fn network_has_default_lists(
     network.is_some_and(|network| !network.default_access_lists().is_empty())
 }
 
-/// The warnings for a link that a command has just given access lists. The caller holds no lock of its target.
+/// Returns the bypass warnings for an attachment that a command has just given access lists. The
+/// caller must not hold the target's lock.
 pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let Some(id) = &record.container else {
         return Ok(Vec::new());
@@ -53,11 +60,17 @@ pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<
     let socket = record
         .engine
         .as_ref()
-        .map(|it| ctx.resolve_engine_socket(it));
+        .map(|engine| ctx.resolve_engine_socket(engine));
     let container =
         EngineClient::from_url(socket.as_deref())?.find_container(id, &ctx.interrupt)?;
-    let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
-    let ids = endpoints.chain([id.as_str()]).filter(|id| !id.is_empty());
+
+    let endpoint_ids = container
+        .endpoints
+        .iter()
+        .map(|endpoint| endpoint.id.as_str());
+    let ids = endpoint_ids
+        .chain([id.as_str()])
+        .filter(|id| !id.is_empty());
     let links = ctx
         .registry()?
         .find_attachments(&Vec::from_iter(ids.map(AttachmentFilter::EngineId)))?;

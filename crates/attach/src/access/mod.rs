@@ -1,4 +1,5 @@
-//! Changes the access lists and the names of an attachment in place, and finds entries that match nothing.
+//! Changes an attachment's access lists and DNS names in place, and warns about list entries that
+//! match nothing.
 
 pub mod bypass;
 pub mod labels;
@@ -19,13 +20,13 @@ use netpipe_spec::{
 };
 use netpipe_tenants::{ConvergeScope, access};
 
-/// Gives an attachment exactly these lists of its own, and whatever names `name` adds to its record, all or
-/// nothing. Its link stays. Returns the new record.
+/// Sets an attachment's own access lists to exactly `lists`, and applies `edit_names` to its
+/// record, without recreating the link. Rolls back on failure. Returns the new record.
 pub fn set_access_lists_and_names(
     ctx: &Context,
     record: &AttachmentRecord,
     lists: AccessLists,
-    name: impl FnOnce(&mut AttachmentRecord),
+    edit_names: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         let mut lists = lists.with_host_default_deny(&before.owner.target);
@@ -36,9 +37,10 @@ pub fn set_access_lists_and_names(
             );
         }
         (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
-        name(after);
+        edit_names(after);
         Ok(None)
     };
+
     record_update::update_attachment_and_host(
         ctx,
         &record.owner,
@@ -48,7 +50,8 @@ pub fn set_access_lists_and_names(
     )
 }
 
-/// Records the Compose role of a container that a plugin has connected. The link stays if this fails.
+/// Stores the Compose identity of a container that a plugin has connected. A failure only causes a
+/// warning.
 pub fn save_compose_identity(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -67,8 +70,9 @@ pub fn save_compose_identity(
     }
 }
 
-/// Records for `status` whether a container's labels were unreadable at its start. That matters only where lists can
-/// apply, and if the container has none from another source.
+/// Stores, for `status`, whether a container's labels were unreadable at its start. The flag is set
+/// only for routed links, where access lists apply, and only if the container has no lists from
+/// another source.
 pub fn save_labels_unreadable_flag(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -84,7 +88,7 @@ pub fn save_labels_unreadable_flag(
     Ok(())
 }
 
-/// Has the router and the container's DNS follow a record that has been written.
+/// Applies a record that has just been written to the tenant's router and the container's DNS.
 fn update_router_and_dns(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -99,7 +103,7 @@ fn update_router_and_dns(
     }
 }
 
-/// [`access::validate::validate_access_lists`] for a network that is known by its name.
+/// Like [`access::validate::validate_access_lists`], but looks the network up by name.
 pub(super) fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,
@@ -120,78 +124,88 @@ fn load_network_for_access_lists(
     }
 }
 
-/// A warning about a label, or about an entry of a list.
+/// A warning about a container label or about an access list entry.
 pub struct LabelOrAccessListWarning {
-    /// The container or list that it is about, or an unknown client as `NAME.TENANT`.
+    /// The container or list that the warning is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
     pub text: String,
-    /// Whether it probably does harm. Otherwise, for example, a listed client may just not be running.
+    /// Whether the warning probably indicates a mistake. If false, a listed client may, for
+    /// example, just not be running.
     pub is_mistake: bool,
 }
 
-/// A warning for each name or network in a list `in` that its tenant does not have on any host. It covers the
-/// lists of one target, or else those of this host's attachments and of all networks.
+/// Returns a warning for each name or network in an inbound list that does not exist in the list's
+/// tenant on any host. Checks the lists of `target`, or, if that is `None`, the lists of this
+/// host's attachments and of all networks.
 pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<LabelOrAccessListWarning>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut own = registry.find_attachments(&[AttachmentFilter::InboundList])?;
-    own.retain(|record| target.is_none_or(|target| record.owner.target == *target));
-    let defaults = networks.iter().filter(|_| target.is_none());
-    let defaults = defaults.filter_map(|(name, spec)| {
+    let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
+    records.retain(|record| target.is_none_or(|target| record.owner.target == *target));
+
+    let network_lists = networks.iter().filter(|_| target.is_none());
+    let network_lists = network_lists.filter_map(|(name, spec)| {
         let subject = format!("network `{name}`");
         Some((subject, spec.tenant.as_ref()?, spec.inbound.as_ref()?))
     });
-    let own = own.iter().filter_map(|record| {
+    let attachment_lists = records.iter().filter_map(|record| {
         let subject = format!("`{}`", record.owner.target);
         Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
     });
-    // A label's list applies in all tenants of its container, and a client needs to be in only one.
+
+    // Group the tenants by list: a label's list applies in all tenants of its container, and a
+    // client needs to exist in only one of them.
     let mut lists = BTreeMap::<_, BTreeSet<_>>::new();
-    for (subject, tenant, list) in defaults.chain(own) {
+    for (subject, tenant, list) in network_lists.chain(attachment_lists) {
         lists.entry((subject, list)).or_default().insert(tenant);
     }
     if lists.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut names: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
-    let here = registry.attachments()?;
-    let elsewhere = registry.remote_attachments()?;
-    for record in here.records.iter().chain(&elsewhere.records) {
+    let local = registry.attachments()?;
+    let remote = registry.remote_attachments()?;
+    for record in local.records.iter().chain(&remote.records) {
         if let Some(tenant) = &record.tenant {
-            let of_tenant = names.entry(tenant.clone()).or_default();
-            of_tenant.extend(record.access_list_names());
+            let tenant_names = names.entry(tenant.clone()).or_default();
+            tenant_names.extend(record.access_list_names());
         }
     }
-    // `app` is no misspelling of `api` while it is stopped. It then has no attachment, but keeps its address.
+
+    // A stopped container has no attachment but keeps its address. Do not report its name, such as
+    // `app`, as a misspelling of `api`.
     let is_stopped = |name: &str| {
-        let all = registry.used_addresses(None).unwrap_or_default();
+        let addresses = registry.used_addresses(None).unwrap_or_default();
         let service = format!("-{name}-");
-        let mut notes = all
+        let mut notes = addresses
             .iter()
-            .filter_map(|it| it.2.note.as_deref())
+            .filter_map(|(_, _, address)| address.note.as_deref())
             .map(ReservationNote::from);
-        notes.any(|note| matches!(note, ReservationNote::Docker(_, it) if !it.uses && (it.name == name || it.name.contains(&service))))
+        notes.any(|note| matches!(note, ReservationNote::Docker(_, reservation) if !reservation.uses && (reservation.name == name || reservation.name.contains(&service))))
     };
+
     let mut warnings = Vec::new();
     for ((subject, list), tenants) in lists {
-        let names = Vec::from_iter(tenants.iter().filter_map(|it| names.get(*it)));
-        let found = unknown_client_warnings_for_list(list, &tenants, &names, &networks).into_iter();
-        warnings.extend(found.map(|it| LabelOrAccessListWarning {
-            is_mistake: it.is_mistake && !is_stopped(&it.subject),
+        let names = Vec::from_iter(tenants.iter().filter_map(|tenant| names.get(*tenant)));
+        let unknown_clients =
+            unknown_client_warnings_for_list(list, &tenants, &names, &networks).into_iter();
+        warnings.extend(unknown_clients.map(|warning| LabelOrAccessListWarning {
+            is_mistake: warning.is_mistake && !is_stopped(&warning.subject),
             subject: format!(
                 "{}.{}",
-                it.subject,
+                warning.subject,
                 netpipe_spec::join_with_commas(&tenants)
             ),
-            text: format!("the list `in` of {subject} names {}", it.text),
+            text: format!("the list `in` of {subject} names {}", warning.text),
         }));
-        let doubts = list.lint_warnings().into_iter();
-        warnings.extend(doubts.map(|doubt| LabelOrAccessListWarning {
+        let lints = list.lint_warnings().into_iter();
+        warnings.extend(lints.map(|lint| LabelOrAccessListWarning {
             subject: subject.replace('`', ""),
-            text: format!("in the list `in` of {subject}, {doubt}"),
+            text: format!("in the list `in` of {subject}, {lint}"),
             is_mistake: false,
         }));
     }
@@ -205,30 +219,39 @@ fn unknown_client_warnings_for_list(
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Vec<LabelOrAccessListWarning> {
     let networks = networks.iter();
-    let networks = networks.filter(|(_, spec)| spec.tenant.iter().any(|it| tenants.contains(it)));
-    let tenant = Vec::from_iter(tenants.iter().map(|it| it.as_str())).join("` or `");
+    let networks =
+        networks.filter(|(_, spec)| spec.tenant.iter().any(|tenant| tenants.contains(tenant)));
+    let tenant = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
     let networks: BTreeSet<_> = networks.map(|(name, _)| format!("net:{name}")).collect();
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
+
     let describe = |client: &InboundSource| {
-        let (known, kind) = match client {
+        let (known_names, kind) = match client {
             InboundSource::Name(_) => (names, "attached container"),
             InboundSource::Network(_) => (&[&networks][..], "network"),
             _ => return None,
         };
-        let word =
-            Some(client.to_string()).filter(|word| !known.iter().any(|it| it.contains(word)))?;
-        let near = find_similar_name(&word, known.iter().copied().flatten().map(String::as_str));
-        // `web1, web2` is no mistake while `web2` is stopped.
-        let near = near.filter(|near| clients.iter().all(|it| it.to_string() != **near));
-        let near = near.map(|near| format!("; did you mean `{near}`?"));
+        let client_name = Some(client.to_string())
+            .filter(|client_name| !known_names.iter().any(|names| names.contains(client_name)))?;
+
+        let similar = find_similar_name(
+            &client_name,
+            known_names.iter().copied().flatten().map(String::as_str),
+        );
+        // Do not suggest a name that is already in the list: `web1, web2` is no mistake while
+        // `web2` is stopped.
+        let similar =
+            similar.filter(|similar| clients.iter().all(|listed| listed.to_string() != **similar));
+        let similar = similar.map(|similar| format!("; did you mean `{similar}`?"));
         Some(LabelOrAccessListWarning {
-            subject: word.clone(),
-            is_mistake: near.is_some() || matches!(client, InboundSource::Network(_)),
+            subject: client_name.clone(),
+            is_mistake: similar.is_some() || matches!(client, InboundSource::Network(_)),
             text: format!(
-                "`{word}`, but tenant `{tenant}` has no such {kind}{}",
-                near.unwrap_or_default()
+                "`{client_name}`, but tenant `{tenant}` has no such {kind}{}",
+                similar.unwrap_or_default()
             ),
         })
     };
+
     clients.iter().copied().filter_map(describe).collect()
 }

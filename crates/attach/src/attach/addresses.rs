@@ -1,4 +1,4 @@
-//! An attachment's addresses: the static ones, and those that `auto` allocates.
+//! Chooses and validates an attachment's addresses, both static and allocated by `auto`.
 
 use std::net::IpAddr;
 
@@ -22,30 +22,35 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
-/// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
-/// and the MTU suffices for IPv6. A gateway's subnet may also come from a lease.
+/// Checks that each gateway is in a subnet of the link, and that the MTU is large enough for IPv6.
+/// These checks need the allocated addresses and the bridge's MTU. A gateway's subnet may also come
+/// from a DHCP lease.
 pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     for gateway in &record.gateways {
-        let all = record.addresses.iter();
-        let of_family = all.filter(|ip| ip.is_ipv4() == gateway.is_ipv4());
-        let reasons: Vec<_> = of_family
+        let subnet_checks: Vec<_> = record
+            .addresses
+            .iter()
+            .filter(|ip| ip.is_ipv4() == gateway.is_ipv4())
             .map(|ip| check_gateway_in_subnet(*ip, *gateway))
             .collect();
-        let mut leases = record.leasing.asks.iter();
-        let is_leased = leases.any(|kind| kind.is_v4() == gateway.is_ipv4());
+        let is_leased = record
+            .leasing
+            .asks
+            .iter()
+            .any(|kind| kind.is_v4() == gateway.is_ipv4());
         if is_leased
             || has_onlink_route_to(&record.routes, *gateway)
-            || reasons.iter().any(Result::is_ok)
+            || subnet_checks.iter().any(Result::is_ok)
         {
             continue;
         }
-        let outside = || {
+        let first_error = subnet_checks.into_iter().find_map(Result::err);
+        return Err(first_error.unwrap_or_else(|| {
             Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
                 .with_hint("specify an address of its subnet as well")
-        };
-        let mut reasons = reasons.into_iter().filter_map(Result::err);
-        return Err(reasons.next().unwrap_or_else(outside));
+        }));
     }
+
     if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
         return Err(Error::usage(format!(
             "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
@@ -56,8 +61,9 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// The requested addresses that are still missing, admitted and checked against the target's. `auto`
-/// ones come from the network's pool. `record` is the attachment without the new addresses.
+/// Returns the requested addresses that the attachment still lacks, after checking them for
+/// conflicts on the segment and in the target. Addresses for `auto` come from the network's pool.
+/// `record` is the attachment without the new addresses.
 pub fn choose_and_validate_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -75,35 +81,42 @@ pub fn choose_and_validate_ips(
         network,
     )?;
     let reserved = request.requested_reserved_ips();
-    let wanted = AddressConflictQuery {
-        // Without a record, no network has a say.
+    let query = AddressConflictQuery {
+        // With `--no-register` nothing is recorded, so the rules of registered networks do not
+        // apply.
         networks: if request.no_register { &[] } else { networks },
         ..AddressConflictQuery::new(AddressRequesterKind::Attachment(&reserved), &[], &spaces)
     };
+
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some()
                 && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
-        let unprobed = Segment::from_attachment(record).filter(|_| is_unprobed);
+        let unprobed_segment = Segment::from_attachment(record).filter(|_| is_unprobed);
         addresses.extend(choose_auto_ips_from_pool(
             ctx,
             open_target,
             request,
-            &wanted,
+            &query,
             name,
             record,
-            unprobed,
+            unprobed_segment,
         )?);
     }
-    let replaced = record
+
+    let previous_ips: Vec<IpAddr> = record
         .replaces
         .iter()
-        .flat_map(|before| before.all_addresses());
-    let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
-    let ips = addresses.iter().map(|address| address.ip());
-    let ips: Vec<IpAddr> = ips.filter(|ip| !had.contains(ip)).collect();
-    let asked_by = if request.no_probe || ips.is_empty() {
+        .flat_map(|previous| previous.all_addresses())
+        .map(|address| address.ip())
+        .collect();
+    let ips: Vec<IpAddr> = addresses
+        .iter()
+        .map(|address| address.ip())
+        .filter(|ip| !previous_ips.contains(ip))
+        .collect();
+    let probe_link = if request.no_probe || ips.is_empty() {
         None
     } else {
         let vlan = request.port_vlan();
@@ -115,20 +128,25 @@ pub fn choose_and_validate_ips(
             attach_point,
         )?
     };
-    let wanted = AddressConflictQuery {
+    let query = AddressConflictQuery {
         ips: &ips,
         near: ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
             .filter(|_| !request.no_probe),
-        asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
-        ..wanted
+        asked_by: probe_link.map_or(&[], |(link, _)| std::slice::from_ref(link)),
+        ..query
     };
-    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host, &wanted)?;
-    // A new member has a stricter check of its own, whose hint fits the host.
+    address::reclaim_check_and_queue_probes(ctx, &mut open_target.host, &query)?;
+
+    // When the host itself first joins a network, a stricter check runs elsewhere, with a hint that
+    // suits the host.
     if record.is_host_target() && record.addresses.is_empty() {
         return Ok(addresses);
     }
-    let new = || IfName::eth_numbered(u32::MAX);
-    let dev = request.ifname.clone().unwrap_or_else(new);
+
+    let dev = request
+        .ifname
+        .clone()
+        .unwrap_or_else(|| IfName::eth_numbered(u32::MAX));
     for address in &addresses {
         open_target
             .inside
@@ -144,10 +162,13 @@ fn choose_auto_ips_from_pool(
     query: &AddressConflictQuery<'_>,
     name: &NetworkName,
     record: &AttachmentRecord,
-    unprobed: Option<Segment>,
+    unprobed_segment: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let spec = query.networks.iter().find(|(known, _)| known == name);
+    let spec = query
+        .networks
+        .iter()
+        .find(|(network_name, _)| network_name == name);
     let mut network = pool_spec_for_request(spec.map(|(_, spec)| spec), request)?;
     let subnets = network.subnets.clone();
     let kept = take_previous_auto_ips(request, record, &mut network);
@@ -156,32 +177,38 @@ fn choose_auto_ips_from_pool(
     }
 
     // The replaced attachment's addresses may be reused.
-    let own = record.replaces.as_ref().map(|_| &record.owner);
-    let mut beside = query.spaces.to_vec();
-    beside.retain(|space| space != name);
-    let mut used = list_unregistered_ips_in_use(ctx, open_target, request, own)?;
+    let replaced_owner = record.replaces.as_ref().map(|_| &record.owner);
+    let mut other_spaces = query.spaces.to_vec();
+    other_spaces.retain(|space| space != name);
+    let mut used = list_unregistered_ips_in_use(ctx, open_target, request, replaced_owner)?;
     used.extend(query.segment_gateways().map(|(_, ip)| ip));
+
     let pool = pool::AddressPool {
         from_top: ctx.records.is_awaiting_hosts_after_restore()?,
         name,
-        beside: &beside,
+        beside: &other_spaces,
         network: &network,
         used: &used,
-        own,
+        own: replaced_owner,
     };
     let chosen = pool
         .find_free_addresses(&registry, open_target.lost)
-        .map(|new| {
-            let mut all = [kept, new].concat();
-            all.sort_by_key(|own| subnets.iter().position(|it| it.contains(own.ip())));
-            all
+        .map(|allocated| {
+            let mut addresses = [kept, allocated].concat();
+            addresses.sort_by_key(|address| {
+                subnets
+                    .iter()
+                    .position(|subnet| subnet.contains(address.ip()))
+            });
+            addresses
         });
-    if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
+
+    if let Some(segment) = unprobed_segment.filter(|_| chosen.is_ok()) {
         ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
     }
     chosen.map_err(|error| match error.kind() {
         ErrorKind::Conflict => {
-            open_target.full = beside;
+            open_target.full = other_spaces;
             open_target.full.push(name.clone());
             registry.add_offline_host_hints(name, add_full_pool_hint(ctx, &open_target.full, error))
         }
@@ -192,20 +219,22 @@ fn choose_auto_ips_from_pool(
     })
 }
 
-/// The addresses that `auto` takes over from the record's predecessor. Their subnets are removed from the pool.
+/// Returns the addresses that `auto` keeps from the replaced attachment, and removes their subnets
+/// from `pool`.
 fn take_previous_auto_ips(
     request: &AttachRequest,
     record: &AttachmentRecord,
     pool: &mut NetworkSpec,
 ) -> Vec<IpNetwork> {
-    let before = record
+    let previous = record
         .replaces
         .as_deref()
-        .filter(|before| before.network == record.network);
+        .filter(|previous| previous.network == record.network);
+
     let mut kept = Vec::new();
     pool.subnets.retain(|subnet| {
-        let address = before
-            .and_then(|before| find_previous_auto_ip(request, before, *subnet))
+        let address = previous
+            .and_then(|previous| find_previous_auto_ip(request, previous, *subnet))
             .filter(|ip| !pool.gateways.contains(ip))
             .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
             .filter(|address| check_assignable_address(*address).is_ok());
@@ -215,7 +244,7 @@ fn take_previous_auto_ips(
     kept
 }
 
-/// The address of an attachment that stands for `auto` in a subnet.
+/// Returns the address in `subnet` that satisfies `auto` for an existing attachment, if it has one.
 pub(super) fn find_previous_auto_ip(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -224,7 +253,8 @@ pub(super) fn find_previous_auto_ip(
     if !record.auto {
         return None;
     }
-    let given = Vec::from_iter(
+
+    let requested_ips = Vec::from_iter(
         request
             .static_ips_of_both_ends()
             .chain(request.all_gateways()),
@@ -233,29 +263,35 @@ pub(super) fn find_previous_auto_ip(
         record
             .inherited
             .as_ref()
-            .is_some_and(|it| it.own_addresses.contains(ip))
+            .is_some_and(|inherited| inherited.own_addresses.contains(ip))
     };
-    let own = record.addresses.iter().map(IpNetwork::ip);
-    own.filter(|ip| subnet.contains(*ip) && !given.contains(ip) && !record.reserved.contains(ip))
+
+    let record_ips = record.addresses.iter().map(IpNetwork::ip);
+    record_ips
+        .filter(|ip| {
+            subnet.contains(*ip) && !requested_ips.contains(ip) && !record.reserved.contains(ip)
+        })
         .min_by_key(|ip| (is_static(ip), *ip))
 }
 
-/// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.
+/// Returns the network that `auto` allocates from: the registered network, overridden by the
+/// request's subnets and ranges.
 pub(super) fn pool_spec_for_request(
     registered: Option<&NetworkSpec>,
     request: &AttachRequest,
 ) -> Result<NetworkSpec> {
     let mut network = registered.cloned().unwrap_or_default();
     if !request.subnets.is_empty() {
-        let given = NetworkSpec {
+        let requested = NetworkSpec {
             subnets: request.subnets.clone(),
             ..NetworkSpec::default()
         };
-        network.subnets = given.validated()?.subnets;
+        network.subnets = requested.validated()?.subnets;
         let subnets = &network.subnets;
-        let fits = |range: &AddressRange| subnets.iter().any(|net| net.contains(range.first));
+        let fits = |range: &AddressRange| subnets.iter().any(|subnet| subnet.contains(range.first));
         network.ranges.retain(fits);
     }
+
     if !request.ranges.is_empty() {
         network.ranges.clone_from(&request.ranges);
     }
@@ -263,24 +299,27 @@ pub(super) fn pool_spec_for_request(
     Ok(network)
 }
 
-/// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
+/// Adds a hint with the commands that list the addresses in a full pool. All address spaces of a
+/// segment share the pool.
 fn add_full_pool_hint(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
-    let holds = |name: &&NetworkName| {
-        let taken = network::list_allocated_addresses(ctx, Some(name));
-        taken.is_ok_and(|taken| !taken.is_empty())
+    let has_addresses = |name: &&NetworkName| {
+        let allocated = network::list_allocated_addresses(ctx, Some(name));
+        allocated.is_ok_and(|allocated| !allocated.is_empty())
     };
-    let lists = spaces.iter().filter(holds);
-    let lists: Vec<_> = lists
+    let commands: Vec<_> = spaces
+        .iter()
+        .filter(has_addresses)
         .map(|name| format!("`netpipe ip list {name}`"))
         .collect();
-    if lists.is_empty() {
+
+    if commands.is_empty() {
         error
     } else {
-        error.replace_hints(format!("see {}, or add a subnet", lists.join(" and ")))
+        error.replace_hints(format!("see {}, or add a subnet", commands.join(" and ")))
     }
 }
 
-/// For a network without subnets, suggests the subnet of its link.
+/// Adds a hint that suggests the host link's subnet, for a network that has no subnets.
 fn add_missing_subnet_hint(
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -290,19 +329,23 @@ fn add_missing_subnet_hint(
     let Ok(Some(link)) = links::find(&mut open_target.host, &request.link.name) else {
         return error;
     };
-    let held = links::list_addresses(&mut open_target.host).unwrap_or_default();
-    let mut own = held.into_iter().filter(|held| held.link == link.index);
-    let subnet = own.find(|held| !held.link_scope && check_assignable_address(held.ip).is_ok());
-    let Some(ip) = subnet.map(|held| held.ip) else {
+
+    let host_addresses = links::list_addresses(&mut open_target.host).unwrap_or_default();
+    let link_address = host_addresses
+        .into_iter()
+        .filter(|address| address.link == link.index)
+        .find(|address| !address.link_scope && check_assignable_address(address.ip).is_ok());
+    let Some(ip) = link_address.map(|address| address.ip) else {
         return error;
     };
+
     let subnet = format!("{}/{}", ip.network(), ip.prefix());
     error.replace_hints(format!(
         "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
     ))
 }
 
-/// A warning about addresses outside all subnets of their network.
+/// Returns a warning for each address that is outside all subnets of its network.
 pub fn outside_subnet_warnings(
     network: Option<(&NetworkName, &NetworkSpec)>,
     addresses: &[IpNetwork],
@@ -310,39 +353,43 @@ pub fn outside_subnet_warnings(
     let Some((name, spec)) = network.filter(|(_, spec)| !spec.subnets.is_empty()) else {
         return Vec::new();
     };
-    let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
+
     let subnets = netpipe_spec::join_with_commas(&spec.subnets);
-    let outside = addresses.iter().filter(|ip| !is_in(ip));
-    let warn = |ip| format!("{ip} is in no subnet of network `{name}`, which has {subnets}");
-    outside.map(warn).collect()
+    addresses
+        .iter()
+        .filter(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip.ip())))
+        .map(|ip| format!("{ip} is in no subnet of network `{name}`, which has {subnets}"))
+        .collect()
 }
 
-/// The addresses that are in use although no address space records them.
+/// Returns the addresses that are in use although no address space records them.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
-    own: Option<&AttachmentId>,
+    replaced_owner: Option<&AttachmentId>,
 ) -> Result<Vec<IpAddr>> {
     let mut used = request.all_gateways();
     used.extend(request.static_ips_of_both_ends());
-    if let (None, Some(ifname)) = (own, &request.ifname) {
+    if let (None, Some(ifname)) = (replaced_owner, &request.ifname) {
         // An attachment that gains addresses keeps its gateways.
-        let known = ctx
+        let existing = ctx
             .registry()?
             .attachment(&ctx.attachment_id(&open_target.place.target, ifname))?;
-        used.extend(known.into_iter().flat_map(|record| record.gateways));
+        used.extend(existing.into_iter().flat_map(|record| record.gateways));
     }
-    let own_link = own
+
+    let replaced_link = replaced_owner
         .and_then(|owner| open_target.inside.link(&owner.ifname))
         .map(|link| link.index);
     let elsewhere = open_target
         .inside
         .addresses
         .iter()
-        .filter(|held| Some(held.link) != own_link);
-    used.extend(elsewhere.map(|held| held.ip.ip()));
-    // The host is not on a routed network.
+        .filter(|address| Some(address.link) != replaced_link);
+    used.extend(elsewhere.map(|address| address.ip.ip()));
+
+    // The host is not part of a routed network, so its addresses cannot conflict there.
     if request.link.kind != Some(LinkKind::Routed) {
         used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,

@@ -1,5 +1,5 @@
-//! Many attaches in one process. Those of a target run together, and several targets share one
-//! store transaction (`group`). Each attachment is still atomic by itself.
+//! Runs many attach requests in one process. A target's requests run together, and several targets
+//! share one store transaction (see `group`). Each attachment is still atomic by itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,8 +12,9 @@ use netpipe_context::Context;
 use netpipe_spec::{AttachRequest, Target};
 use netpipe_sys::lock;
 
-/// Attaches in groups, reports the count to `progress`, and returns the outcomes in request order.
-/// Requests for one target keep their order, so that each plan sees the previous one's result.
+/// Runs all requests in batches, and returns their outcomes in request order. Calls `progress` with
+/// the number of finished requests. A target's requests keep their order, so that each plan sees
+/// the previous request's result.
 pub fn attach_all(
     ctx: &Context,
     requests: &[AttachRequest],
@@ -23,121 +24,141 @@ pub fn attach_all(
     for (index, request) in requests.iter().enumerate() {
         queues.entry(&request.target).or_default().push_back(index);
     }
+
     let mut outcomes: BTreeMap<usize, Result<AttachOutcome>> = BTreeMap::new();
     while outcomes.len() < requests.len() {
-        let picked = dequeue_jobs_for_one_transaction(ctx, requests, &mut queues, &mut outcomes);
+        let batch = dequeue_jobs_for_one_transaction(ctx, requests, &mut queues, &mut outcomes);
         let (indices, jobs): (Vec<Vec<usize>>, Vec<TargetAttachJob<'_>>) =
-            picked.into_iter().unzip();
-        let done = if can_share_transaction(&jobs) {
+            batch.into_iter().unzip();
+        let batch_results = if can_share_transaction(&jobs) {
             group::try_attach_targets(ctx, &jobs)
         } else {
             None
         };
-        let mut done = done.map(Vec::into_iter);
+
+        let mut batch_results = batch_results.map(Vec::into_iter);
         for (indices, job) in indices.into_iter().zip(&jobs) {
-            match done.as_mut().and_then(Iterator::next) {
-                Some(Ok(mut done)) => {
-                    for outcome in &mut done {
+            match batch_results.as_mut().and_then(Iterator::next) {
+                Some(Ok(mut job_outcomes)) => {
+                    for outcome in &mut job_outcomes {
                         resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
                     }
-                    outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
+                    outcomes.extend(indices.into_iter().zip(job_outcomes.into_iter().map(Ok)));
                 }
                 Some(Err(error)) if indices.len() == 1 => {
                     outcomes.extend(indices.into_iter().zip([Err(error)]));
                 }
-                // The group cannot be batched, or one request failed: retry one by one, so that
-                // each gets its own result.
+                // The jobs cannot be batched, or one request failed. Retry the requests one by one,
+                // so that each request gets a separate result.
                 _ => {
-                    let each = job.requests.iter();
-                    let each = each.map(|request| attach::attach_target(ctx, request, None));
-                    outcomes.extend(indices.into_iter().zip(each));
+                    let results = job
+                        .requests
+                        .iter()
+                        .map(|request| attach::attach_target(ctx, request, None));
+                    outcomes.extend(indices.into_iter().zip(results));
                 }
             }
             progress(outcomes.len());
         }
     }
+
     outcomes.into_values().collect()
 }
 
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
-    let mut all = jobs.iter().flat_map(|job| &job.requests);
-    let several = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
-    several && all.all(|request| group::is_request_batchable(request))
+    let mut requests = jobs.iter().flat_map(|job| &job.requests);
+    let has_several_requests = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
+    has_several_requests && requests.all(|request| group::is_request_batchable(request))
 }
 
-/// Takes the queue's first request and, if it is plain, the following plain ones that fit.
+/// Removes the queue's first request and, if it is batchable, the following batchable requests that
+/// fit into `remaining_ops`. Returns their indices.
 fn dequeue_batchable_requests(
     requests: &[AttachRequest],
     queue: &mut VecDeque<usize>,
-    room: &mut usize,
+    remaining_ops: &mut usize,
 ) -> Vec<usize> {
-    let mut taken: Vec<usize> = Vec::new();
+    let mut indices: Vec<usize> = Vec::new();
     while let Some(index) = queue.front().copied() {
         let size = group::count_txn_ops(&requests[index]);
-        let is_plain = |index: usize| group::is_request_batchable(&requests[index]);
-        let fits = match taken.first() {
+        let is_batchable = |index: usize| group::is_request_batchable(&requests[index]);
+        let fits = match indices.first() {
             None => true,
-            Some(first) => is_plain(*first) && is_plain(index) && size <= *room,
+            Some(first) => is_batchable(*first) && is_batchable(index) && size <= *remaining_ops,
         };
         if !fits {
             break;
         }
-        *room = room.saturating_sub(size);
-        taken.push(index);
+
+        *remaining_ops = remaining_ops.saturating_sub(size);
+        indices.push(index);
         queue.pop_front();
     }
-    taken
+    indices
 }
 
-/// The next group, by target: as many requests as fit into one transaction, from targets that do
-/// not share a lock file. A request that is not plain runs alone. One whose target is missing fails
-/// here.
+/// Dequeues the next batch, as one job per target: as many requests as fit into one transaction,
+/// from targets that do not share a lock file. A request that is not batchable runs alone. If a
+/// target cannot be resolved, its request's error is added to `outcomes`.
 fn dequeue_jobs_for_one_transaction<'r>(
     ctx: &Context,
     requests: &'r [AttachRequest],
     queues: &mut BTreeMap<&Target, VecDeque<usize>>,
     outcomes: &mut BTreeMap<usize, Result<AttachOutcome>>,
 ) -> Vec<(Vec<usize>, TargetAttachJob<'r>)> {
-    let mut picked: Vec<(Vec<usize>, TargetAttachJob<'r>)> = Vec::new();
-    let mut buckets = BTreeSet::new();
-    let mut room = MAX_TXN_OPS;
+    let mut batch: Vec<(Vec<usize>, TargetAttachJob<'r>)> = Vec::new();
+    let mut lock_buckets = BTreeSet::new();
+    let mut remaining_ops = MAX_TXN_OPS;
+
     for (target, queue) in queues.iter_mut() {
         let Some(first) = queue.front().map(|index| &requests[*index]) else {
             continue;
         };
-        let alone = !group::is_request_batchable(first);
-        if !picked.is_empty() && (alone || group::count_txn_ops(first) > room) {
+        let runs_alone = !group::is_request_batchable(first);
+        if !batch.is_empty() && (runs_alone || group::count_txn_ops(first) > remaining_ops) {
             break;
         }
-        let place = match ctx.resolve_target(target, None) {
-            Ok(place)
-                if buckets.insert(lock::hash_name_to_lock_bucket(&place.target.to_string())) =>
+
+        let resolved_target = match ctx.resolve_target(target, None) {
+            Ok(resolved_target)
+                if lock_buckets.insert(lock::hash_name_to_lock_bucket(
+                    &resolved_target.target.to_string(),
+                )) =>
             {
-                place
+                resolved_target
             }
-            // It shares a lock file with a target in this group, or is the same target: defer it.
+            // This target's lock file is already used by a target in the batch, so defer it to a
+            // later batch.
             Ok(_) => continue,
             Err(error) => {
                 if let Some(index) = queue.pop_front() {
-                    let doing =
+                    let prefix =
                         format!("cannot attach `{target}` to `{}`", first.format_link_arg());
-                    outcomes.insert(index, Err(error.with_prefix(&doing)));
+                    outcomes.insert(index, Err(error.with_prefix(&prefix)));
                 }
                 continue;
             }
         };
-        let indices = dequeue_batchable_requests(requests, queue, &mut room);
+
+        let indices = dequeue_batchable_requests(requests, queue, &mut remaining_ops);
         let requests = indices.iter().map(|index| &requests[*index]).collect();
-        picked.push((indices, TargetAttachJob { place, requests }));
-        if alone {
+        batch.push((
+            indices,
+            TargetAttachJob {
+                place: resolved_target,
+                requests,
+            },
+        ));
+        if runs_alone {
             break;
         }
     }
+
     queues.retain(|_, queue| !queue.is_empty());
-    picked
+    batch
 }
 
-/// The signal that caused an error, if one did.
+/// Returns the number of the signal that caused the error, if any.
 pub fn error_to_signal(error: &Error) -> Option<i32> {
     match error.kind() {
         ErrorKind::Interrupted(signal) => Some(signal),
@@ -150,12 +171,13 @@ pub fn combine_line_errors(errors: Vec<(usize, Error)>, total: usize) -> Result<
     if errors.is_empty() {
         return Ok(());
     }
-    let mut all = match errors.iter().find_map(|(_, error)| error_to_signal(error)) {
+
+    let mut combined = match errors.iter().find_map(|(_, error)| error_to_signal(error)) {
         Some(signal) => Error::interrupted(signal),
         None => Error::failed(format!("{} of {total} failed", errors.len())),
     };
     for (line, error) in errors {
-        all = all.with_hint(format!("line {line}: {error}"));
+        combined = combined.with_hint(format!("line {line}: {error}"));
     }
-    Err(all)
+    Err(combined)
 }

@@ -1,4 +1,5 @@
-//! Finds the recorded attachment that a request means, and how the two differ.
+//! Finds the recorded attachment that a request refers to, and computes how the request differs
+//! from it.
 
 use ipnetwork::IpNetwork;
 
@@ -13,19 +14,23 @@ use netpipe_spec::{
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AttachRequestDiff {
-    /// What a plain repeat cannot change: see [`AttachmentDiff`].
+    /// The differences that repeating `attach` without `--exact` cannot change: see
+    /// [`AttachmentDiff`].
     pub conflicts: Vec<String>,
-    /// What the attachment has beyond the request. It satisfies the request all the same.
+    /// The settings that the attachment has but the request omits. They do not keep the attachment
+    /// from satisfying the request.
     pub extras: Vec<String>,
     /// The number of conflicts that are only a different prefix length.
     pub resized: usize,
-    /// Static addresses that the attachment lacks.
+    /// The requested static addresses that the attachment lacks.
     pub addresses: Vec<IpNetwork>,
+    /// Whether the attachment still needs an address allocated by `auto`.
     pub auto: bool,
+    /// The kinds of leases that the request wants and the attachment lacks.
     pub asks: Vec<LeaseKind>,
-    /// The access lists that the attachment is to have, if they differ. They change in place.
+    /// The new access lists, or `None` if they do not change. Access lists are changed in place.
     pub lists: Option<AccessLists>,
-    /// The same for its services.
+    /// The new services, or `None` if they do not change. Services are changed in place.
     pub services: Option<Vec<ServiceName>>,
 }
 
@@ -40,7 +45,8 @@ impl AttachRequestDiff {
         self.lists.is_some() || self.services.is_some()
     }
 
-    /// Whether at most the access lists and the services differ.
+    /// Returns whether the request differs from the record in nothing but access lists and
+    /// services.
     pub fn leaves_link_unchanged(&self) -> bool {
         self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
     }
@@ -55,16 +61,24 @@ impl AttachRequestDiff {
         self.resized > 0 && self.resized == self.conflicts.len()
     }
 
-    /// Notes a requested address if it is missing or has another prefix length.
+    /// Adds a requested address to the diff if the record lacks it or has it with another prefix
+    /// length.
     fn add_address_diff(&mut self, ip: IpNetwork, record: &AttachmentRecord) {
-        match record.addresses.iter().find(|held| held.ip() == ip.ip()) {
+        match record
+            .addresses
+            .iter()
+            .find(|existing| existing.ip() == ip.ip())
+        {
             None => self.addresses.push(ip),
-            Some(held) if *held == ip => {}
-            Some(held) => {
-                let is = held.prefix();
-                let asked = ip.prefix();
-                let what = format!("it has {} as /{is}, not /{asked}", ip.ip());
-                self.conflicts.push(what);
+            Some(existing) if *existing == ip => {}
+            Some(existing) => {
+                let existing_prefix = existing.prefix();
+                let requested_prefix = ip.prefix();
+                let conflict = format!(
+                    "it has {} as /{existing_prefix}, not /{requested_prefix}",
+                    ip.ip()
+                );
+                self.conflicts.push(conflict);
                 self.resized += 1;
             }
         }
@@ -76,61 +90,71 @@ pub fn diff_request_against_record(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let mut has = record.to_link_config();
-    // A tunnel on the bridge may have lowered the MTU since.
+    let mut recorded_config = record.to_link_config();
+    // Compare with the originally requested MTU: a tunnel on the bridge may have lowered the actual
+    // MTU since.
     if request
         .mtu
         .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
     {
-        has.mtu = request.mtu;
+        recorded_config.mtu = request.mtu;
     }
     // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
     if record.leasing.asks.is_empty() {
-        has.dhcp_client_id.clone_from(&request.dhcp_client_id);
-        has.dhcp_hostname.clone_from(&request.dhcp_hostname);
+        recorded_config
+            .dhcp_client_id
+            .clone_from(&request.dhcp_client_id);
+        recorded_config
+            .dhcp_hostname
+            .clone_from(&request.dhcp_hostname);
     }
-    let given: Vec<_> = request.static_addresses().map(|given| given.ip).collect();
-    let mut asks: Vec<_> = request
+
+    let static_ips: Vec<_> = request
+        .static_addresses()
+        .map(|address| address.ip)
+        .collect();
+    let mut lease_kinds: Vec<_> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
 
     let mut diff = AttachmentDiff::default();
-    let (has_link, link) = format_old_and_new_link(request, record);
-    diff.add_conflict_if_different("link", &Some(link), &Some(has_link), "none");
+    let (recorded_link, requested_link) = format_old_and_new_link(request, record);
+    diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
     diff.add_conflict_if_different("kind", &request.link.kind, &Some(record.kind), "none");
     if !request.wants_auto_address() {
-        diff.add_unrequested_as_extras(&given, &record.addresses, "it has the address {}");
+        diff.add_unrequested_as_extras(&static_ips, &record.addresses, "it has the address {}");
     }
-    diff.add_unrequested_as_extras(&asks, &record.leasing.asks, "it requests {}");
-    diff.add_option_differences(request, &has);
+    diff.add_unrequested_as_extras(&lease_kinds, &record.leasing.asks, "it requests {}");
+    diff.add_option_differences(request, &recorded_config);
 
-    asks.retain(|kind| !record.leasing.asks.contains(kind));
+    lease_kinds.retain(|kind| !record.leasing.asks.contains(kind));
     let lists = request
         .access_lists()
         .with_defaults(record.own_access_lists());
     // `net:NAME` alone implies `auto`, but a request that changes a list or a service is not meant to add an address.
     let is_update = specifies_lists_or_services(request, record) || record.is_host_target();
     let has_address = record.auto || is_update && !record.addresses.is_empty();
-    let mut found = AttachRequestDiff {
+    let mut request_diff = AttachRequestDiff {
         conflicts: diff.conflicts,
         extras: diff.extras,
         auto: request.wants_auto_address() && !has_address,
         lists: Some(lists).filter(|lists| *lists != record.own_access_lists()),
         services: Some(compute_desired_services(request, record))
-            .filter(|it| *it != record.service_names()),
-        asks,
+            .filter(|services| *services != record.service_names()),
+        asks: lease_kinds,
         ..AttachRequestDiff::default()
     };
-    for ip in given {
-        found.add_address_diff(ip, record);
+
+    for ip in static_ips {
+        request_diff.add_address_diff(ip, record);
     }
-    found
+    request_diff
 }
 
-/// The services that an attachment is to have. A request without any keeps them, but a container's start names all
-/// that it wants.
+/// Returns the services that the attachment should have. A request without services keeps the
+/// existing ones, except at container start, where the request lists all wanted services.
 pub fn compute_desired_services(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -142,22 +166,23 @@ pub fn compute_desired_services(
     }
 }
 
-/// Whether the request has access lists or services for the container's link in the record's network.
+/// Returns whether the request sets access lists or services for the container's link in the
+/// record's network.
 fn specifies_lists_or_services(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_lists = request.inbound.is_some() || request.outbound.is_some();
     let has_services = !request.services.is_empty() || request.no_service;
     (has_lists || has_services) && request.network == record.network && !request.same_subnet
 }
 
-/// The recorded link and the requested one.
+/// Formats the recorded link and the requested link, in that order, for comparison.
 pub(super) fn format_old_and_new_link(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> (String, String) {
     match (&record.peer, &request.peer) {
         (Some(peer), Some(_)) => {
-            let plug = format!("{}:{}", LinkKind::Veth, peer.target);
-            (plug, request.format_link_arg())
+            let recorded_link = format!("{}:{}", LinkKind::Veth, peer.target);
+            (recorded_link, request.format_link_arg())
         }
         (None, Some(_)) => (record.link_label(), request.format_link_arg()),
         (_, None) if request.link.kind == Some(LinkKind::Routed) => {
@@ -167,8 +192,9 @@ pub(super) fn format_old_and_new_link(
     }
 }
 
-/// Whether a request without an interface name means this attachment, whatever access lists and services it has. A
-/// request for a link without addresses does not mean one that has some.
+/// Returns whether the attachment satisfies a request without an interface name, ignoring access
+/// lists and services. An attachment that has addresses does not satisfy a request for a link
+/// without addresses.
 pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord) -> bool {
     let has_static = request.static_addresses().next().is_some();
     let wants_address = has_static || request.wants_auto_address() || request.wants_lease();
@@ -176,64 +202,85 @@ pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord
         && (wants_address || record.static_and_leased_addresses().is_empty())
 }
 
-/// The attachment that a request refers to. The first match counts: the named interface, a record that
-/// satisfies the request, one that differs only in prefix lengths or in port security, and one in the same
-/// network if the request only adds ports, aliases, access lists or services. With `--replace`, the last
-/// choice is the only one that is in the way.
+/// Finds the attachment that a request refers to. If the request names an interface, only that
+/// interface matches. Otherwise the first of these rules that matches wins:
+///
+/// First, a record that satisfies the request. Second, a record that differs only in prefix lengths
+/// or in port security. Third, a record in the same network, if the request only adds ports,
+/// aliases, access lists or services. Last, with `--replace`, the only record whose subnet overlaps
+/// the request.
 pub fn find_matching_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
-    let compared = || {
-        let all = records.iter();
-        all.map(|record| (record, diff_request_against_record(request, record)))
+    let records_with_diffs = || {
+        records
+            .iter()
+            .map(|record| (record, diff_request_against_record(request, record)))
     };
     if let Some(ifname) = &request.ifname {
-        return compared().find(|(record, _)| record.owner.ifname == *ifname);
+        return records_with_diffs().find(|(record, _)| record.owner.ifname == *ifname);
     }
-    let resized = || compared().find(|(_, difference)| difference.only_prefix_lengths_conflict());
-    let is_same_place = |(record, difference): &(&AttachmentRecord, AttachRequestDiff)| {
-        let offers = !request.publish.is_empty() || !request.aliases.is_empty();
-        let is_in = request.network.is_some() && record.network == request.network;
-        let offers = offers || specifies_lists_or_services(request, record);
-        offers && is_in && !request.same_subnet && difference.addresses.is_empty()
+
+    let find_by_prefix_length =
+        || records_with_diffs().find(|(_, difference)| difference.only_prefix_lengths_conflict());
+    let is_extended_by_request = |(record, difference): &(&AttachmentRecord, AttachRequestDiff)| {
+        let exposes_ports_or_names = !request.publish.is_empty()
+            || !request.aliases.is_empty()
+            || specifies_lists_or_services(request, record);
+        let is_same_network = request.network.is_some() && record.network == request.network;
+        exposes_ports_or_names
+            && is_same_network
+            && !request.same_subnet
+            && difference.addresses.is_empty()
     };
-    let offering = || compared().find(is_same_place);
-    let satisfying = compared().filter(|(record, _)| link_satisfies_request(request, record));
-    let satisfying =
-        satisfying.min_by_key(|(_, difference)| difference.changes_lists_or_services());
-    let secured = || {
+    let find_by_network = || records_with_diffs().find(is_extended_by_request);
+    let satisfying = records_with_diffs()
+        .filter(|(record, _)| link_satisfies_request(request, record))
+        .min_by_key(|(_, difference)| difference.changes_lists_or_services());
+    let find_by_port_security = || {
         request.wants_port_security()?;
-        let mut plain = request.clone();
-        (plain.config.port_security, plain.config.no_port_security) = (false, false);
-        compared().find(|(record, _)| link_satisfies_request(&plain, record))
+        let mut unsecured_request = request.clone();
+        (
+            unsecured_request.config.port_security,
+            unsecured_request.config.no_port_security,
+        ) = (false, false);
+        records_with_diffs().find(|(record, _)| link_satisfies_request(&unsecured_request, record))
     };
+
     satisfying
-        .or_else(resized)
-        .or_else(secured)
-        .or_else(offering)
+        .or_else(find_by_prefix_length)
+        .or_else(find_by_port_security)
+        .or_else(find_by_network)
         .or_else(|| {
             let may_replace = request.replace && request.at_start.is_none();
-            let mut all = records
+            let mut overlapping = records
                 .iter()
-                .filter(|it| may_replace && subnet_overlaps_attachment(request, it));
-            let only = all.next().filter(|_| all.next().is_none())?;
-            Some((only, diff_request_against_record(request, only)))
+                .filter(|record| may_replace && subnet_overlaps_attachment(request, record));
+            let only_record = overlapping
+                .next()
+                .filter(|_| overlapping.next().is_none())?;
+            Some((
+                only_record,
+                diff_request_against_record(request, only_record),
+            ))
         })
 }
 
-/// Whether the requested addresses rule out a second interface beside this attachment.
+/// Returns whether the requested addresses overlap this attachment's, which rules out adding a
+/// second interface.
 pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRecord) -> bool {
-    let mut own = record.static_and_leased_addresses();
+    let mut recorded_ips = record.static_and_leased_addresses();
     if request
         .static_ips_of_both_ends()
-        .any(|ip| own.iter().any(|it| it.ip() == ip))
+        .any(|ip| recorded_ips.iter().any(|address| address.ip() == ip))
     {
         return true;
     }
-    // A single address has no route to a subnet.
-    own.retain(|it| *it != IpNetwork::from(it.ip()));
-    if request.same_subnet || own.is_empty() {
+
+    // Ignore /32 and /128 addresses: they add no subnet route.
+    recorded_ips.retain(|address| *address != IpNetwork::from(address.ip()));
+    if request.same_subnet || recorded_ips.is_empty() {
         return false;
     }
 
@@ -244,17 +291,18 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
     let is_same_pool = request.wants_auto_address()
         && request.subnets.is_empty()
         && (record.auto || request.network.is_some());
-    let is_same_server = request.wants_lease_for_family(true) && record.leasing.requests_ipv4();
-    let given = request.static_addresses().map(|address| address.ip);
-    let mut subnets = given.chain(request.subnets.iter().copied());
+    let is_same_server = request.wants_ipv4_lease() && record.leasing.requests_ipv4();
+
+    let static_ips = request.static_addresses().map(|address| address.ip);
+    let mut subnets = static_ips.chain(request.subnets.iter().copied());
     is_same_network && (is_same_pool || is_same_server)
-        || subnets.any(|new| own.iter().any(|old| subnets_overlap(*old, new)))
+        || subnets.any(|new| recorded_ips.iter().any(|old| subnets_overlap(*old, new)))
 }
 
 pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequestDiff) -> Error {
-    let what = difference.conflicts.join("; ");
+    let conflicts = difference.conflicts.join("; ");
     let ifname = &record.owner.ifname;
-    let error = Error::conflict(format!("`{ifname}` is attached already, and {what}"))
+    let error = Error::conflict(format!("`{ifname}` is attached already, and {conflicts}"))
         .with_hint("pass --exact to change it; that also removes what this command omits");
     if difference.only_prefix_lengths_conflict() {
         return error;
@@ -262,45 +310,49 @@ pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequ
     error.with_hint("to add an interface, pass another --ifname")
 }
 
-/// Copies the replaced attachment's access lists into a request that has none, so that a change of another
-/// option does not open the container. A container's start names all the lists that it wants.
+/// Copies the replaced attachment's access lists into a request that has none, so that changing
+/// another option does not expose the container. A request at container start is left as it is,
+/// because it lists all wanted access lists.
 pub fn with_previous_access_lists(
     mut request: AttachRequest,
-    before: &AttachmentRecord,
+    previous: &AttachmentRecord,
 ) -> AttachRequest {
     if request.at_start.is_none() {
         let AccessLists { inbound, outbound } = request
             .access_lists()
-            .with_defaults(before.own_access_lists());
+            .with_defaults(previous.own_access_lists());
         (request.config.inbound, request.config.outbound) = (inbound, outbound);
     }
     request
 }
 
-/// Copies the replaced attachment's shape and port security into the request. Both last until they are
-/// cleared or changed, but a container's start says anew whether it wants port security.
+/// Copies the replaced attachment's traffic shaping and port security into the request, because
+/// both persist until they are cleared or changed. Port security is not copied at container start,
+/// where the request always specifies it.
 pub fn with_previous_shape_and_security(
     request: &AttachRequest,
-    before: &AttachmentRecord,
+    previous: &AttachmentRecord,
 ) -> AttachRequest {
     let mut request = request.clone();
-    request.shape = request.shape.or(before.shape);
+    request.shape = request.shape.or(previous.shape);
+
     if request.wants_port_security().is_none() && request.at_start.is_none() {
-        // What the network gives must not become the attachment's own, or it would outlast the network's setting.
-        let is_inherited = request.network == before.network
-            && before
-                .inherited
-                .as_ref()
-                .is_some_and(|it| it.settings.port_security && !it.own_port_security);
-        request.port_security = before.has_port_security() && !is_inherited;
-        request.no_port_security = before.port_security == Some(false);
+        // Port security inherited from the network must not be set explicitly on the attachment, or
+        // it would stay on after the network turns it off.
+        let is_inherited = request.network == previous.network
+            && previous.inherited.as_ref().is_some_and(|inherited| {
+                inherited.settings.port_security && !inherited.own_port_security
+            });
+        request.port_security = previous.has_port_security() && !is_inherited;
+        request.no_port_security = previous.port_security == Some(false);
     }
-    if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
-        let named = request.config.peer_ifname.as_ref();
-        if canonicalize_netns_path(&wanted.target) == end.target
-            && named.is_none_or(|name| *name == end.ifname)
+
+    if let (Some(requested_peer), Some(previous_peer)) = (&mut request.peer, &previous.peer) {
+        let requested_ifname = request.config.peer_ifname.as_ref();
+        if canonicalize_netns_path(&requested_peer.target) == previous_peer.target
+            && requested_ifname.is_none_or(|name| *name == previous_peer.ifname)
         {
-            wanted.shape = wanted.shape.or(end.shape);
+            requested_peer.shape = requested_peer.shape.or(previous_peer.shape);
         }
     }
     request

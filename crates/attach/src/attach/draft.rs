@@ -10,8 +10,10 @@ use super::link_checks::{
     check_ifname_free, reject_ifname_taken_by_veth_peer, reject_isolation_on_mesh,
     validate_link_options,
 };
+use super::managed_network::NetworkDefaultRouteMode;
 use super::{gateway, host_target, managed_network, omitted_options};
 use crate::access::labels;
+use crate::link::physical_nic::HostDefaultRoutePolicy;
 use crate::link::{displaced_config, names, nic, physical_nic, steps, veth};
 use crate::multihomed;
 use crate::services::{health, service_labels};
@@ -38,7 +40,7 @@ use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
 
-/// A new attachment's interface name: the requested one, or the first free one.
+/// Returns a new attachment's interface name: the requested name, or else the first free name.
 pub fn choose_ifname(
     request: &AttachRequest,
     resolved_target: &ResolvedTarget,
@@ -46,13 +48,16 @@ pub fn choose_ifname(
     records: &[AttachmentRecord],
     veths: &[(IfName, AttachmentId)],
 ) -> IfName {
-    let own = records.iter().map(|record| &record.owner.ifname);
-    let taken: Vec<IfName> = own
+    let taken_names: Vec<IfName> = records
+        .iter()
+        .map(|record| &record.owner.ifname)
         .chain(veths.iter().map(|(name, _)| name))
         .cloned()
         .collect();
-    let chosen = || netns_state.first_free_ifname(resolved_target, &taken);
-    request.ifname.clone().unwrap_or_else(chosen)
+    request
+        .ifname
+        .clone()
+        .unwrap_or_else(|| netns_state.first_free_ifname(resolved_target, &taken_names))
 }
 
 /// A new attachment before its addresses are chosen.
@@ -62,13 +67,14 @@ pub struct AttachmentDraft {
     rules: Vec<BridgeAcceptRule>,
     network: Option<NetworkSpec>,
     networks: Rc<NamedNetworkSpecs>,
-    /// Whether the network's default routes get a higher metric than those of another interface.
+    /// Whether the network's default routes get a higher metric, so that another interface's
+    /// default route takes precedence.
     yields: bool,
-    /// The other attachments of a backend's target.
+    /// The target's other attachments if this attachment is a service backend; empty otherwise.
     others: Vec<AttachmentRecord>,
 }
 
-/// The owner of the new attachment, if its interface name is free.
+/// Chooses the interface name, checks that it is free, and returns the new attachment's id.
 fn choose_free_container_ifname_as_id(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -88,8 +94,9 @@ fn choose_free_container_ifname_as_id(
     Ok(owner)
 }
 
-/// A bridge falls to the MTU of its narrowest port, and below 1280 the kernel deletes its IPv6 addresses
-/// (`addrconf_notify` in net/ipv6/addrconf.c).
+/// Returns 1280 as the minimum MTU for the host end if `mtu` is lower and the bridge has IPv6
+/// addresses. A bridge takes the lowest MTU of its ports, and below 1280 the kernel deletes its
+/// IPv6 addresses (`addrconf_notify` in net/ipv6/addrconf.c).
 fn find_mtu_floor_for_bridge_ipv6(
     open_target: &mut OpenTarget<'_>,
     attach_point: &AttachPoint,
@@ -104,14 +111,15 @@ fn find_mtu_floor_for_bridge_ipv6(
         );
         return Ok(addresses
             .iter()
-            .any(|it| it.ip.is_ipv6())
+            .any(|address| address.ip.is_ipv6())
             .then_some(IPV6_MIN_MTU));
     }
     Ok(None)
 }
 
-/// On a bridge that [`find_mtu_floor_for_bridge_ipv6`] holds at 1280, a new IPv4 attachment inherits the MTU of the
-/// narrowest container, which would drop its larger frames.
+/// Lowers a new IPv4 attachment's MTU to the lowest container MTU on a bridge that
+/// [`find_mtu_floor_for_bridge_ipv6`] keeps at 1280. That container would otherwise drop the new
+/// attachment's larger frames.
 fn inherit_lowest_neighbour_mtu(
     ctx: &Context,
     request: &AttachRequest,
@@ -119,20 +127,24 @@ fn inherit_lowest_neighbour_mtu(
 ) -> Result<()> {
     if request.mtu.is_none()
         && record.mtu == IPV6_MIN_MTU
-        && request.static_addresses().all(|it| it.ip.is_ipv4())
+        && request
+            .static_addresses()
+            .all(|address| address.ip.is_ipv4())
     {
         let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
-        let narrow = neighbours
-            .iter()
-            .filter(|it| it.owner != record.owner && it.least_port_mtu.is_some());
-        record.mtu = narrow.map(|it| it.mtu).fold(record.mtu, u32::min);
+        let low_mtu_neighbours = neighbours.iter().filter(|neighbour| {
+            neighbour.owner != record.owner && neighbour.least_port_mtu.is_some()
+        });
+        record.mtu = low_mtu_neighbours
+            .map(|neighbour| neighbour.mtu)
+            .fold(record.mtu, u32::min);
     }
     Ok(())
 }
 
 impl AttachmentDraft {
-    /// Drafts the record for a request in a target that has `records`. Chooses names, and reserves
-    /// nothing.
+    /// Drafts the record for a request, given the target's existing `records`. Chooses names, but
+    /// reserves nothing.
     pub fn new(
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
@@ -144,26 +156,33 @@ impl AttachmentDraft {
         let mut attach_point = segment.attach_point;
         let rules = segment.rules;
         let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
-        let on_nic = validate_link_options(request, &attach_point)?;
+        let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
-        let home =
+
+        let original_nic =
             snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
-        let peer = request
-            .peer
-            .as_ref()
-            .map(|_| veth::build_peer_end_record(ctx, open_target, &owner, request));
+        let peer = match request.peer {
+            Some(_) => Some(veth::build_peer_end_record(
+                ctx,
+                open_target,
+                &owner,
+                request,
+            )?),
+            None => None,
+        };
         let cookie = open_target.inside.cookie;
-        let peer = peer.transpose()?;
+
         let mut record = build_initial_attachment_record(
             request,
             owner,
             cookie,
             &attach_point,
-            on_nic,
+            subinterface,
             peer,
             &host_snapshot.networks,
         )?;
         inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
+
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
             container: open_target.place.container.clone(),
@@ -178,29 +197,32 @@ impl AttachmentDraft {
             host_ifname: choose_host_ifname(open_target, request, &record)?,
             least_port_mtu: find_mtu_floor_for_bridge_ipv6(open_target, &attach_point, record.mtu)?,
             filters: vlan_filtering::is_enabled_only_for_attachments(ctx, request, &attach_point)?,
-            home: home.map(Box::new),
+            home: original_nic.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology_name().cloned(),
             pipework_for: (request.is_from_pipework)
                 .then(|| open_target.place.container.clone().unwrap_or_default()),
             ..record
         };
-        // pipework always sends the container's name, by which the LAN's DNS then knows the container.
+
+        // In pipework mode, keep the container's name as the DHCP hostname: pipework always sends
+        // that name, and the LAN's DNS uses it.
         if !record.leasing.asks.is_empty() && !request.is_from_pipework {
-            let given = open_target
+            let hostname = open_target
                 .place
                 .hostname
                 .as_deref()
-                .filter(|it| *it != ctx.host);
-            record.leasing.hostname = given.and_then(|it| {
-                it.parse()
+                .filter(|name| *name != ctx.host);
+            record.leasing.hostname = hostname.and_then(|name| {
+                name.parse()
                     .ok()
-                    .or_else(|| netpipe_spec::DhcpHostname::from_text_lossy(it))
+                    .or_else(|| netpipe_spec::DhcpHostname::from_text_lossy(name))
             });
         }
         if request.mac.is_none() && !record.shares_parent_mac() {
             record.mac = choose_default_mac(ctx, record.home.as_deref(), &record.owner)?;
         }
+
         nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut attach_point, &record)?;
         health::set_initial_status(ctx, open_target.place, &mut record);
         let draft = Self::with_network_settings(
@@ -215,35 +237,37 @@ impl AttachmentDraft {
         Ok(Self { rules, ..draft })
     }
 
-    /// Drafts the record, with its addresses, of an attachment that keeps its link and gets the request's settings.
+    /// Drafts the new record, including addresses, for an attachment that keeps its link and takes
+    /// the request's settings.
     pub(super) fn for_in_place_change(
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
-        before: &AttachmentRecord,
+        previous: &AttachmentRecord,
         others: &[AttachmentRecord],
         attach_point: AttachPoint,
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
-        let mut record = copy_record_with_new_settings(request, before);
+
+        let mut record = copy_record_with_new_settings(request, previous);
         if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
             record.topology = ctx.origin.topology_name().cloned();
         }
         if request.mtu.is_none() {
-            record.mtu = omitted_options::find_default_mtu(ctx, before)?;
+            record.mtu = omitted_options::find_default_mtu(ctx, previous)?;
         }
-        if record.mtu != before.mtu {
+        if record.mtu != previous.mtu {
             record.asked_mtu = None;
             if let AttachPoint::OnNic(nic) = &attach_point {
                 nic::check_nic_type_state_and_mtu(nic, record.mtu)?;
             }
         }
-        if before.backend.is_none() {
+        if previous.backend.is_none() {
             health::set_initial_status(ctx, open_target.place, &mut record);
         }
 
-        record.replaces = Some(Box::new(before.clone()));
+        record.replaces = Some(Box::new(previous.clone()));
         let mut draft = Self::with_network_settings(
             ctx,
             open_target,
@@ -253,32 +277,35 @@ impl AttachmentDraft {
             attach_point,
             host_snapshot,
         )?;
-        // The link keeps its port, and its rank among the target's default routes.
-        draft.record.router_port.clone_from(&before.router_port);
-        draft.yields &= before.metric.is_some() || before.gateways.is_empty();
+
+        // The link keeps its router port, and its priority among the target's default routes.
+        draft.record.router_port.clone_from(&previous.router_port);
+        draft.yields &= previous.metric.is_some() || previous.gateways.is_empty();
         draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
+
         check_gateways_and_mtu(&draft.record)?;
-        if before.is_host_target() && draft.record.addresses != before.addresses {
+        if previous.is_host_target() && draft.record.addresses != previous.addresses {
             host_target::check_subnets_against_host_routes(ctx, &draft.record)?;
         }
         Ok(draft)
     }
 
-    pub(super) fn in_place_change_warnings(&self, before: &AttachmentRecord) -> Vec<String> {
+    pub(super) fn in_place_change_warnings(&self, previous: &AttachmentRecord) -> Vec<String> {
         let mut added = self.record.addresses.clone();
-        added.retain(|address| !before.addresses.contains(address));
+        added.retain(|address| !previous.addresses.contains(address));
         let mut warnings = outside_subnet_warnings(
             self.record.network.as_ref().zip(self.network.as_ref()),
             &added,
         );
-        if self.record.mtu != before.mtu && self.record.own_mtu == Some(true) {
+        if self.record.mtu != previous.mtu && self.record.own_mtu == Some(true) {
             warnings.extend(self.link_warnings());
         }
         warnings
     }
 
-    /// Adds what the network gives to its members, and checks that it admits this one.
+    /// Adds the settings inherited from the network to the record, and checks that the network
+    /// allows this attachment.
     fn with_network_settings(
         ctx: &Context,
         open_target: &OpenTarget<'_>,
@@ -289,8 +316,8 @@ impl AttachmentDraft {
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
         let network = host_snapshot.network_by_name(record.network.as_ref())?;
-        let all = host_snapshot.networks.iter().map(|(_, spec)| spec);
-        if managed_network::requires_port_security(ctx, &record, network.as_ref(), all) {
+        let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
+        if managed_network::requires_port_security(ctx, &record, network.as_ref(), network_specs) {
             record.port_security.get_or_insert(true);
         }
         if record.has_port_security() {
@@ -298,10 +325,11 @@ impl AttachmentDraft {
                 .to_link_config()
                 .check_port_security(Some(record.kind))?;
         }
+
         managed_network::fill_tenant_and_router_port(&mut record, network.as_ref())?;
         record.inherited = network
             .as_ref()
-            .map(|it| InheritedAndOwnSettings::new(request, it).into());
+            .map(|spec| InheritedAndOwnSettings::new(request, spec).into());
         let lists = labels::merge_option_and_label_lists(
             ctx,
             open_target.place,
@@ -309,15 +337,21 @@ impl AttachmentDraft {
         )?
         .applicable_to_network(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
-        let named = record.network.as_ref().zip(network.as_ref());
+
+        let named_network = record.network.as_ref().zip(network.as_ref());
         if record.is_host_target() {
-            named.map_or(Ok(()), |(name, spec)| {
-                host_target::reject_layer2_network(name, spec)
-            })?;
+            if let Some((name, spec)) = named_network {
+                host_target::reject_layer2_network(name, spec)?;
+            }
             host_target::reject_second_tenant_link(&record, records)?;
         }
-        access::validate::validate_access_lists(ctx, &record.own_access_lists(), named)?;
-        services::allocate::check_network_allows_backends(ctx, &record.service_names(), named)?;
+        access::validate::validate_access_lists(ctx, &record.own_access_lists(), named_network)?;
+        services::allocate::check_network_allows_backends(
+            ctx,
+            &record.service_names(),
+            named_network,
+        )?;
+
         Ok(Self {
             yields: needs_backup_route_metric(ctx, request, records, network.as_ref()),
             others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
@@ -329,7 +363,7 @@ impl AttachmentDraft {
         })
     }
 
-    /// Chooses the addresses and plans the steps, which is all that can precede the reservation.
+    /// Chooses the addresses and plans the steps. This is the last phase before the reservation.
     pub fn choose_addresses_and_plan(
         mut self,
         ctx: &Context,
@@ -346,6 +380,7 @@ impl AttachmentDraft {
         }
         let network = self.record.network.as_ref().zip(self.network.as_ref());
         warnings.extend(outside_subnet_warnings(network, &self.record.addresses));
+
         let steps = self.plan_steps(open_target)?;
         warnings.extend(replaced_default_route_warning(&self.record, &steps));
         Ok(PlannedAttachment {
@@ -355,8 +390,9 @@ impl AttachmentDraft {
         })
     }
 
-    /// The names and kinds of the links that the host gets with the first container on a bridge or
-    /// a NIC. Later ones do not look for network managers, which takes time.
+    /// Returns the names and kinds of the host links that the first attachment on a bridge or NIC
+    /// creates. Empty for later attachments, which therefore skip the slow check for network
+    /// managers.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
             AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
@@ -387,6 +423,7 @@ impl AttachmentDraft {
             network_manager::advice_for_catch_all_network_file(&self.host_links_to_create())
                 .map(|advice| advice.to_string()),
         );
+
         if let AttachPoint::Bridge(ExistingOrMissingBridge::Existing(bridge)) = &self.attach_point
             && bridge.mtu != self.record.mtu
         {
@@ -398,7 +435,8 @@ impl AttachmentDraft {
         warnings
     }
 
-    /// Fills in the addresses. `auto` ones are chosen but not yet reserved.
+    /// Fills in the record's addresses, routes and gateways. `auto` addresses are chosen but not
+    /// yet reserved.
     fn choose_addresses(
         &mut self,
         ctx: &Context,
@@ -406,25 +444,37 @@ impl AttachmentDraft {
         request: &AttachRequest,
     ) -> Result<()> {
         let record = &self.record;
-        let on = &self.attach_point;
+        let attach_point = &self.attach_point;
         let networks = &self.networks;
-        let given = request.static_addresses().map(|address| address.ip);
-        let all = AttachRequestDiff {
-            addresses: given.collect(),
+        let static_ips = request.static_addresses().map(|address| address.ip);
+        let requested = AttachRequestDiff {
+            addresses: static_ips.collect(),
             auto: request.wants_auto_address(),
             ..AttachRequestDiff::default()
         };
-        self.record.addresses =
-            choose_and_validate_ips(ctx, open_target, request, &all, record, on, networks)?;
+        self.record.addresses = choose_and_validate_ips(
+            ctx,
+            open_target,
+            request,
+            &requested,
+            record,
+            attach_point,
+            networks,
+        )?;
+
+        let default_route = if request.own_routes {
+            NetworkDefaultRouteMode::Omit
+        } else {
+            NetworkDefaultRouteMode::Add
+        };
         managed_network::fill_routes_and_check_ports(
             &mut self.record,
             self.network.as_ref(),
-            request.own_routes,
+            default_route,
         )?;
-        if let Some(network) = self
-            .network
-            .as_ref()
-            .filter(|_| self.record.backend.is_some())
+
+        if let Some(network) = &self.network
+            && self.record.backend.is_some()
         {
             let addresses =
                 service_labels::list_service_addresses(ctx, network, &request.services)?;
@@ -435,12 +485,13 @@ impl AttachmentDraft {
                 &self.others,
             );
         }
-        let found = gateway::find_for_default_route(
+
+        let gateways = gateway::find_for_default_route(
             &mut open_target.host,
             &self.record,
             &self.attach_point,
         )?;
-        self.record.gateways.extend(found);
+        self.record.gateways.extend(gateways);
         if self.yields && !self.record.gateways.is_empty() {
             self.record
                 .metric
@@ -449,12 +500,13 @@ impl AttachmentDraft {
         Ok(())
     }
 
-    /// Plans the steps, and saves what they displace in the record.
+    /// Plans the steps, and saves the routes and sysctls that the steps displace in the record.
     fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
         policy_routing_step::reject_route_held_by_other_link(&self.record, &open_target.inside)?;
+
         let defaults = default_routes::list_in_attachment_record(&self.record);
-        let far = open_target
+        let peer_end = open_target
             .far
             .as_ref()
             .map(OpenVethPeerTarget::as_peer_end);
@@ -464,8 +516,9 @@ impl AttachmentDraft {
             &self.attach_point,
             &self.rules,
             &open_target.inside,
-            far,
+            peer_end,
         )?;
+
         self.record.saved = displaced_config::collect_from_steps(&self.record, &steps);
         if let Some(peer) = &mut self.record.peer {
             peer.saved = displaced_config::original_peer_sysctls_from_steps(peer, &steps);
@@ -474,39 +527,47 @@ impl AttachmentDraft {
     }
 }
 
-/// A record with the request's values for all settings that can change in place, and without addresses.
+/// Copies the record with the request's values for all settings that can change in place. The copy
+/// has no addresses yet.
 fn copy_record_with_new_settings(
     request: &AttachRequest,
-    before: &AttachmentRecord,
+    previous: &AttachmentRecord,
 ) -> AttachmentRecord {
-    // A tunnel on the bridge may have lowered the requested MTU.
+    // If the request repeats the originally requested MTU, keep the current MTU: a tunnel on the
+    // bridge may have lowered it.
     let mtu = request
         .mtu
         .map(|mtu| mtu.0)
-        .filter(|mtu| before.asked_mtu != Some(*mtu));
-    let mtu = mtu.unwrap_or(before.mtu);
-    let new = AttachmentRecord::new(request, before.owner.clone(), before.kind, before.mac, mtu);
+        .filter(|mtu| previous.asked_mtu != Some(*mtu));
+    let mtu = mtu.unwrap_or(previous.mtu);
+    let requested = AttachmentRecord::new(
+        request,
+        previous.owner.clone(),
+        previous.kind,
+        previous.mac,
+        mtu,
+    );
 
     let mut record = AttachmentRecord {
         mtu,
-        own_mtu: new.own_mtu,
-        bridge_flags: new.bridge_flags,
-        port_security: new.port_security,
-        publish: new.publish,
-        aliases: new.aliases,
-        inbound: new.inbound,
-        outbound: new.outbound,
-        addresses: new.addresses,
-        reserved: new.reserved,
-        auto: new.auto,
-        same_subnet: new.same_subnet,
-        gateways: new.gateways,
-        default_route: new.default_route,
-        metric: new.metric,
-        routes: new.routes,
-        shape: new.shape,
-        announce: new.announce,
-        ..before.clone()
+        own_mtu: requested.own_mtu,
+        bridge_flags: requested.bridge_flags,
+        port_security: requested.port_security,
+        publish: requested.publish,
+        aliases: requested.aliases,
+        inbound: requested.inbound,
+        outbound: requested.outbound,
+        addresses: requested.addresses,
+        reserved: requested.reserved,
+        auto: requested.auto,
+        same_subnet: requested.same_subnet,
+        gateways: requested.gateways,
+        default_route: requested.default_route,
+        metric: requested.metric,
+        routes: requested.routes,
+        shape: requested.shape,
+        announce: requested.announce,
+        ..previous.clone()
     };
     record.set_services(&request.services);
     record.leasing.told = request.dhcp_options();
@@ -514,7 +575,8 @@ fn copy_record_with_new_settings(
     record
 }
 
-/// Whether the network's default route must have a higher metric than one that another attachment needs.
+/// Returns whether the network's default route needs a higher metric than a default route that
+/// another attachment depends on.
 fn needs_backup_route_metric(
     ctx: &Context,
     request: &AttachRequest,
@@ -526,14 +588,15 @@ fn needs_backup_route_metric(
         && multihomed::needs_backup_route_metric(request, records)
 }
 
-/// A warning if a default route with an explicit metric replaces another instead of joining it.
+/// Returns a warning if the new default route replaces an existing default route that has the same
+/// explicit metric.
 fn replaced_default_route_warning(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     let metric = record.metric?;
     steps.iter().find_map(|step| match step {
-        Step::DelRoute(rival) => Some(format!(
+        Step::DelRoute(displaced) => Some(format!(
             "its default route replaces `{} dev {}`, which has the metric {metric} too: pass \
              another --metric to have both",
-            rival.route, rival.dev
+            displaced.route, displaced.dev
         )),
         _ => None,
     })
@@ -546,13 +609,14 @@ pub struct PlannedAttachment {
     pub warnings: Vec<String>,
 }
 
-/// The part of a record that needs no further look at the host, the target or the store.
+/// Builds the part of a record that needs no further lookup on the host, in the target or in the
+/// store.
 pub(super) fn build_initial_attachment_record(
     request: &AttachRequest,
     owner: AttachmentId,
     netns_cookie: u64,
     attach_point: &AttachPoint,
-    on_nic: Option<MacvlanOrIpvlanRecord>,
+    subinterface: Option<MacvlanOrIpvlanRecord>,
     peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
@@ -568,68 +632,74 @@ pub(super) fn build_initial_attachment_record(
             networks, request, &link,
         )?),
     };
-    let mac = nic::choose_requested_or_parent_mac(request, attach_point, on_nic.as_ref())?;
+    let mac = nic::choose_requested_or_parent_mac(request, attach_point, subinterface.as_ref())?;
     let mac = mac.unwrap_or_else(|| names::derive_target_mac(&owner));
     let mtu = link_kind::choose_link_mtu(attach_point, request.mtu.map(|mtu| mtu.0));
+
     let mut record = AttachmentRecord {
         netns_cookie,
         link,
         ovs_db: attach_point.ovs_db().cloned(),
-        nic: on_nic,
+        nic: subinterface,
         peer,
         network,
         leasing: build_initial_lease_state(request, kind)?,
         ..AttachmentRecord::new(request, owner, kind, mac, mtu)
     };
+
     if kind.has_host_end() {
         let derived = names::derive_host_ifname(&record.owner, netns_cookie)?;
         record.host_ifname = request.host_ifname.clone().or(Some(derived));
         record.host_mac = Some(names::derive_host_end_mac(&record.owner, netns_cookie));
     } else if request.host_ifname.is_some() {
-        let why = format!("--host-ifname is for a bridge: a {kind} has no end on the host");
-        return Err(Error::usage(why));
+        let message = format!("--host-ifname is for a bridge: a {kind} has no end on the host");
+        return Err(Error::usage(message));
     }
     Ok(record)
 }
 
-/// The leases that the request needs, if this kind of link can get them.
+/// Returns the initial DHCP state with the leases that the request needs. Fails if this kind of
+/// link cannot get leases.
 fn build_initial_lease_state(
     request: &AttachRequest,
     kind: LinkKind,
 ) -> Result<DhcpConfigAndLeases> {
-    let asks: Vec<LeaseKind> = request
+    let lease_kinds: Vec<LeaseKind> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
-    match asks.first() {
-        Some(first) if kind == LinkKind::Ipoib => {
-            Err(Error::usage(format!("`{first}` is for Ethernet links"))
-                .with_hint("specify a fixed address"))
-        }
-        Some(first)
+
+    match lease_kinds.first() {
+        Some(lease_kind) if kind == LinkKind::Ipoib => Err(Error::usage(format!(
+            "`{lease_kind}` is for Ethernet links"
+        ))
+        .with_hint("specify a fixed address")),
+        Some(lease_kind)
             if request
                 .nic_mode()
                 .is_some_and(NicSubinterfaceMode::is_routed) =>
         {
-            let why = format!(
-                "`{first}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
+            let message = format!(
+                "`{lease_kind}` needs broadcasts, which do not reach an ipvlan in mode l3 or l3s"
             );
-            Err(Error::usage(why).with_hint("give it a fixed address, or --mode l2"))
+            Err(Error::usage(message).with_hint("give it a fixed address, or --mode l2"))
         }
         _ => Ok(DhcpConfigAndLeases {
             told: request.dhcp_options(),
             unprobed: request.no_probe,
-            // At a container's start no foreground process could renew the leases.
-            held: request.at_start.is_some() && !asks.is_empty(),
-            asks,
+            // At container start there is no foreground process, so a background renewer must renew
+            // the leases.
+            held: request.at_start.is_some() && !lease_kinds.is_empty(),
+            asks: lease_kinds,
             ..DhcpConfigAndLeases::default()
         }),
     }
 }
 
-/// The name of the host's end, if there is one. A requested name must be free. pipework's name is
-/// used only if it fits and is free, and stays when the container's process id changes.
+/// Returns the name of the link's host end, if it has one. A requested name must be free. The
+/// pipework-style name, which contains the PID, is used only if it is short enough and free, and is
+/// kept when the container's PID changes.
 fn choose_host_ifname(
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
@@ -637,6 +707,7 @@ fn choose_host_ifname(
 ) -> Result<Option<IfName>> {
     let mut is_free =
         |name: &IfName| links::find(&mut open_target.host, name).map(|link| link.is_none());
+
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
             return Err(Error::conflict(format!("`{name}` is on the host already"))
@@ -662,40 +733,43 @@ fn snapshot_nic_if_moved_to_target(
     let AttachPoint::Nic(LinkKind::Phys, link) = attach_point else {
         return Ok(None);
     };
-    physical_nic::validate_and_snapshot_nic(
-        ctx,
-        &mut open_target.host,
-        link,
-        owner,
-        request.take_default_route,
-    )
-    .map(Some)
+
+    let default_route = if request.take_default_route {
+        HostDefaultRoutePolicy::AllowLoss
+    } else {
+        HostDefaultRoutePolicy::Protect
+    };
+    physical_nic::validate_and_snapshot_nic(ctx, &mut open_target.host, link, owner, default_route)
+        .map(Some)
 }
 
-/// The MAC if none is requested: a moved NIC's own, or else one derived from the owner.
+/// Returns the MAC to use if none is requested: a moved NIC's original MAC, or else a MAC derived
+/// from the attachment's id.
 fn choose_default_mac(
     ctx: &Context,
-    home: Option<&OriginalNicState>,
+    original_nic: Option<&OriginalNicState>,
     owner: &AttachmentId,
 ) -> Result<Mac> {
-    if let Some(home) = home {
-        return Ok(home.mac);
+    if let Some(original_nic) = original_nic {
+        return Ok(original_nic.mac);
     }
+
     let mac = names::derive_target_mac(owner);
-    let Some(called) = ctx
+    let Some(driver_call) = ctx
         .origin
         .driver_call()
-        .filter(|called| called.sandbox.is_some())
+        .filter(|driver_call| driver_call.sandbox.is_some())
     else {
         return Ok(mac);
     };
+
     // A container that was renamed may still be running with this MAC.
-    let having = ctx
+    let records_with_mac = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Mac(mac)])?;
-    let is_taken = having.iter().any(|one| one.owner != *owner);
+    let is_taken = records_with_mac.iter().any(|record| record.owner != *owner);
     Ok(if is_taken {
-        names::derive_mac_from_container_id(&called.network, &owner.ifname)
+        names::derive_mac_from_container_id(&driver_call.network, &owner.ifname)
     } else {
         mac
     })

@@ -1,4 +1,4 @@
-//! The steps of an attach, as commands.
+//! `attach --dry-run`: formats the steps of an attach as shell commands.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -22,7 +22,17 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, LinkKind};
 use netpipe_tenants::services;
 
-/// The steps an attach would run, as commands. Nothing is changed or reserved.
+/// What a dry run does with an existing attachment that the request refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExistingAttachmentPolicy {
+    /// Keep or extend the attachment, and replace it only for a conflicting request with
+    /// `--replace`.
+    ReuseIfPossible,
+    /// Always recreate the attachment exactly as requested.
+    Recreate,
+}
+
+/// Returns the steps that an attach would run, as shell commands. Nothing is changed or reserved.
 pub fn dry_run_attach(
     ctx: &Context,
     request: &AttachRequest,
@@ -32,25 +42,30 @@ pub fn dry_run_attach(
         ctx,
         request,
         wait,
-        false,
+        ExistingAttachmentPolicy::ReuseIfPossible,
         HostLinksAndNetworks::read(ctx, HostLinksByName::new())?,
     )
 }
 
-/// Like [`dry_run_attach`], among these networks and links; with `anew`, an existing attachment is recreated.
+/// Like [`dry_run_attach`], but uses the networks and links of `host_snapshot`.
 pub fn dry_run_with_given_networks(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
-    anew: bool,
+    existing: ExistingAttachmentPolicy,
     mut host_snapshot: HostLinksAndNetworks,
 ) -> Result<Vec<String>> {
-    let (place, far) = veth::resolve_target_and_peer(ctx, request, wait)?;
-    let request = &veth::with_canonical_peer_name(request, far.as_ref());
-    let records = ctx.registry()?.attachments_of_target(&place.target)?;
-    let mut site = open_target_for_requests(ctx, &place, far, &[request], &records)?;
+    let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, wait)?;
+    let request = &veth::with_canonical_peer_name(request, peer.as_ref());
+    let records = ctx
+        .registry()?
+        .attachments_of_target(&resolved_target.target)?;
+    let mut open_target =
+        open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
+
+    let recreate = existing == ExistingAttachmentPolicy::Recreate;
     let steps = match find_matching_attachment(request, &records) {
-        Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
+        Some((record, difference)) if difference.conflicts.is_empty() && !recreate => {
             if let Some(lists) = &difference.lists {
                 ctx.origin.reject_engine_managed_link(record)?;
                 access::validate_access_lists(ctx, lists, record.network.as_ref())?;
@@ -61,35 +76,44 @@ pub fn dry_run_with_given_networks(
                 let network = record.network.as_ref().zip(network.as_ref());
                 services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
             }
+
             if difference.leaves_link_unchanged() {
                 return Ok(Vec::new());
             }
-            plan_address_additions(ctx, &mut site, request, record, &difference)?.steps
+            plan_address_additions(ctx, &mut open_target, request, record, &difference)?.steps
         }
-        Some((record, difference)) if !request.replace && !anew => {
+        Some((record, difference)) if !request.replace && !recreate => {
             return Err(already_attached_error(record, &difference));
         }
         Some((record, _)) => {
-            // The request, with the shape of the existing attachment unless `anew` is set.
-            let wanted = if anew {
+            // Unless the link is recreated exactly as requested, keep the settings that the request
+            // omits.
+            let replacement = if recreate {
                 Cow::Borrowed(request)
             } else {
                 Cow::Owned(build_replacement_request(request, record))
             };
             plan_replacement(
                 ctx,
-                &mut site,
+                &mut open_target,
                 &mut host_snapshot,
-                &wanted,
+                &replacement,
                 record,
                 &records,
             )?
         }
         None => {
-            let segment = host_snapshot.resolve_link_cached(ctx, &mut site.host, request)?;
-            let draft =
-                AttachmentDraft::new(ctx, &mut site, request, &records, segment, &host_snapshot)?;
-            let mut planned = draft.choose_addresses_and_plan(ctx, &mut site, request)?;
+            let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host, request)?;
+            let draft = AttachmentDraft::new(
+                ctx,
+                &mut open_target,
+                request,
+                &records,
+                segment,
+                &host_snapshot,
+            )?;
+            let mut planned = draft.choose_addresses_and_plan(ctx, &mut open_target, request)?;
+
             address::check_attachment_ips_for_dry_run(
                 ctx,
                 &planned.record,
@@ -101,75 +125,97 @@ pub fn dry_run_with_given_networks(
                 &planned.record,
                 &host_snapshot.networks,
             )?;
-            let foreseen = lease::dry_run_user_route_steps(&planned.record, &site.inside)?;
-            planned.steps.extend(foreseen);
+
+            let lease_route_steps =
+                lease::dry_run_user_route_steps(&planned.record, &open_target.inside)?;
+            planned.steps.extend(lease_route_steps);
             planned.steps
         }
     };
-    Ok(steps_to_shell_commands(&steps, &place.nsenter_command()))
+
+    Ok(steps_to_shell_commands(
+        &steps,
+        &resolved_target.nsenter_command(),
+    ))
 }
 
-/// The steps that take an attachment down for a replacement, without releasing the leases that it
-/// continues.
+/// Plans the teardown of an attachment that is being replaced. Leases that the replacement keeps
+/// are not released.
 fn plan_teardown_for_replacement(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
-    wanted: &AttachRequest,
+    request: &AttachRequest,
 ) -> Result<Vec<Step>> {
     let mut steps = detach::plan_teardown(ctx, record, &open_target.inside)?;
-    let given_up = dhcp::find_leases_to_release(record, wanted);
-    let mut kept = record.leasing.asks.clone();
-    kept.retain(|kind| !given_up.contains(kind));
-    let kept = lease::release_and_delete_address_steps(record, &kept);
-    steps.retain(|step| !kept.contains(step));
+    let leases_to_release = dhcp::find_leases_to_release(record, request);
+    let mut kept_leases = record.leasing.asks.clone();
+    kept_leases.retain(|kind| !leases_to_release.contains(kind));
+    let skipped_steps = lease::release_and_delete_address_steps(record, &kept_leases);
+    steps.retain(|step| !skipped_steps.contains(step));
     Ok(steps)
 }
 
-/// The steps that take a recorded attachment down and create its replacement.
+/// Plans the steps that tear down a recorded attachment and create its replacement.
 fn plan_replacement(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,
-    wanted: &AttachRequest,
+    request: &AttachRequest,
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    let mut steps = plan_teardown_for_replacement(ctx, open_target, record, wanted)?;
+    let mut steps = plan_teardown_for_replacement(ctx, open_target, record, request)?;
     open_target.inside.remove_link(&record.owner.ifname);
     steps::simulate_steps_on_snapshot(&mut open_target.inside, &steps);
-    if let (Some(far), Some(peer)) = (&mut open_target.far, &record.peer)
-        && far.place.target == peer.target
+    if let (Some(peer_target), Some(peer)) = (&mut open_target.far, &record.peer)
+        && peer_target.place.target == peer.target
     {
-        far.inside.remove_link(&peer.ifname);
+        peer_target.inside.remove_link(&peer.ifname);
     }
-    let others = records.iter().filter(|one| *one != record);
-    let others: Vec<_> = others.cloned().collect();
-    // The old host end's name will be free by then.
-    let same = wanted.host_ifname == record.host_ifname;
-    let mut anew = wanted.clone();
-    anew.host_ifname.take_if(|_| same);
-    let keep = record.host_ifname.clone().filter(|_| same);
-    // The same NIC will be back on the host by then.
-    let own = anew.link.kind == Some(LinkKind::Phys) && anew.link.name == record.link;
-    let home = record.home.as_ref().filter(|_| own);
-    let segment = match home {
-        Some(home) => AttachPointAndMissingRules::without_firewall_rules(AttachPoint::Nic(
+
+    let others: Vec<_> = records
+        .iter()
+        .filter(|other| *other != record)
+        .cloned()
+        .collect();
+    // The teardown frees the old host end's name, so skip the check that the name is free.
+    let keeps_host_ifname = request.host_ifname == record.host_ifname;
+    let mut new_request = request.clone();
+    new_request.host_ifname.take_if(|_| keeps_host_ifname);
+    let kept_host_ifname = record.host_ifname.clone().filter(|_| keeps_host_ifname);
+
+    // If the request moves the same NIC again, the teardown will have returned that NIC to the
+    // host.
+    let is_same_nic =
+        new_request.link.kind == Some(LinkKind::Phys) && new_request.link.name == record.link;
+    let original_nic = record.home.as_ref().filter(|_| is_same_nic);
+    let segment = match original_nic {
+        Some(original_nic) => AttachPointAndMissingRules::without_firewall_rules(AttachPoint::Nic(
             record.kind,
-            home.to_link(&record.link),
+            original_nic.to_link(&record.link),
         )),
-        None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host, &anew)?,
+        None => host_snapshot.resolve_link_cached(ctx, &mut open_target.host, &new_request)?,
     };
-    let mut draft = AttachmentDraft::new(ctx, open_target, &anew, &others, segment, host_snapshot)?;
-    draft.record.host_ifname = keep.or(draft.record.host_ifname);
-    draft.record.home = home.cloned().or(draft.record.home);
+
+    let mut draft = AttachmentDraft::new(
+        ctx,
+        open_target,
+        &new_request,
+        &others,
+        segment,
+        host_snapshot,
+    )?;
+    draft.record.host_ifname = kept_host_ifname.or(draft.record.host_ifname);
+    draft.record.home = original_nic.cloned().or(draft.record.home);
     draft.record.replaces = Some(Box::new(record.clone()));
-    let planned = draft.choose_addresses_and_plan(ctx, open_target, &anew)?;
+    let planned = draft.choose_addresses_and_plan(ctx, open_target, &new_request)?;
     services::allocate::check_record_services_allocatable(
         ctx,
         &planned.record,
         &host_snapshot.networks,
     )?;
+
     steps.extend(planned.steps);
     steps.extend(lease::dry_run_user_route_steps(
         &planned.record,

@@ -1,4 +1,5 @@
-//! Makes an attachment exactly as requested: in place if possible, and otherwise with a new link.
+//! `attach --exact`: makes an attachment match the request exactly, in place if possible, and
+//! otherwise with a new link.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::slice::from_ref;
@@ -10,10 +11,11 @@ use super::neighbour_mtu::NeighbourMtuUpdate;
 use super::omitted_options::{can_change_in_place, describe_unrequested_settings};
 use super::open::open_target_for_requests;
 use super::{
-    AttachChangeKind, AttachOutcome, create_attachment, dry_run_with_given_networks,
-    replace_attachment, retry_on_address_conflict, update_dns_and_restart_renewer,
-    with_locked_recovered_target,
+    AttachChangeKind, AttachOutcome, ExistingAttachmentPolicy, create_attachment,
+    dry_run_with_given_networks, replace_attachment, retry_on_address_conflict,
+    update_dns_and_restart_renewer, with_locked_recovered_target,
 };
+use crate::change::transaction::ReservationOutcome;
 use crate::change::update_steps;
 use crate::change::{remove, repair, update};
 use crate::inspect::self_managed::is_target_self_managed;
@@ -45,19 +47,21 @@ pub fn attach_dropping_omitted_settings(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let result = with_locked_recovered_target(ctx, request, wait, |site, request, records| {
-        if let Some(resize) = plan_neighbour_mtu_update(ctx, request, records)? {
-            return Ok(Continue(resize));
-        }
-        create_or_update_attachment(ctx, site, request, records).map(Break)
-    });
+    let result =
+        with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
+            if let Some(mtu_update) = plan_neighbour_mtu_update(ctx, request, records)? {
+                return Ok(Continue(mtu_update));
+            }
+            create_or_update_attachment(ctx, open_target, request, records).map(Break)
+        });
 
-    // The neighbours are locked without this target, so that two such commands cannot block each other.
+    // Lock the neighbours only after this target's lock is released, so that two concurrent MTU
+    // changes cannot deadlock.
     let result = result.and_then(|progress| match progress {
         Break(outcome) => Ok(outcome),
-        Continue(resize) => resize.apply_then_run(ctx, || {
-            with_locked_recovered_target(ctx, request, wait, |site, request, records| {
-                create_or_update_attachment(ctx, site, request, records)
+        Continue(mtu_update) => mtu_update.apply_then_run(ctx, || {
+            with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
+                create_or_update_attachment(ctx, open_target, request, records)
             })
         }),
     });
@@ -89,8 +93,8 @@ fn create_or_update_attachment(
     ctx.origin.reject_engine_managed_link(record)?;
 
     let mut record = record.clone();
-    let mut common = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
-    if can_change_in_place(request, &record, &common.networks)
+    let mut host_snapshot = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
+    if can_change_in_place(request, &record, &host_snapshot.networks)
         && update::is_link_in_target(ctx, &open_target, &record)?
     {
         match repair::repair_attachment(
@@ -102,13 +106,13 @@ fn create_or_update_attachment(
         ) {
             Ok(repaired) => {
                 record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
-                let edit = ExactChangeInput {
+                let input = ExactChangeInput {
                     request,
                     before: &record,
                     records,
                 };
                 if let Some(mut outcome) =
-                    change_in_place(ctx, &mut open_target, &mut common, edit)?
+                    change_in_place(ctx, &mut open_target, &mut host_snapshot, input)?
                 {
                     if repaired.is_some() && outcome.change == AttachChangeKind::Unchanged {
                         outcome.change = AttachChangeKind::Repaired;
@@ -117,7 +121,8 @@ fn create_or_update_attachment(
                 }
             }
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-            // The request may well remove the setting that cannot be restored.
+            // Fall through to recreating the link: the request may remove the setting that cannot
+            // be repaired.
             Err(error) => tracing::debug!(%error, "the link cannot be repaired"),
         }
     }
@@ -126,7 +131,8 @@ fn create_or_update_attachment(
     recreate_link(ctx, open_target, request, &record)
 }
 
-/// After a command, the new link still belongs to the topology or the container's label that has made the old one.
+/// Replaces the attachment. For a request typed on the command line, the new link still belongs to
+/// the topology or container label that created the old link.
 fn recreate_link(
     ctx: &Context,
     open_target: OpenTarget<'_>,
@@ -146,24 +152,26 @@ fn recreate_link(
     replace_attachment(&ctx.for_origin(origin), open_target, &request, record)
 }
 
-/// Returns none, with nothing changed, if the new record turns out to need a new link.
+/// Changes the attachment without recreating its link. Returns `None`, with nothing changed, if the
+/// new record turns out to need a new link.
 fn change_in_place(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,
-    edit: ExactChangeInput<'_>,
+    input: ExactChangeInput<'_>,
 ) -> Result<Option<AttachOutcome>> {
     let ExactChangeInput {
         request, before, ..
-    } = edit;
+    } = input;
     let change = classify_in_place_change_for_report(ctx, request, before, host_snapshot);
-    retry_on_address_conflict(ctx, open_target, request, |site| {
-        let Some(planned) = plan_in_place_change(ctx, site, host_snapshot, edit)? else {
-            return Ok(Ok(None));
+    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+        let Some(planned) = plan_in_place_change(ctx, open_target, host_snapshot, input)? else {
+            return Ok(ReservationOutcome::Reserved(None));
         };
         ctx.probes.fail_and_schedule_if_pending()?;
 
-        let updated = update::update_attachment(ctx, Some(site.place), before, planned.record)?;
+        let updated =
+            update::update_attachment(ctx, Some(open_target.place), before, planned.record)?;
         Ok(updated.map(|record| {
             Some(AttachOutcome {
                 change: if record == *before {
@@ -186,32 +194,33 @@ fn classify_in_place_change_for_report(
     record: &AttachmentRecord,
     host_snapshot: &HostLinksAndNetworks,
 ) -> AttachChangeKind {
-    let found = diff_request_against_record(request, record);
-    if !found.conflicts.is_empty()
+    let difference = diff_request_against_record(request, record);
+    if !difference.conflicts.is_empty()
         || !describe_unrequested_settings(ctx, request, record, &host_snapshot.networks).is_empty()
     {
         AttachChangeKind::Replaced
-    } else if found.addresses.is_empty() {
+    } else if difference.addresses.is_empty() {
         AttachChangeKind::Updated
     } else {
         AttachChangeKind::Extended
     }
 }
 
-/// The new record and the steps to it; none if it needs a new link.
+/// Plans the new record and the steps that apply it in place. Returns `None` if the change needs a
+/// new link.
 fn plan_in_place_change(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     host_snapshot: &mut HostLinksAndNetworks,
-    edit: ExactChangeInput<'_>,
+    input: ExactChangeInput<'_>,
 ) -> Result<Option<PlannedAttachment>> {
     let ExactChangeInput {
         request,
         before,
         records,
-    } = edit;
+    } = input;
     let attach_point = match &before.home {
-        Some(home) => AttachPoint::Nic(before.kind, home.to_link(&before.link)),
+        Some(original_nic) => AttachPoint::Nic(before.kind, original_nic.to_link(&before.link)),
         None => {
             host_snapshot
                 .resolve_link_cached(ctx, &mut open_target.host, request)?
@@ -221,6 +230,7 @@ fn plan_in_place_change(
     if attach_point.kind() != before.kind {
         return Ok(None);
     }
+
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
     open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
@@ -235,6 +245,7 @@ fn plan_in_place_change(
     );
     open_target.inside.is_self_managed = false;
     let draft = draft?;
+
     let is_renamed = open_target.inside.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
         || is_renamed && update_steps::netns_config_differs(before, &draft.record)
@@ -246,16 +257,17 @@ fn plan_in_place_change(
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
     record.saved = routes_and_sysctls_still_displaced(before, &record);
-    let mut site = OpenTarget::open(ctx, open_target.place, |inside| {
-        update_steps::list_needed_sysctl_keys(before, &record, inside)
+    let mut reopened_target = OpenTarget::open(ctx, open_target.place, |netns_state| {
+        update_steps::list_needed_sysctl_keys(before, &record, netns_state)
     })?;
     let plan = update_steps::plan_in_place_link_update(
         ctx,
-        &mut site,
+        &mut reopened_target,
         &draft.attach_point,
         before,
         &record,
     )?;
+
     let steps = [plan.before_tables, plan.steps].concat();
     warnings.extend(multihomed::ports_lose_default_route_warning(
         &steps, &others,
@@ -268,26 +280,28 @@ fn plan_in_place_change(
 }
 
 pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
-    // A lease records its router only if it provides the default route.
+    // A lease stores its router only if the lease provides the default route, so changing the
+    // default route needs a new lease.
     let [old_default, new_default] =
-        [before, after].map(|it| (&it.gateways, it.default_route, it.metric));
+        [before, after].map(|record| (&record.gateways, record.default_route, record.metric));
     let needs_new_lease = !before.leasing.asks.is_empty() && old_default != new_default;
     // Below this MTU, the kernel discards the link's IPv6 settings (`addrconf_notify` in net/ipv6/addrconf.c).
     let gains_ipv6 = before.mtu < IPV6_MIN_MTU && after.mtu >= IPV6_MIN_MTU;
     let loses_ipv6 = before.mtu >= IPV6_MIN_MTU && after.mtu < IPV6_MIN_MTU;
-    let changes_far_end = before.kind == LinkKind::Veth && before.mtu != after.mtu;
+    let changes_peer_mtu = before.kind == LinkKind::Veth && before.mtu != after.mtu;
 
-    needs_new_lease || gains_ipv6 || loses_ipv6 || changes_far_end || before.tenant != after.tenant
+    needs_new_lease || gains_ipv6 || loses_ipv6 || changes_peer_mtu || before.tenant != after.tenant
 }
 
-/// Whether the first published ports need a default route that a later interface has taken. A new link takes it back.
+/// Returns whether newly published ports need a default route that a later interface has displaced.
+/// Recreating the link restores that route.
 fn must_reclaim_default_route(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> bool {
-    let [needed_route, needs_route] = [before, after].map(|it| {
-        multihomed::port_publishers_without_reply_table(from_ref(it))
+    let [needed_route, needs_route] = [before, after].map(|record| {
+        multihomed::port_publishers_without_reply_table(from_ref(record))
             .next()
             .is_some()
     });
@@ -297,28 +311,33 @@ fn must_reclaim_default_route(
             != default_routes::list_in_attachment_record(before)
 }
 
-/// The steps of [`attach_dropping_omitted_settings`], as commands. `may_leave` selects the addresses that will be free by then.
+/// Returns the steps of [`attach_dropping_omitted_settings`] as shell commands. `may_leave` selects
+/// the allocated addresses that will be free by the time the steps run.
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,
     mut host_snapshot: HostLinksAndNetworks,
     may_leave: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
-    let (place, far) = veth::resolve_target_and_peer(ctx, request, None)?;
-    let request = &veth::with_canonical_peer_name(request, far.as_ref());
-    let records = ctx.registry()?.attachments_of_target(&place.target)?;
-    let mut site = open_target_for_requests(ctx, &place, far, &[request], &records)?;
-    let resize = plan_neighbour_mtu_update(ctx, request, &records)?;
-    let mut lines = resize
-        .map(|it| it.to_dry_run_commands())
+    let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, None)?;
+    let request = &veth::with_canonical_peer_name(request, peer.as_ref());
+    let records = ctx
+        .registry()?
+        .attachments_of_target(&resolved_target.target)?;
+    let mut open_target =
+        open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
+
+    let mtu_update = plan_neighbour_mtu_update(ctx, request, &records)?;
+    let mut lines = mtu_update
+        .map(|update| update.to_dry_run_commands())
         .unwrap_or_default();
 
     if let Some((record, _)) = find_matching_attachment(request, &records)
         && can_change_in_place(request, record, &host_snapshot.networks)
-        && update::is_link_in_target(ctx, &site, record)?
+        && update::is_link_in_target(ctx, &open_target, record)?
         && let Some(planned) = plan_in_place_change(
             ctx,
-            &mut site,
+            &mut open_target,
             &mut host_snapshot,
             ExactChangeInput {
                 request,
@@ -340,14 +359,14 @@ pub fn dry_run_exact_attach(
         )?;
         lines.extend(steps_to_shell_commands(
             &planned.steps,
-            &place.nsenter_command(),
+            &resolved_target.nsenter_command(),
         ));
     } else {
         lines.extend(dry_run_with_given_networks(
             ctx,
             request,
             None,
-            true,
+            ExistingAttachmentPolicy::Recreate,
             host_snapshot,
         )?);
     }

@@ -15,14 +15,14 @@ use netpipe_plan::{Step, lease, link_kind, update};
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::{AttachRequest, LinkKind};
 
-/// The additions of a request to an existing attachment.
+/// The plan for adding a request's addresses and leases to an existing attachment.
 pub struct PlannedAddressAdditions {
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
-/// The pending record with the additions.
+/// Returns a pending copy of the record with the added addresses and leases.
 fn copy_record_with_added_addresses(
     record: &AttachmentRecord,
     request: &AttachRequest,
@@ -32,6 +32,7 @@ fn copy_record_with_added_addresses(
     let mut pending = record.clone();
     pending.state = RecordState::Pending;
     pending.addresses.extend(added);
+
     if let Some(inherited) = pending.inherited.as_mut().filter(|_| record.auto) {
         inherited
             .own_addresses
@@ -40,12 +41,14 @@ fn copy_record_with_added_addresses(
     if let Some(inherited) = pending.inherited.as_mut().filter(|_| difference.auto) {
         inherited.own_subnets = !request.subnets.is_empty();
     }
+
     pending.auto |= difference.auto;
     pending.adding = added.to_vec();
     pending
         .reserved
         .retain(|ip| record.has_address(record.network.as_ref(), *ip));
     pending.reserved.extend(request.requested_reserved_ips());
+
     if pending.leasing.asks.is_empty() {
         pending.leasing.told = request.dhcp_options();
     }
@@ -69,22 +72,32 @@ pub fn plan_address_additions(
         None => None,
     };
     // A moved NIC can no longer be looked up on the host.
-    let on = if difference.adds_addresses() && record.kind != LinkKind::Phys {
+    let attach_point = if difference.adds_addresses() && record.kind != LinkKind::Phys {
         nic::resolve_request_attach_point(ctx, &mut open_target.host, request, None)?
     } else {
         AttachPoint::Nothing
     };
-    let mut named = request.clone();
-    named.ifname = Some(record.owner.ifname.clone());
-    let added =
-        choose_and_validate_ips(ctx, open_target, &named, difference, record, &on, &networks)?;
+
+    let mut named_request = request.clone();
+    named_request.ifname = Some(record.owner.ifname.clone());
+    let added = choose_and_validate_ips(
+        ctx,
+        open_target,
+        &named_request,
+        difference,
+        record,
+        &attach_point,
+        &networks,
+    )?;
     let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
+
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
     policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.inside)?;
+
     let mut steps = steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.inside)?;
-    // The attachment's routes exist already.
+    // Skip the route steps: the attachment's routes already exist.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
     steps.splice(..0, update::host_side_update_steps(Some(record), &pending)?);
     steps.extend(nic_side::plan_shim_routes(
@@ -92,9 +105,15 @@ pub fn plan_address_additions(
         &pending,
         &added,
     )?);
-    if let AttachPoint::Router(router) = &on {
-        let is_new = |ip: &&IpNetwork| !record.addresses.iter().any(|own| own.contains(ip.ip()));
-        if let Some(ip) = added.iter().find(is_new) {
+
+    if let AttachPoint::Router(router) = &attach_point {
+        let is_in_new_subnet = |ip: &&IpNetwork| {
+            !record
+                .addresses
+                .iter()
+                .any(|existing| existing.contains(ip.ip()))
+        };
+        if let Some(ip) = added.iter().find(is_in_new_subnet) {
             return Err(Error::conflict(format!(
                 "`{}` has no routes for the subnet of {ip}",
                 record.owner.ifname
@@ -106,11 +125,13 @@ pub fn plan_address_additions(
             link_kind::routed::router_to_container_config_steps(&pending, router, &added)?,
         );
     }
+
     steps.extend(lease::dhcp_or_slaac_request_steps(
         &pending,
         &difference.asks,
         &open_target.inside,
     ));
+
     pending.saved = displaced_config::merge_saved_routes_and_sysctls(
         &record.saved,
         displaced_config::collect_from_steps(&pending, &steps),

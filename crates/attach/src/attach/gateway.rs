@@ -1,6 +1,6 @@
-//! Finds the gateway for a default route that names none: the bridge's own address, since the host
-//! routes what its bridge receives. An on-link default route would make the target send ARP for
-//! every destination, which nobody answers.
+//! Finds the gateway for a default route that does not specify one. The bridge's own address is
+//! used, because the host routes what its bridge receives. A default route without a gateway would
+//! make the target send ARP requests for every destination, and nothing would answer them.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
 
-/// The gateways that a link needs beyond the known ones.
+/// Returns the gateways that the link's default routes need in addition to those in the record.
 ///
 /// # Errors
 /// The link needs a router and there is none.
@@ -28,46 +28,57 @@ pub fn find_for_default_route(
     if !record.default_route || !is_multi_access_link(record, attach_point) {
         return Ok(Vec::new());
     }
-    let is_given = |ip: &&IpNetwork| {
+
+    let has_leased_gateway = |ip: &&IpNetwork| {
         if ip.is_ipv4() {
             record.leasing.requests_ipv4()
         } else {
             record.leasing.requests_ipv6()
         }
     };
-    let is_known = |ip: &&IpNetwork| {
-        let mut known = record.gateways.iter();
-        known.any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
+    let has_recorded_gateway = |ip: &&IpNetwork| {
+        record
+            .gateways
+            .iter()
+            .any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
     };
-    let open = record.addresses.iter();
-    let open = open.filter(|ip| !is_given(ip) && !is_known(ip));
-    let open: Vec<IpNetwork> = open.copied().collect();
-    let Some(first) = open.first() else {
+    let ips_without_gateway: Vec<IpNetwork> = record
+        .addresses
+        .iter()
+        .filter(|ip| !has_leased_gateway(ip) && !has_recorded_gateway(ip))
+        .copied()
+        .collect();
+    let Some(first_ip) = ips_without_gateway.first() else {
         return Ok(Vec::new());
     };
-    let mut found: Vec<IpAddr> = Vec::new();
-    for own in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
-        let is_new = !found.iter().any(|other| other.is_ipv4() == own.is_ipv4());
-        if is_new && open.iter().any(|ip| ip.contains(own)) {
-            found.push(own);
+
+    let mut gateways: Vec<IpAddr> = Vec::new();
+    for bridge_ip in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
+        let is_new_family = !gateways
+            .iter()
+            .any(|other| other.is_ipv4() == bridge_ip.is_ipv4());
+        if is_new_family && ips_without_gateway.iter().any(|ip| ip.contains(bridge_ip)) {
+            gateways.push(bridge_ip);
         }
     }
-    if found.is_empty() && record.gateways.is_empty() {
-        Err(no_gateway_error(host, record, attach_point, *first)?)
+
+    if gateways.is_empty() && record.gateways.is_empty() {
+        Err(no_gateway_error(host, record, attach_point, *first_ip)?)
     } else {
-        Ok(found)
+        Ok(gateways)
     }
 }
 
-/// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
-/// packets for any destination.
+/// Returns whether the link is on a shared segment, and so needs a gateway. A point-to-point, dummy
+/// or host-routed link accepts packets for any destination.
 fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -> bool {
     match attach_point {
         AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
         AttachPoint::OnNic(_) => !record
             .nic_mode()
             .is_some_and(NicSubinterfaceMode::is_routed),
-        // A moved virtual link is a veth pair or a tunnel.
+        // Only real NICs count: a moved virtual link is a veth pair or a tunnel, and so
+        // point-to-point.
         AttachPoint::Nic(_, link) => link.kind.is_none(),
         AttachPoint::Nothing | AttachPoint::Veth => false,
     }
@@ -90,12 +101,17 @@ fn list_bridge_addresses(
     let Some(Link { index, .. }) = link else {
         return Ok(Vec::new());
     };
-    let mut held = links::list_addresses(host)?;
-    held.retain(|held| held.link == *index && !held.link_scope);
-    Ok(held.into_iter().map(|held| held.ip.ip()).collect())
+
+    let mut addresses = links::list_addresses(host)?;
+    addresses.retain(|address| address.link == *index && !address.link_scope);
+    Ok(addresses
+        .into_iter()
+        .map(|address| address.ip.ip())
+        .collect())
 }
 
-/// The error for a missing gateway, which suggests the host's own router on that link if it fits.
+/// Builds the error for a missing gateway. It suggests the host's own gateway on that link, if that
+/// gateway is in the subnet of `ip`.
 fn no_gateway_error(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -103,24 +119,28 @@ fn no_gateway_error(
     ip: IpNetwork,
 ) -> Result<Error> {
     let name = escape_and_truncate(record.link.as_str());
-    let refused = Error::usage(if attach_point.host_link().is_some_and(Link::is_bridge) {
+    let error = Error::usage(if attach_point.host_link().is_some_and(Link::is_bridge) {
         format!(
             "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
         )
     } else {
         format!("--default-route needs a gateway, and none is known for `{name}`")
     });
+
     let routes =
         route::list_main_table(host).or_fail_with(|| "cannot read the host's routes".into())?;
     let link = attach_point.host_link().map(|link| link.index);
-    let mut near = routes.iter().filter(|route| Some(route.link) == link);
-    let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
-    Ok(match near {
-        Some(gateway) => refused.with_hint(format!(
+    let host_gateway = routes
+        .iter()
+        .filter(|route| Some(route.link) == link)
+        .find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
+
+    Ok(match host_gateway {
+        Some(gateway) => error.with_hint(format!(
             "specify the gateway; the host's own router there is --gateway {gateway}"
         )),
         None => {
-            refused.with_hint("specify it with --gateway IP, or register it: netpipe network add")
+            error.with_hint("specify it with --gateway IP, or register it: netpipe network add")
         }
     })
 }

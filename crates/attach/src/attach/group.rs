@@ -1,5 +1,6 @@
-//! Creates new attachments for one target, or for several in one transaction; each target gets all
-//! or none. Each target is locked, entered and read once, and each plan sees the earlier ones.
+//! Creates new attachments for one target, or for several targets in one store transaction. Each
+//! target gets all of its attachments or none. Each target is locked, entered and read only once,
+//! and each plan accounts for the earlier plans.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -8,7 +9,9 @@ use super::compare::{find_matching_attachment, subnet_overlaps_attachment};
 use super::draft::{AttachmentDraft, HostLinksAndNetworks};
 use super::open::open_target_for_requests;
 use super::{AttachChangeKind, AttachOutcome};
-use crate::change::transaction::{self, PendingRecordAndNewIps, TargetStepsAndReservations};
+use crate::change::transaction::{
+    self, PendingRecordAndNewIps, PerTargetResults, ReservationOutcome, TargetStepsAndReservations,
+};
 use crate::change::{recover, remove};
 use crate::dhcp::lease_fallback;
 use crate::link::steps;
@@ -20,7 +23,7 @@ use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{NetnsSide, Step, VlanStep};
 use netpipe_registry::record::{AttachmentRecord, SavedRoutesAndSysctls};
-use netpipe_registry::{AddressConflict, reservation_op_count};
+use netpipe_registry::reservation_op_count;
 use netpipe_spec::{AttachRequest, Target, escape_and_truncate};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
@@ -43,22 +46,25 @@ pub fn is_request_batchable(request: &AttachRequest) -> bool {
     !request.touches_shared_resources() && !request.wants_auto_address()
 }
 
-/// The number of transaction operations for a plain request.
+/// Returns the number of store transaction operations that a batchable request needs.
 pub fn count_txn_ops(request: &AttachRequest) -> usize {
     2 + request.addresses.len()
 }
 
-/// Attaches to several targets, and returns each one's outcome. Returns none, with nothing changed,
-/// if a request is not simply new or another process interfered.
+/// Attaches to several targets in one batch, and returns each target's outcome. Returns `None`,
+/// with nothing changed, if a request does more than create a new attachment, or if another process
+/// interfered.
 pub fn try_attach_targets(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
     match lock_targets_and_attach_batch(ctx, jobs) {
-        None if neighbour_probe::send_queued_address_probes(ctx).is_ok_and(|asked| asked) => {
+        None if neighbour_probe::send_queued_address_probes(ctx)
+            .is_ok_and(|probes_sent| probes_sent) =>
+        {
             lock_targets_and_attach_batch(ctx, jobs)
         }
-        done => done,
+        results => results,
     }
 }
 
@@ -67,47 +73,65 @@ fn lock_targets_and_attach_batch(
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
     let targets = jobs.iter().map(|job| &job.place.target);
-    let _targets = ctx.lock_targets(targets).ok()?;
+    let _target_locks = ctx.lock_targets(targets).ok()?;
     if !jobs.iter().all(|job| job.place.still_has_same_netns()) {
         return None;
     }
-    let records = jobs
+
+    let records: Vec<_> = jobs
         .iter()
-        .map(|job| recover::recover_pending_records(ctx, &job.place));
-    let records: Vec<_> = records.collect::<Result<_>>().ok()?;
-    let sites = jobs.iter().zip(&records).map(|(job, records)| {
-        open_target_for_requests(ctx, &job.place, None, &job.requests, records)
-    });
-    let mut sites: Vec<_> = sites.collect::<Result<_>>().ok()?;
-    let new = sites.iter_mut().zip(jobs).zip(&records);
-    let new = new.map(|((site, job), records)| OpenTargetWithRequests {
-        site,
-        requests: &job.requests,
-        records,
-        replaced: None,
-    });
-    let done = create_attachments(ctx, new.collect(), false).ok()?.ok()?;
-    let named = done.into_iter().zip(jobs).map(|(done, job)| {
+        .map(|job| recover::recover_pending_records(ctx, &job.place))
+        .collect::<Result<_>>()
+        .ok()?;
+    let mut open_targets: Vec<_> = jobs
+        .iter()
+        .zip(&records)
+        .map(|(job, records)| {
+            open_target_for_requests(ctx, &job.place, None, &job.requests, records)
+        })
+        .collect::<Result<_>>()
+        .ok()?;
+    let targets = open_targets
+        .iter_mut()
+        .zip(jobs)
+        .zip(&records)
+        .map(|((open_target, job), records)| OpenTargetWithRequests {
+            site: open_target,
+            requests: &job.requests,
+            records,
+            replaced: None,
+        })
+        .collect();
+
+    let outcome = create_attachments(ctx, targets, AttachBatchMode::Batched).ok()?;
+    let ReservationOutcome::Reserved(results) = outcome else {
+        return None;
+    };
+
+    let prefixed_results = results.targets.into_iter().zip(jobs).map(|(result, job)| {
         let target = &job.place.target;
-        done.map_err(|error| match job.requests.as_slice() {
-            [one] => error.with_prefix(&format!("cannot attach `{target}` to `{}`", one.link.name)),
-            all => error.with_prefix(&format!(
+        result.map_err(|error| match job.requests.as_slice() {
+            [request] => error.with_prefix(&format!(
+                "cannot attach `{target}` to `{}`",
+                request.link.name
+            )),
+            requests => error.with_prefix(&format!(
                 "cannot attach the {} links of `{target}`",
-                all.len()
+                requests.len()
             )),
         })
     });
-    Some(named.collect())
+    Some(prefixed_results.collect())
 }
 
-/// The record of a replaced attachment, before and after its link was taken down.
+/// The record of a replaced attachment, before and after its link was torn down.
 #[derive(Clone, Copy)]
 pub struct ReplacedRecord<'a> {
     pub before: &'a AttachmentRecord,
     pub leaving: &'a AttachmentRecord,
 }
 
-/// The new attachments of an open, locked target.
+/// An open, locked target and the requests for its new attachments.
 pub struct OpenTargetWithRequests<'n, 'p> {
     pub site: &'n mut OpenTarget<'p>,
     pub requests: &'n [&'n AttachRequest],
@@ -116,64 +140,89 @@ pub struct OpenTargetWithRequests<'n, 'p> {
     pub replaced: Option<ReplacedRecord<'n>>,
 }
 
-/// Creates new attachments. Returns each target's outcome, or [`AddressConflict`] if an address was taken.
-/// Only one that runs `alone` may create shared objects and wait for them.
+/// Whether a request shares its store transaction and its locks with other requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AttachBatchMode {
+    /// The request runs by itself. It may create shared objects, such as a bridge, and wait for
+    /// them.
+    Unbatched,
+    /// Several requests run together. The batch fails before any change if a request needs to run
+    /// by itself.
+    Batched,
+}
+
+/// Creates the requested attachments, and returns each target's outcome.
 ///
 /// # Errors
-/// The failure came before the reservation, so nothing has changed.
+/// Locking, planning or reserving failed, so no attachment was created.
 pub fn create_attachments(
     ctx: &Context,
-    mut all: Vec<OpenTargetWithRequests<'_, '_>>,
-    alone: bool,
-) -> Result<Result<Vec<Result<Vec<AttachOutcome>>>, AddressConflict>> {
-    // Held until the steps are done, so that no other process creates or removes these links
-    // meanwhile.
-    let (locks, mut common) = lock_and_snapshot_host_links(ctx, &mut all, alone)?;
-    let plans = all
+    mut targets: Vec<OpenTargetWithRequests<'_, '_>>,
+    batch_mode: AttachBatchMode,
+) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
+    // The link locks keep other processes from creating or deleting these host links until the
+    // steps are done.
+    let (link_locks, mut host_snapshot) =
+        lock_and_snapshot_host_links(ctx, &mut targets, batch_mode)?;
+
+    let mut plans: Vec<TargetAttachPlan> = targets
         .iter_mut()
-        .map(|new| new.plan_attachments(ctx, &mut common, alone));
-    let mut plans: Vec<TargetAttachPlan> = plans.collect::<Result<_>>()?;
-    check_macs_and_schedule_probes(ctx, &mut all, &plans)?;
+        .map(|target| target.plan_attachments(ctx, &mut host_snapshot, batch_mode))
+        .collect::<Result<_>>()?;
+    check_macs_and_schedule_probes(ctx, &mut targets, &plans)?;
+
+    // A batch must fit into one store transaction.
     let records = plans.iter().flat_map(|plan| &plan.records);
-    if !alone && records.map(reservation_op_count).sum::<usize>() > MAX_TXN_OPS {
+    if batch_mode == AttachBatchMode::Batched
+        && records.map(reservation_op_count).sum::<usize>() > MAX_TXN_OPS
+    {
         return Err(not_batchable_error());
     }
-    let mut claimed = CreatedServiceIds::default();
-    let mut records = plans.iter_mut().flat_map(|plan| &mut plan.records);
-    let claim = |record: &mut AttachmentRecord| {
-        services::allocate::ensure_backend_services(ctx, record).map(|new| claimed.merge(new))
-    };
-    let admitted = records.try_for_each(claim);
-    let done = admitted.and_then(|()| reserve_apply_and_commit_plans(ctx, all, plans, locks));
-    if !matches!(&done, Ok(Ok(all)) if all.iter().all(Result::is_ok)) {
-        claimed.remove_if_unused(ctx);
+
+    let mut created_services = CreatedServiceIds::default();
+    let services_result = plans
+        .iter_mut()
+        .flat_map(|plan| &mut plan.records)
+        .try_for_each(|record| {
+            services::allocate::ensure_backend_services(ctx, record)
+                .map(|ids| created_services.merge(ids))
+        });
+    let result = services_result
+        .and_then(|()| reserve_apply_and_commit_plans(ctx, targets, plans, link_locks));
+
+    let all_attached =
+        matches!(&result, Ok(ReservationOutcome::Reserved(results)) if results.all_succeeded());
+    if !all_attached {
+        created_services.remove_if_unused(ctx);
     }
-    done
+    result
 }
 
 /// Reserves and creates the planned attachments, and releases the locks.
 fn reserve_apply_and_commit_plans(
     ctx: &Context,
-    all: Vec<OpenTargetWithRequests<'_, '_>>,
+    targets: Vec<OpenTargetWithRequests<'_, '_>>,
     plans: Vec<TargetAttachPlan>,
     locks: Vec<FileLock>,
-) -> Result<Result<Vec<Result<Vec<AttachOutcome>>>, AddressConflict>> {
-    let works = all.into_iter().zip(&plans).map(|(new, plan)| {
-        let leaving = new.replaced.map(|replaced| replaced.leaving);
-        let reserve = |record| PendingRecordAndNewIps::new(record, leaving);
+) -> Result<ReservationOutcome<PerTargetResults<AttachOutcome>>> {
+    let target_plans = targets.into_iter().zip(&plans).map(|(target, plan)| {
+        let torn_down = target.replaced.map(|replaced| replaced.leaving);
+        let reserve = |record| PendingRecordAndNewIps::new(record, torn_down);
         TargetStepsAndReservations {
-            site: new.site,
+            site: target.site,
             steps: &plan.steps,
             reservations: plan.records.iter().map(reserve).collect(),
         }
     });
-    let done = transaction::reserve_apply_and_commit(ctx, works.collect(), locks)?;
-    Ok(done.map(|done| {
-        let warnings = plans.into_iter().map(|plan| plan.warnings);
-        let ended = done.into_iter().zip(warnings);
-        ended
-            .map(|(records, warnings)| Ok(records_to_outcomes(records?, warnings)))
-            .collect()
+
+    let outcome = transaction::reserve_apply_and_commit(ctx, target_plans.collect(), locks)?;
+    Ok(outcome.map(|results| PerTargetResults {
+        targets: results
+            .targets
+            .into_iter()
+            .zip(plans)
+            .map(|(records, plan)| Ok(records_to_outcomes(records?, plan.warnings)))
+            .collect(),
     }))
 }
 
@@ -188,42 +237,55 @@ fn records_to_outcomes(
     records.into_iter().zip(warnings).map(outcome).collect()
 }
 
-/// Refuses plans that clash with a MAC on the segment, or that need probes which are still unsent.
+/// Fails if a planned MAC is already in use on the segment, or if address probes are queued but not
+/// yet sent.
 fn check_macs_and_schedule_probes(
     ctx: &Context,
-    all: &mut [OpenTargetWithRequests<'_, '_>],
+    targets: &mut [OpenTargetWithRequests<'_, '_>],
     plans: &[TargetAttachPlan],
 ) -> Result<()> {
-    let requests = all.iter().flat_map(|new| new.requests).copied();
+    let requests = targets.iter().flat_map(|target| target.requests).copied();
     let records = plans.iter().flat_map(|plan| &plan.records);
-    let new: Vec<_> = requests.zip(records).collect();
-    if let Some(OpenTargetWithRequests { site, .. }) = all.first_mut() {
-        ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut site.host, &new)?;
+    let planned: Vec<_> = requests.zip(records).collect();
+    if let Some(OpenTargetWithRequests {
+        site: open_target, ..
+    }) = targets.first_mut()
+    {
+        ip_and_mac_in_use::reject_duplicate_macs(ctx, &mut open_target.host, &planned)?;
     }
     ctx.probes.fail_and_schedule_if_pending()
 }
 
-/// Locks the host's links, and reads the facts that the plans share. A veth pair between targets is
-/// covered by the targets' locks.
+/// Locks the host links that the requests name, and reads the host state that all plans share. A
+/// veth pair between targets needs no link lock, because the targets' locks cover it.
 fn lock_and_snapshot_host_links(
     ctx: &Context,
-    all: &mut [OpenTargetWithRequests<'_, '_>],
-    alone: bool,
+    targets: &mut [OpenTargetWithRequests<'_, '_>],
+    batch_mode: AttachBatchMode,
 ) -> Result<(Vec<FileLock>, HostLinksAndNetworks)> {
-    let requests = all.iter().flat_map(|new| new.requests);
-    let names = requests.filter(|request| request.peer.is_none());
-    let names: BTreeSet<_> = names.map(|request| &request.link.name).collect();
-    let Some(OpenTargetWithRequests { site, requests, .. }) = all.first_mut() else {
+    let names: BTreeSet<_> = targets
+        .iter()
+        .flat_map(|target| target.requests)
+        .filter(|request| request.peer.is_none())
+        .map(|request| &request.link.name)
+        .collect();
+    let Some(OpenTargetWithRequests {
+        site: open_target,
+        requests,
+        ..
+    }) = targets.first_mut()
+    else {
         return Ok(Default::default());
     };
-    let (mut locks, mut links) = ctx.lock_links(&mut site.host, &names)?;
-    if let ([request], true) = (*requests, alone)
+
+    let (mut locks, mut links) = ctx.lock_links(&mut open_target.host, &names)?;
+    if let ([request], AttachBatchMode::Unbatched) = (*requests, batch_mode)
         && remove::may_gone_target_hold_nic(request, links.get(&request.link.name))
     {
-        // Recalling the NIC takes the same lock.
+        // Release the locks first: moving the NIC back to the host takes the same link lock.
         drop(locks);
-        remove::free_nic_held_by_gone_target(ctx, request, &site.place.target)?;
-        (locks, links) = ctx.lock_links(&mut site.host, &names)?;
+        remove::free_nic_held_by_gone_target(ctx, request, &open_target.place.target)?;
+        (locks, links) = ctx.lock_links(&mut open_target.host, &names)?;
     }
     Ok((locks, HostLinksAndNetworks::read(ctx, links)?))
 }
@@ -241,57 +303,75 @@ impl OpenTargetWithRequests<'_, '_> {
         &mut self,
         ctx: &Context,
         host_snapshot: &mut HostLinksAndNetworks,
-        alone: bool,
+        batch_mode: AttachBatchMode,
     ) -> Result<TargetAttachPlan> {
-        let site = &mut *self.site;
+        let open_target = &mut *self.site;
         let mut plan = TargetAttachPlan::default();
-        let mut known = Cow::Borrowed(self.records);
+        let mut records = Cow::Borrowed(self.records);
+
         for request in self.requests {
-            let segment = host_snapshot.resolve_link_cached(ctx, &mut site.host, request)?;
-            // Whether two links can share a NIC is known only once the first exists.
-            if !alone
-                && (segment.is_on_nic() || find_matching_attachment(request, &known).is_some())
+            let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host, request)?;
+            // Attachments on a NIC are not batched: whether two links can share a NIC is known only
+            // once the first link exists.
+            if batch_mode == AttachBatchMode::Batched
+                && (segment.is_on_nic() || find_matching_attachment(request, &records).is_some())
             {
                 return Err(not_batchable_error());
             }
+
             let mut draft =
-                AttachmentDraft::new(ctx, site, request, &known, segment, host_snapshot)?;
-            let before = self.replaced.map(|replaced| replaced.before);
-            draft.record.replaces = before.cloned().map(Box::new);
+                AttachmentDraft::new(ctx, open_target, request, &records, segment, host_snapshot)?;
+            let previous = self.replaced.map(|replaced| replaced.before);
+            draft.record.replaces = previous.cloned().map(Box::new);
             let boot_id = &draft.record.boot_id;
             let cookie = draft.record.netns_cookie;
-            let earlier = before.filter(|it| it.is_in_netns(boot_id, cookie));
-            if let Some(health) = earlier.and_then(AttachmentRecord::backend_health) {
+            let previous_in_same_netns =
+                previous.filter(|record| record.is_in_netns(boot_id, cookie));
+            if let Some(health) = previous_in_same_netns.and_then(AttachmentRecord::backend_health)
+            {
                 draft.record.set_health(health);
             }
-            let was_held = before.is_some_and(|before| before.leasing.held);
-            // When an engine connects a container, no foreground process could renew the leases.
-            let is_held = was_held || ctx.origin.engine_network().is_some();
-            draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();
-            let planned = draft.choose_addresses_and_plan(ctx, site, request);
+
+            let had_renewer = previous.is_some_and(|previous| previous.leasing.held);
+            // When an engine connects a container there is no foreground process, so a background
+            // renewer must renew the leases.
+            let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
+            draft.record.leasing.held |= needs_renewer && !draft.record.leasing.asks.is_empty();
+
+            let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
             let mut planned =
-                planned.map_err(|error| add_extend_existing_link_hint(error, request, &known))?;
-            if let Some(earlier) = &site.earlier {
-                lease_fallback::allow_fallback_in_steps(ctx, earlier, &mut planned.steps);
+                planned.map_err(|error| add_extend_existing_link_hint(error, request, &records))?;
+            if let Some(previous_run) = &open_target.earlier {
+                lease_fallback::allow_fallback_in_steps(ctx, previous_run, &mut planned.steps);
             }
             if ctx.origin.leaves_link_on_host() {
                 planned.steps.retain(is_host_side_step);
                 planned.record.saved = SavedRoutesAndSysctls::default();
             }
-            if !alone {
+
+            if batch_mode == AttachBatchMode::Batched {
                 if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());
                 }
-                add_planned_link_to_snapshot(&mut site.inside, &planned.record, &planned.steps);
-                known.to_mut().push(planned.record.clone());
+                add_planned_link_to_snapshot(
+                    &mut open_target.inside,
+                    &planned.record,
+                    &planned.steps,
+                );
+                records.to_mut().push(planned.record.clone());
             }
+
             plan.records.push(planned.record);
             let mut warnings = planned.warnings;
             warnings.extend(multihomed::ports_lose_default_route_warning(
                 &planned.steps,
                 self.records,
             ));
-            warnings.extend(other_network_bypasses_vlan_warning(site, request, &known));
+            warnings.extend(other_network_bypasses_vlan_warning(
+                open_target,
+                request,
+                &records,
+            ));
             plan.warnings.push(warnings);
             plan.steps.extend(planned.steps);
         }
@@ -299,41 +379,45 @@ impl OpenTargetWithRequests<'_, '_> {
     }
 }
 
-/// A warning for a container in a VLAN that is also on a network which is not netpipe's.
+/// Returns a warning if a container in a VLAN is also on a network that netpipe does not manage.
 fn other_network_bypasses_vlan_warning(
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
-    known: &[AttachmentRecord],
+    records: &[AttachmentRecord],
 ) -> Option<String> {
     let Target::Container(name) = &request.target else {
         return None;
     };
     request.port_vlan()?;
-    let inside = &open_target.inside;
-    let own = |link: &Link| {
-        known
+
+    let netns_state = &open_target.inside;
+    let is_attachment = |link: &Link| {
+        records
             .iter()
-            .any(|one| one.owner.ifname.as_str() == link.name)
+            .any(|record| record.owner.ifname.as_str() == link.name)
     };
-    let mut others = inside
+    let mut foreign_links = netns_state
         .links
         .iter()
-        .filter(|link| link.name != "lo" && !own(link));
-    let other = others.find(|link| inside.addresses_on_link(link.index).next().is_some())?;
+        .filter(|link| link.name != "lo" && !is_attachment(link));
+    let foreign_link =
+        foreign_links.find(|link| netns_state.addresses_on_link(link.index).next().is_some())?;
+
     Some(format!(
         "`{name}` is also on another network, through `{}`, where hosts reach it in spite of its \
          VLAN; to avoid that, start containers with `--network none`",
-        escape_and_truncate(&other.name)
+        escape_and_truncate(&foreign_link.name)
     ))
 }
 
-/// The error that makes the caller attach these one by one.
+/// Returns the error that makes the caller retry the requests one by one.
 fn not_batchable_error() -> Error {
     Error::failed("these attachments cannot be made together")
 }
 
-/// Whether a step rules out batching. The first attachment creates shared objects alone, so that
-/// the next group finds them, and waiting for a spanning tree port must not hold locks.
+/// Returns whether a step rules out batching. A step that creates a shared object must run
+/// unbatched, so that the next batch finds the object. Waiting for a spanning tree port must not
+/// hold the batch's locks.
 fn step_prevents_batching(step: &Step) -> bool {
     use Step::{AddBridge, AddRules, AwaitForwarding, Ovs, Vlan};
     matches!(
@@ -347,14 +431,15 @@ fn step_prevents_batching(step: &Step) -> bool {
     )
 }
 
-/// Applies the steps to the target's snapshot, as far as the next attachment's plan needs it.
+/// Simulates the steps on the target's snapshot, as far as planning the next attachment requires.
 pub fn add_planned_link_to_snapshot(
     netns_state: &mut NetnsSnapshot,
     record: &AttachmentRecord,
     steps: &[Step],
 ) {
     let dev = &record.owner.ifname;
-    // A fake index that cannot collide: the kernel's have 31 bits.
+    // Use a fake interface index that cannot collide with a real one, because kernel indices have
+    // only 31 bits.
     let index = u32::MAX - u32::try_from(netns_state.links.len()).unwrap_or_default();
     netns_state.links.push(Link {
         index,
@@ -368,17 +453,17 @@ pub fn add_planned_link_to_snapshot(
     steps::simulate_steps_on_snapshot(netns_state, steps);
 }
 
-/// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request
-/// creates a new attachment instead of extending that one.
+/// Adds hints to an error about a conflict with another attachment's subnet. Without `--ifname`, a
+/// request creates a new attachment instead of extending the existing attachment.
 fn add_extend_existing_link_hint(
     error: Error,
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Error {
-    let near = records
+    let overlapping = records
         .iter()
         .find(|record| subnet_overlaps_attachment(request, record));
-    match near {
+    match overlapping {
         Some(record) if error.kind() == ErrorKind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
             error
@@ -391,7 +476,8 @@ fn add_extend_existing_link_hint(
     }
 }
 
-/// Whether a step also applies to a link that is left on the host.
+/// Returns whether a step still applies when the new link is left on the host for the engine to
+/// move.
 fn is_host_side_step(step: &Step) -> bool {
     match step {
         Step::SetUp { side, .. }

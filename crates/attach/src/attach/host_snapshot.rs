@@ -1,4 +1,5 @@
-//! Facts that many drafts share: the attachments' link, and the networks.
+//! Caches the host state that several attachment drafts share: the resolved attach points and the
+//! registered networks.
 
 use std::rc::Rc;
 
@@ -15,7 +16,7 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::ipam::network;
 
-/// The host's link for a request, and the firewall rules that a bridge lacks.
+/// The attach point of a request, and the firewall rules that are missing for it if it is a bridge.
 #[derive(Debug, Clone)]
 pub struct AttachPointAndMissingRules {
     pub attach_point: AttachPoint,
@@ -23,19 +24,20 @@ pub struct AttachPointAndMissingRules {
 }
 
 impl AttachPointAndMissingRules {
-    /// Resolves a request's link. `known` is the result of an earlier look-up by name. The result
-    /// is valid while that link is locked.
+    /// Resolves a request's link. `cached_link` is the result of an earlier lookup by name, if
+    /// there was one. The result stays valid while the link is locked.
     fn resolve(
         ctx: &Context,
         host: &mut NetlinkSocket,
         request: &AttachRequest,
-        known: Option<Option<Link>>,
+        cached_link: Option<Option<Link>>,
     ) -> Result<Self> {
-        let attach_point = nic::resolve_request_attach_point(ctx, host, request, known)?;
+        let attach_point = nic::resolve_request_attach_point(ctx, host, request, cached_link)?;
         request.validated_nic_mode(attach_point.kind())?;
         if request.port_vlan().is_some() {
             vlan_filtering::check_can_enable(host, &attach_point, request.vlan_filtering)?;
         }
+
         let rules = match &attach_point {
             AttachPoint::Bridge(bridge) if !request.no_firewall => {
                 firewall::missing_bridge_accept_rules(bridge.name(), bridge.nf_call_flags())?
@@ -48,7 +50,7 @@ impl AttachPointAndMissingRules {
         })
     }
 
-    /// A segment that needs no firewall rules.
+    /// Wraps an attach point that needs no firewall rules.
     pub fn without_firewall_rules(attach_point: AttachPoint) -> Self {
         Self {
             attach_point,
@@ -61,18 +63,20 @@ impl AttachPointAndMissingRules {
     }
 }
 
-/// A snapshot that drafts share: the networks, and each link looked up once.
+/// The host state that attachment drafts share: the registered networks, and a cache of resolved
+/// links.
 #[derive(Default)]
 pub struct HostLinksAndNetworks {
     pub networks: Rc<NamedNetworkSpecs>,
     /// Networks whose records only a newer netpipe can read.
     unreadable: Vec<NetworkName>,
-    /// The links that were looked up already.
+    /// The host links that have already been looked up by name.
     links: HostLinksByName,
+    /// The resolved attach points, keyed by link and by `request_to_link_cache_key`.
     segments: Vec<(LinkSpec, [bool; 3], AttachPointAndMissingRules)>,
 }
 
-/// The options that a segment depends on.
+/// Returns the request's options that affect how its link is resolved.
 fn request_to_link_cache_key(request: &AttachRequest) -> [bool; 3] {
     [
         request.no_firewall,
@@ -82,7 +86,7 @@ fn request_to_link_cache_key(request: &AttachRequest) -> [bool; 3] {
 }
 
 impl HostLinksAndNetworks {
-    /// A snapshot with these networks and no links yet.
+    /// Creates a snapshot with the given networks and no cached links.
     pub fn from_networks(networks: Vec<(NetworkName, NetworkSpec)>) -> Self {
         Self {
             networks: networks.into(),
@@ -91,30 +95,32 @@ impl HostLinksAndNetworks {
     }
 
     pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
-        let mut common = Self {
+        let mut snapshot = Self {
             links,
             ..Self::default()
         };
+
         let mut networks = Vec::new();
         for (name, record) in ctx.registry()?.network_record_results()? {
             match record {
                 Ok(record) => {
-                    let is_other = |bridge| ctx.records.link_names.is_altname(bridge);
-                    let spec = if record.spec.bridge.as_ref().is_some_and(is_other) {
+                    let is_altname = |bridge| ctx.records.link_names.is_altname(bridge);
+                    let spec = if record.spec.bridge.as_ref().is_some_and(is_altname) {
                         network::resolve_bridge_altname(ctx, record.spec)?
                     } else {
                         record.spec
                     };
                     networks.push((name, spec));
                 }
-                Err(_) => common.unreadable.push(name),
+                Err(_) => snapshot.unreadable.push(name),
             }
         }
-        common.networks = networks.into();
-        Ok(common)
+
+        snapshot.networks = networks.into();
+        Ok(snapshot)
     }
 
-    /// Takes this for the segment of a request, whose link does not exist yet.
+    /// Caches `segment` as the attach point of a request whose link does not exist yet.
     pub fn insert_planned_link(
         &mut self,
         request: &AttachRequest,
@@ -127,29 +133,33 @@ impl HostLinksAndNetworks {
         ));
     }
 
-    /// `AttachPointAndMissingRules::resolve`, cached.
+    /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
     pub fn resolve_link_cached(
         &mut self,
         ctx: &Context,
         host: &mut NetlinkSocket,
         request: &AttachRequest,
     ) -> Result<AttachPointAndMissingRules> {
-        let switches = request_to_link_cache_key(request);
-        let mut known = self.segments.iter();
-        let known = known.find(|(link, on, _)| *link == request.link && *on == switches);
-        if let Some((.., segment)) = known {
+        let cache_key = request_to_link_cache_key(request);
+        let cached = self
+            .segments
+            .iter()
+            .find(|(link, key, _)| *link == request.link && *key == cache_key);
+        if let Some((.., segment)) = cached {
             return Ok(segment.clone());
         }
-        let found = self.links.get(&request.link.name).cloned();
-        let segment = AttachPointAndMissingRules::resolve(ctx, host, request, found)?;
+
+        let cached_link = self.links.get(&request.link.name).cloned();
+        let segment = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
         self.warn_if_firewall_blocks(ctx, request, &segment);
         self.segments
-            .push((request.link.clone(), switches, segment.clone()));
+            .push((request.link.clone(), cache_key, segment.clone()));
         Ok(segment)
     }
 
-    /// Looks for obstacles where some are likely: for a bridge's first port, after a reload of
-    /// iptables, and beside another firewall. Other attachments pay for one question to the kernel.
+    /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
+    /// where blocking is likely: for a bridge's first port, after an iptables reload, with DHCP,
+    /// and next to another firewall. Other attachments cost one kernel query.
     fn warn_if_firewall_blocks(
         &self,
         ctx: &Context,
@@ -159,25 +169,32 @@ impl HostLinksAndNetworks {
         let AttachPoint::Bridge(bridge) = &segment.attach_point else {
             return;
         };
+
         let name = bridge.name();
-        let leases = request.wants_lease_for_family(true);
+        let wants_dhcp = request.wants_ipv4_lease();
         let is_used = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
-        let is_likely = || {
-            let is_settled = is_used && segment.rules.is_empty() && !leases;
+        let is_blocking_likely = || {
+            let is_settled = is_used && segment.rules.is_empty() && !wants_dhcp;
             !is_settled || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
         };
-        if request.no_firewall || !is_likely() {
+        if request.no_firewall || !is_blocking_likely() {
             return;
         }
-        let networks = self.networks.iter().map(|(_, spec)| spec);
-        let networks = networks.filter(|spec| spec.bridge.as_ref() == Some(&request.link.name));
-        let given = request.static_addresses().map(|address| address.ip);
-        let subnets: Vec<_> = given
-            .chain(networks.flat_map(|spec| spec.subnets.clone()))
+
+        let network_subnets = self
+            .networks
+            .iter()
+            .map(|(_, spec)| spec)
+            .filter(|spec| spec.bridge.as_ref() == Some(&request.link.name))
+            .flat_map(|spec| spec.subnets.clone());
+        let subnets: Vec<_> = request
+            .static_addresses()
+            .map(|address| address.ip)
+            .chain(network_subnets)
             .collect();
         netpipe_host::firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(name, &subnets)?;
-            if leases {
+            if wants_dhcp {
                 survey.check_dhcp(name)
             } else {
                 Ok(())
@@ -192,8 +209,11 @@ impl HostLinksAndNetworks {
             ))
             .with_hint("a newer netpipe may have written it: use that one here too"));
         }
-        let mut all = self.networks.iter();
-        let found = all.find(|(one, _)| Some(one) == name);
-        Ok(found.map(|(_, spec)| spec.clone()))
+
+        let network = self
+            .networks
+            .iter()
+            .find(|(candidate, _)| Some(candidate) == name);
+        Ok(network.map(|(_, spec)| spec.clone()))
     }
 }

@@ -1,4 +1,5 @@
-//! The rules for the host as a target. It joins a tenant's routed network, and nothing else of it changes.
+//! Validates requests whose target is the host itself. The host can only join a tenant's routed
+//! network, and no other host setting is changed.
 
 use clap::{Args as _, Command};
 use serde_json::Value;
@@ -13,7 +14,8 @@ use netpipe_spec::{
 };
 use netpipe_tenants::{host_member, lookup};
 
-/// The options that the host may have. All others are refused, also those that are added later.
+/// The options that are allowed when the target is the host. All other options are rejected,
+/// including those added in future.
 const ALLOWED_OPTIONS: [&str; 11] = [
     "in",
     "alias",
@@ -28,11 +30,13 @@ const ALLOWED_OPTIONS: [&str; 11] = [
     "subnet",
 ];
 
-/// Refuses a link or an option that the host cannot have, and names its interface. Other targets pass unchanged.
+/// If the target is the host, rejects unsupported links and options, and sets the interface name.
+/// Requests for other targets are left unchanged.
 pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     if request.target != Target::Host {
         return Ok(());
     }
+
     let is_routed = request.link.kind == Some(LinkKind::Routed);
     let Some(network) = request.network.as_ref().filter(|_| is_routed) else {
         return Err(Error::usage(
@@ -43,8 +47,12 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
             "specify such a network as `net:NAME`, or specify the namespace of a container",
         ));
     };
+
     let name = names::host_member_ifname(network);
-    request.config.ifname.take_if(|given| *given == name);
+    request
+        .config
+        .ifname
+        .take_if(|requested_name| *requested_name == name);
     if let Some(option) = find_unsupported_option(&request.config)? {
         let hint = match option.as_str() {
             "out" => "leave it out: the host reaches external networks through its own routes",
@@ -55,6 +63,7 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         };
         return Err(Error::usage(format!("--{option} is not for the host")).with_hint(hint));
     }
+
     let is_plain = |address: &AddressSpec| match address {
         AddressSpec::Static(address) => address.gateway.is_none(),
         other => *other == AddressSpec::Auto,
@@ -65,12 +74,13 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         )
         .with_hint("leave the address out, or specify one such as 10.0.0.5/24"));
     }
+
     request.ifname = Some(name);
     request.own_routes = true;
     Ok(())
 }
 
-/// The first option that is set and is not among [`ALLOWED_OPTIONS`].
+/// Returns the first option that is set and is not in [`ALLOWED_OPTIONS`].
 fn find_unsupported_option(config: &AttachLinkOptions) -> Result<Option<String>> {
     let fields = serde_json::to_value(config).or_fail_with(|| "cannot read the options".into())?;
     let is_set = |value: &Value| match value {
@@ -78,16 +88,18 @@ fn find_unsupported_option(config: &AttachLinkOptions) -> Result<Option<String>>
         Value::Array(values) => !values.is_empty(),
         _ => true,
     };
+
     let command = AttachLinkOptions::augment_args(Command::new("attach"));
-    let all = command.get_arguments();
-    let set = all.filter(|arg| is_set(&fields[arg.get_id().as_str()]));
-    let mut names = set.filter_map(clap::Arg::get_long);
-    Ok(names
-        .find(|name| !ALLOWED_OPTIONS.contains(name))
-        .map(Into::into))
+    let unsupported = command
+        .get_arguments()
+        .filter(|arg| is_set(&fields[arg.get_id().as_str()]))
+        .filter_map(clap::Arg::get_long)
+        .find(|name| !ALLOWED_OPTIONS.contains(name));
+    Ok(unsupported.map(Into::into))
 }
 
-/// Refuses a network in which neighbours would reach the host past the router, and so past its list.
+/// Rejects a layer 2 network for the host: neighbours would reach the host without passing the
+/// router, and so bypass the host's access list.
 pub(super) fn reject_layer2_network(name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if !spec.layer2 {
         return Ok(());
@@ -98,53 +110,59 @@ pub(super) fn reject_layer2_network(name: &NetworkName, spec: &NetworkSpec) -> R
     .with_hint("attach the host to a routed network of the same tenant, from which it reaches this one too"))
 }
 
-/// Refuses a second link into one tenant: the router drops an answer that leaves by another link than its address has.
+/// Rejects a second link from the host into the same tenant: the router drops a reply that arrives
+/// on a link which does not own its source address.
 pub(super) fn reject_second_tenant_link(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> Result<()> {
-    let first = others.iter().find(|other| other.tenant == record.tenant);
-    let Some((first, tenant)) = first.zip(record.tenant.as_ref()) else {
+    let existing = others.iter().find(|other| other.tenant == record.tenant);
+    let Some((existing, tenant)) = existing.zip(record.tenant.as_ref()) else {
         return Ok(());
     };
+
     Err(Error::conflict(format!(
         "the host already routes the networks of tenant `{tenant}`, as a member of `{}`",
-        first.link_label()
+        existing.link_label()
     ))
     .with_hint(format!(
         "to change its network, first run: netpipe detach host {}",
-        first.owner.ifname
+        existing.owner.ifname
     )))
 }
 
-/// Refuses subnets that the host already routes. Returns a warning for each other subnet of the tenant that stays out
-/// of its reach for that reason.
+/// Fails if the host already routes a subnet of the attachment. Returns a warning for each other
+/// subnet of the tenant that the host cannot reach because it already routes an overlapping prefix.
 pub(crate) fn check_subnets_against_host_routes(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Vec<String>> {
-    let reached = host_member::compare::list_destinations_used_by_host(ctx, record)?;
-    let obstacle = |subnet| {
-        let found = reached.iter().find(|(to, _)| subnets_overlap(*to, subnet));
-        found.map(|(_, what)| what)
+    let host_destinations = host_member::compare::list_destinations_used_by_host(ctx, record)?;
+    let find_overlap = |subnet| {
+        let overlapping = host_destinations
+            .iter()
+            .find(|(destination, _)| subnets_overlap(*destination, subnet));
+        overlapping.map(|(_, description)| description)
     };
-    for own in &record.addresses {
-        let subnet = names::build_ip_network(own.network(), own.prefix());
-        if let Some(what) = obstacle(subnet) {
+
+    for address in &record.addresses {
+        let subnet = names::build_ip_network(address.network(), address.prefix());
+        if let Some(description) = find_overlap(subnet) {
             return Err(Error::conflict(format!(
-                "the host already routes subnet {subnet}, which overlaps {what}"
+                "the host already routes subnet {subnet}, which overlaps {description}"
             ))
             .with_hint(
                 "attach it to a network with another subnet, or publish the ports that it needs",
             ));
         }
     }
+
     let routes = lookup::read_managed_networks(ctx)?.host_routes_to_tenant_subnets(record, 0);
     let warnings = routes.into_iter().filter_map(|route| {
-        let to = route.to;
-        let what = obstacle(route.to)?;
+        let destination = route.to;
+        let description = find_overlap(route.to)?;
         Some(format!(
-            "the host gets no route to the tenant's subnet {to}, which overlaps {what}"
+            "the host gets no route to the tenant's subnet {destination}, which overlaps {description}"
         ))
     });
     Ok(warnings.collect())
@@ -163,9 +181,9 @@ mod tests {
             ("net:shop --default-route", Some("default-route")),
             ("net:shop --sysctl net.ipv4.ip_forward=1", Some("sysctl")),
         ] {
-            let found =
+            let unsupported =
                 find_unsupported_option(&option_samples::parse_attach_args(line).options).unwrap();
-            assert_eq!(found.as_deref(), option, "{line}");
+            assert_eq!(unsupported.as_deref(), option, "{line}");
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Gives an attachment what its network serves: a tenant, a default route, and ports. Every way in drafts its
-//! record here, so all give the same container.
+//! Applies a managed network's settings to an attachment: the tenant, the default route and
+//! published ports. The command line and all engines draft their records through this module, so
+//! they configure a container identically.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,7 @@ use netpipe_tenants::managed_network;
 
 type NamedNetwork<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
-/// Whether an attachment is on the link where a served network has its gateway.
+/// Returns whether an attachment is on the link where a managed network has its gateway.
 pub fn is_on_gateway_link(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
     spec.is_managed() && HostSideLink::from_record(record).has_gateway_of(spec)
 }
@@ -47,7 +48,8 @@ impl<'a> HostSideLink<'a> {
     }
 }
 
-/// Refuses a link that does not lead to the network's gateway, and a lease where no server can answer.
+/// Rejects a link that does not lead to the network's gateway, and a DHCP or SLAAC request on a
+/// routed network.
 fn check_link_fits_network(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
@@ -60,6 +62,7 @@ fn check_link_fits_network(
             _ => Ok(()),
         };
     };
+
     if !link.has_gateway_of(spec) {
         return Err(Error::conflict(format!(
             "the addresses would be of network `{name}`, whose gateway is not on this link"
@@ -68,6 +71,7 @@ fn check_link_fits_network(
             "attach to `net:{name}`, or specify another network with --network"
         )));
     }
+
     match lease.filter(|_| spec.is_routed()) {
         Some(kind) => Err(Error::usage(format!(
             "`{kind}` needs broadcasts, and network `{name}` is routed"
@@ -77,7 +81,8 @@ fn check_link_fits_network(
     }
 }
 
-/// Makes a record a member of its network, before it has addresses.
+/// Checks that the record's link fits its network, and fills in the tenant and the router port.
+/// Runs before addresses are chosen.
 pub fn fill_tenant_and_router_port(
     record: &mut AttachmentRecord,
     spec: Option<&NetworkSpec>,
@@ -85,6 +90,7 @@ pub fn fill_tenant_and_router_port(
     let link = HostSideLink::from_record(record);
     let network = record.network.as_ref().zip(spec);
     check_link_fits_network(&link, record.leasing.asks.first().copied(), network)?;
+
     if record.kind == LinkKind::Routed {
         record.router_port = Some(names::derive_host_ifname(
             &record.owner,
@@ -95,8 +101,8 @@ pub fn fill_tenant_and_router_port(
     Ok(())
 }
 
-/// The checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`], for a request whose target and
-/// link may not exist yet.
+/// Runs the checks of [`fill_tenant_and_router_port`] and [`fill_routes_and_check_ports`] on a
+/// request whose target and link may not exist yet.
 pub fn check_request_fits_network(
     request: &AttachRequest,
     network: NamedNetwork<'_>,
@@ -109,15 +115,16 @@ pub fn check_request_fits_network(
     let name = &request.link.name;
     let vlan = request.vlan;
     check_link_fits_network(&HostSideLink { kind, name, vlan }, lease, network)?;
-    // A subnet stands in for the address that `auto` will choose in it.
-    let chosen = network.filter(|_| request.wants_auto_address());
-    let chosen = chosen
+
+    // For `auto`, check each subnet in place of the address that will be allocated from it.
+    let auto_subnets = network
+        .filter(|_| request.wants_auto_address())
         .into_iter()
         .flat_map(|(_, spec)| spec.subnets.iter().copied());
     let addresses: Vec<_> = request
         .static_addresses()
-        .map(|one| one.ip)
-        .chain(chosen)
+        .map(|address| address.ip)
+        .chain(auto_subnets)
         .collect();
     check_routed_network_ips_and_gateway(
         &addresses,
@@ -125,6 +132,7 @@ pub fn check_request_fits_network(
         lease.is_some(),
         network,
     )?;
+
     publish::check_network_can_publish_ports(
         &request.publish,
         &addresses,
@@ -132,7 +140,8 @@ pub fn check_request_fits_network(
     )
 }
 
-/// Refuses addresses that the router would not route, or that would take others' packets.
+/// Rejects addresses that a routed network's router would not route, or that would divert another
+/// member's packets.
 pub fn check_addresses_fit_network(
     record: &AttachmentRecord,
     network: NamedNetwork<'_>,
@@ -150,34 +159,51 @@ fn check_routed_network_ips_and_gateway(
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_routed()) else {
         return Ok(());
     };
-    let is_in = |own: &&IpNetwork| {
-        let mut subnets = spec.subnets.iter();
-        subnets.any(|subnet| subnet.contains(own.ip()) && subnet.prefix() == own.prefix())
+
+    let is_in_network = |address: &&IpNetwork| {
+        spec.subnets
+            .iter()
+            .any(|subnet| subnet.contains(address.ip()) && subnet.prefix() == address.prefix())
     };
     let subnets = netpipe_spec::join_with_commas(&spec.subnets);
-    let why = if let Some(own) = addresses.iter().find(|own| !is_in(own)) {
-        format!("{own} is not an address of network `{name}`, which has {subnets}")
-    } else if let Some(own) = addresses
+    let message = if let Some(address) = addresses.iter().find(|address| !is_in_network(address)) {
+        format!("{address} is not an address of network `{name}`, which has {subnets}")
+    } else if let Some(address) = addresses
         .iter()
-        .find(|own| spec.gateways.contains(&own.ip()))
+        .find(|address| spec.gateways.contains(&address.ip()))
     {
-        format!("{} is the gateway of network `{name}`", own.ip())
-    } else if let Some(other) = gateways.iter().find(|one| !spec.gateways.contains(one)) {
-        format!("{other} is not the gateway of network `{name}`, which is routed and has no other")
+        format!("{} is the gateway of network `{name}`", address.ip())
+    } else if let Some(foreign_gateway) = gateways
+        .iter()
+        .find(|gateway| !spec.gateways.contains(gateway))
+    {
+        format!(
+            "{foreign_gateway} is not the gateway of network `{name}`, which is routed and has no other"
+        )
     } else if addresses.is_empty() || has_lease {
         format!("network `{name}` is routed, so a container needs one of its addresses")
     } else {
         return Ok(());
     };
-    Err(Error::usage(why).with_hint("leave the address and the gateway out: netpipe chooses them"))
+
+    Err(Error::usage(message)
+        .with_hint("leave the address and the gateway out: netpipe chooses them"))
 }
 
-/// Adds the routes and checks the ports, once the addresses are chosen. With `own_routes` it adds no
-/// default route.
+/// Whether an attachment gets a default route through its network's gateway without asking for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NetworkDefaultRouteMode {
+    Add,
+    /// The container engine specifies all routes itself.
+    Omit,
+}
+
+/// Adds the network's routes to the record and checks its published ports. Runs after addresses are
+/// chosen.
 pub fn fill_routes_and_check_ports(
     record: &mut AttachmentRecord,
     spec: Option<&NetworkSpec>,
-    own_routes: bool,
+    default_route: NetworkDefaultRouteMode,
 ) -> Result<()> {
     if let Some(spec) = spec.filter(|_| record.default_route) {
         add_network_gateways_to_record(record, spec);
@@ -185,20 +211,30 @@ pub fn fill_routes_and_check_ports(
     let name = record.network.clone();
     check_addresses_fit_network(record, name.as_ref().zip(spec))?;
     publish::check_ports_and_set_hairpin_flag(record, spec)?;
-    // In other networks, Docker's own gateway counts.
-    let is_dockers = record.is_routed_by_docker();
-    let Some(spec) = spec.filter(|it| it.is_managed() || it.default_route && !is_dockers) else {
+
+    // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
+    let is_routed_by_docker = record.is_routed_by_docker();
+    let Some(spec) =
+        spec.filter(|spec| spec.is_managed() || spec.default_route && !is_routed_by_docker)
+    else {
         return Ok(());
     };
-    if !own_routes {
+
+    if default_route == NetworkDefaultRouteMode::Add {
         add_network_gateways_to_record(record, spec);
     }
     if spec.internal && !record.gateways.is_empty() {
         record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
     }
-    let is_used = |to: IpNetwork| record.addresses.iter().any(|own| own.contains(to.ip()));
+
+    let has_address_in = |destination: IpNetwork| {
+        record
+            .addresses
+            .iter()
+            .any(|address| address.contains(destination.ip()))
+    };
     let mut routes = managed_network::ipv6_subnet_routes_via_gateway(spec);
-    routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
+    routes.retain(|route| has_address_in(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     if record.backend.is_some() {
         multihomed::add_reply_routes_to_record(record, spec);
@@ -206,60 +242,67 @@ pub fn fill_routes_and_check_ports(
     Ok(())
 }
 
-/// Adds the network's gateway for each address family that has none.
+/// Adds the network's gateway for each address family that has no gateway yet.
 fn add_network_gateways_to_record(record: &mut AttachmentRecord, spec: &NetworkSpec) {
-    for own in &record.addresses {
-        let mut known = record.gateways.iter();
-        if !known.any(|gateway| gateway.is_ipv4() == own.is_ipv4()) {
-            record.gateways.extend(spec.gateway_for(*own));
+    for address in &record.addresses {
+        let mut gateways = record.gateways.iter();
+        if !gateways.any(|gateway| gateway.is_ipv4() == address.is_ipv4()) {
+            record.gateways.extend(spec.gateway_for(*address));
         }
     }
 }
 
-/// Whether its own network, or another one on its segment, asks for port security.
+/// Returns whether the attachment's network, or another network on its segment, requires port
+/// security.
 pub(super) fn requires_port_security<'n>(
     ctx: &Context,
     record: &AttachmentRecord,
-    own: Option<&NetworkSpec>,
-    mut all: impl Iterator<Item = &'n NetworkSpec>,
+    network: Option<&NetworkSpec>,
+    mut all_networks: impl Iterator<Item = &'n NetworkSpec>,
 ) -> bool {
-    own.is_some_and(|spec| spec.port_security)
-        || all.any(|spec| {
+    network.is_some_and(|spec| spec.port_security)
+        || all_networks.any(|spec| {
             ctx.records
                 .link_names
                 .is_on_port_security_network(record, spec)
         })
 }
 
-/// A record without the routes that [`fill_routes_and_check_ports`] has added, and without the port security of any
-/// network.
+/// Returns a copy of the record without the routes that [`fill_routes_and_check_ports`] added, and
+/// without port security that a network requires.
 pub fn copy_without_network_defaults<'n>(
     ctx: &Context,
     record: &AttachmentRecord,
     spec: Option<&NetworkSpec>,
-    all: impl Iterator<Item = &'n NetworkSpec>,
+    all_networks: impl Iterator<Item = &'n NetworkSpec>,
 ) -> AttachmentRecord {
-    let mut asked = record.clone();
-    let is_default = requires_port_security(ctx, record, spec, all);
-    asked.port_security.take_if(|on| *on && is_default);
-    // A metric needs its gateway beside it, unless the link is named by its network.
-    let is_given = |spec: &NetworkSpec| {
+    let mut stripped = record.clone();
+    let is_security_inherited = requires_port_security(ctx, record, spec, all_networks);
+    stripped
+        .port_security
+        .take_if(|enabled| *enabled && is_security_inherited);
+
+    // An explicit metric needs an explicit gateway next to it, so keep the gateway in that case,
+    // unless the link is specified by its network.
+    let inherits_default_route = |spec: &NetworkSpec| {
         spec.default_route
             && record
                 .metric
-                .is_none_or(|it| it == BACKUP_DEFAULT_ROUTE_METRIC)
+                .is_none_or(|metric| metric == BACKUP_DEFAULT_ROUTE_METRIC)
     };
-    if let Some(spec) = spec.filter(|spec| is_on_gateway_link(record, spec) || is_given(spec)) {
+    if let Some(spec) =
+        spec.filter(|spec| is_on_gateway_link(record, spec) || inherits_default_route(spec))
+    {
         let implied = [
             managed_network::ipv6_subnet_routes_via_gateway(spec),
             multihomed::build_backend_reply_routes(record, spec),
         ]
         .concat();
-        asked.routes.retain(|route| {
+        stripped.routes.retain(|route| {
             !implied.contains(route) && !multihomed::is_host_route_to_service_ip(route)
         });
-        asked.gateways.retain(|ip| !spec.gateways.contains(ip));
-        asked.metric.take_if(|metric| {
+        stripped.gateways.retain(|ip| !spec.gateways.contains(ip));
+        stripped.metric.take_if(|metric| {
             *metric
                 == if spec.internal {
                     INTERNAL_DEFAULT_ROUTE_METRIC
@@ -268,5 +311,5 @@ pub fn copy_without_network_defaults<'n>(
                 }
         });
     }
-    asked
+    stripped
 }

@@ -1,4 +1,5 @@
-//! Attaches a target to a link: resolve → reserve → plan → exec → commit.
+//! The `attach` command: resolves the target, plans the kernel changes, reserves the addresses in
+//! the store, applies the plan and commits the record.
 
 pub mod addresses;
 pub mod batch;
@@ -23,7 +24,7 @@ mod surplus_warnings;
 #[cfg(test)]
 mod tests;
 
-pub use dry_run::{dry_run_attach, dry_run_with_given_networks};
+pub use dry_run::{ExistingAttachmentPolicy, dry_run_attach, dry_run_with_given_networks};
 pub use exact::{attach_dropping_omitted_settings, dry_run_exact_attach};
 pub use request::{build_request, resolve_link_arg_as_network};
 
@@ -31,7 +32,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::change::transaction::{self, PendingRecordAndNewIps};
+use crate::change::transaction::{self, PendingRecordAndNewIps, ReservationOutcome};
 use crate::change::{recover, remove, repair};
 use crate::inspect::self_managed::has_container_moved_default_route;
 use crate::link::veth;
@@ -39,7 +40,7 @@ use crate::services::{backend, service_labels};
 use crate::{access, dhcp};
 use compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
 use extend::plan_address_additions;
-use group::{OpenTargetWithRequests, ReplacedRecord};
+use group::{AttachBatchMode, OpenTargetWithRequests, ReplacedRecord};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::open_target::OpenTarget;
@@ -64,6 +65,7 @@ const ACCESS_LABEL_HINT: &str = "give the container the label netpipe.in or netp
 
 const SERVICE_LABEL_HINT: &str = "give the container the label netpipe.service";
 
+/// What an `attach` call did to the attachment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AttachChangeKind {
@@ -71,9 +73,9 @@ pub enum AttachChangeKind {
     Extended,
     Repaired,
     Replaced,
-    /// Only its traffic shaping has changed.
+    /// Only the attachment's traffic shaping changed.
     Reshaped,
-    /// Only its access lists or its services have changed.
+    /// Only the attachment's access lists or services changed.
     Updated,
     Unchanged,
 }
@@ -89,10 +91,10 @@ impl AttachChangeKind {
 pub struct AttachOutcome {
     pub change: AttachChangeKind,
     pub record: AttachmentRecord,
-    /// The replaced attachment's addresses that this one does not have.
+    /// The addresses that the replaced attachment had and the new attachment does not have.
     pub freed: Vec<IpNetwork>,
     pub warnings: Vec<String>,
-    /// The previous record, if the link has stayed and only its settings were replaced.
+    /// The previous record, if the existing link was kept and only its settings were replaced.
     pub changed_in_place: Option<Box<AttachmentRecord>>,
 }
 
@@ -107,11 +109,12 @@ impl AttachOutcome {
         }
     }
 
-    /// Whether the previous link's lease holder may still be running, about to exit. A repair has
-    /// already waited for it.
+    /// Returns whether the previous link's DHCP renewer may still be running, about to exit. A
+    /// repair has already waited for that renewer to exit.
     pub fn may_have_stale_renewer(&self) -> bool {
-        let is_held = self.change == AttachChangeKind::Repaired && self.record.leasing.held;
-        self.change.is_new_link() && !is_held && self.changed_in_place.is_none()
+        let renewer_was_awaited =
+            self.change == AttachChangeKind::Repaired && self.record.leasing.held;
+        self.change.is_new_link() && !renewer_was_awaited && self.changed_in_place.is_none()
     }
 }
 
@@ -121,49 +124,61 @@ pub fn attach_target(
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let plugged = attach_or_update(ctx, request, wait, None);
-    update_dns_and_restart_renewer(ctx, request, plugged)
+    let result = attach_or_update(ctx, request, wait, None);
+    update_dns_and_restart_renewer(ctx, request, result)
 }
 
-/// Attaches an engine's container whose record of an earlier run was just removed, with its leases.
+/// Attaches an engine's container and reuses the DHCP leases of `previous_run`, the just-removed
+/// record of the container's previous run.
 pub fn attach_with_previous_leases(
     ctx: &Context,
     request: &AttachRequest,
-    earlier: Option<&AttachmentRecord>,
+    previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
-    update_dns_and_restart_renewer(ctx, request, attach_or_update(ctx, request, None, earlier))
+    update_dns_and_restart_renewer(
+        ctx,
+        request,
+        attach_or_update(ctx, request, None, previous_run),
+    )
 }
 
-/// Restarts the background lease holder of the new attachment, or of the restored one.
+/// Finishes an attach: updates the target's `resolv.conf`, adds warnings, and restarts the
+/// background DHCP renewer. After a failed replacement, restarts the restored attachment's renewer
+/// instead.
 fn update_dns_and_restart_renewer(
     ctx: &Context,
     request: &AttachRequest,
-    plugged: Result<AttachOutcome>,
+    result: Result<AttachOutcome>,
 ) -> Result<AttachOutcome> {
-    if plugged.is_err() && request.replace {
+    if result.is_err() && request.replace {
         dhcp::renewer_process::restart_after_failed_replace(ctx, request);
     }
-    let mut outcome = plugged?;
+
+    let mut outcome = result?;
     crate::change::resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
-    // `status` reports the same, so an engine that fails now costs only this warning.
+    // Ignore errors from the container engine here: only a warning is lost, and `status` shows that
+    // warning too.
     let bypasses = access::bypass::find_bypass_warnings(ctx, &outcome.record);
     outcome.warnings.extend(bypasses.unwrap_or_default());
+
     if outcome.record.is_host_target() {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_host_inbound_ports(&outcome.record)
         });
     }
-    let is_new = matches!(
+
+    let link_was_recreated = matches!(
         outcome.change,
         AttachChangeKind::Repaired | AttachChangeKind::Replaced
     ) && outcome.changed_in_place.is_none();
     if outcome.record.leasing.held
         && let Err(error) =
-            dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, is_new)
+            dhcp::renewer_process::restart_if_needed(ctx, &outcome.record.owner, link_was_recreated)
     {
-        let why = format!("no process renews its leases: {error}");
-        outcome.warnings.push(why);
+        let warning = format!("no process renews its leases: {error}");
+        outcome.warnings.push(warning);
     }
+
     Ok(outcome)
 }
 
@@ -171,11 +186,11 @@ fn attach_or_update(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
-    earlier: Option<&AttachmentRecord>,
+    previous_run: Option<&AttachmentRecord>,
 ) -> Result<AttachOutcome> {
-    with_locked_recovered_target(ctx, request, wait, |mut site, request, records| {
-        site.earlier = earlier.cloned().map(Box::new);
-        let mut outcome = create_update_or_replace(ctx, site, request, records)?;
+    with_locked_recovered_target(ctx, request, wait, |mut open_target, request, records| {
+        open_target.earlier = previous_run.cloned().map(Box::new);
+        let mut outcome = create_update_or_replace(ctx, open_target, request, records)?;
         if matches!(ctx.origin, RequestOrigin::Typed(_)) {
             let warning = surplus_warnings::omitted_settings_kept_warning(
                 ctx,
@@ -185,6 +200,7 @@ fn attach_or_update(
             );
             outcome.warnings.extend(warning);
         }
+
         Ok(outcome)
     })
 }
@@ -198,6 +214,7 @@ fn create_update_or_replace(
     let Some((record, difference)) = find_matching_attachment(request, records) else {
         return create_attachment(ctx, &mut open_target, request, records, None);
     };
+
     if !difference.is_satisfied() {
         let allowed = ctx.origin.reject_engine_managed_link(record);
         allowed.map_err(|error| match difference.lists {
@@ -206,6 +223,7 @@ fn create_update_or_replace(
             None => error,
         })?;
     }
+
     if difference.conflicts.is_empty() {
         return update_and_repair_in_place(
             ctx,
@@ -216,10 +234,12 @@ fn create_update_or_replace(
             difference,
         );
     }
+
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     if !request.replace {
         return Err(already_attached_error(record, &difference));
     }
+
     replace_attachment(
         ctx,
         open_target,
@@ -228,7 +248,8 @@ fn create_update_or_replace(
     )
 }
 
-/// The request that replaces an attachment, pinned to its interface.
+/// Builds the request that replaces `record`. It keeps the interface name and the settings that
+/// `request` omits.
 fn build_replacement_request(request: &AttachRequest, record: &AttachmentRecord) -> AttachRequest {
     let mut request = compare::with_previous_access_lists(
         compare::with_previous_shape_and_security(request, record),
@@ -239,23 +260,26 @@ fn build_replacement_request(request: &AttachRequest, record: &AttachmentRecord)
     request
 }
 
-/// Recreates the attachment that the request refers to, even if the request is only a subset of it.
+/// Deletes and recreates the attachment that the request refers to, even if the attachment already
+/// satisfies the request.
 pub fn recreate_attachment(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
-    let made = with_locked_recovered_target(ctx, request, wait, |mut site, request, records| {
-        let Some((record, _)) = find_matching_attachment(request, records) else {
-            return create_attachment(ctx, &mut site, request, records, None);
-        };
-        remove::free_nic_if_gone_target_holds_it(ctx, &mut site, request)?;
-        replace_attachment(ctx, site, request, record)
-    });
-    update_dns_and_restart_renewer(ctx, request, made)
+    let result =
+        with_locked_recovered_target(ctx, request, wait, |mut open_target, request, records| {
+            let Some((record, _)) = find_matching_attachment(request, records) else {
+                return create_attachment(ctx, &mut open_target, request, records, None);
+            };
+            remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
+            replace_attachment(ctx, open_target, request, record)
+        });
+    update_dns_and_restart_renewer(ctx, request, result)
 }
 
-/// Locks, recovers and opens a request's target, and runs `work` with its records.
+/// Locks the request's target, recovers its unfinished records, opens its namespace, and then runs
+/// `work` with the target's records.
 fn with_locked_recovered_target<T>(
     ctx: &Context,
     request: &AttachRequest,
@@ -267,56 +291,69 @@ fn with_locked_recovered_target<T>(
     } else {
         format!("`{}`", request.target)
     };
+
     with_error_context(
         &format!("cannot attach {target} to `{}`", request.format_link_arg()),
         || {
-            // The repairs below come before the target is opened.
+            // Check the kernel now, because the repairs below run before the target is opened.
             ctx.require_supported_kernel()?;
-            let (place, far, _locks) = veth::resolve_and_lock_targets(ctx, request, wait)?;
-            let request = &veth::with_canonical_peer_name(request, far.as_ref());
-            let records = recover::recover_pending_records(ctx, &place)?;
+            let (resolved_target, peer, _locks) =
+                veth::resolve_and_lock_targets(ctx, request, wait)?;
+            let request = &veth::with_canonical_peer_name(request, peer.as_ref());
+            let records = recover::recover_pending_records(ctx, &resolved_target)?;
+
             let link = &request.link.name;
-            let revived = bridge_repair::recreate_if_missing(ctx, link)?;
+            let bridge_was_recreated = bridge_repair::recreate_if_missing(ctx, link)?;
             netpipe_tenants::converge(ctx, ConvergeScope::ForRequest(request))?;
-            recover::reclaim_abandoned_published_ports(ctx, &place.target, request)?;
-            let done = run_with_inherited_links_removed(ctx, &place, request, records, |records| {
-                work(
-                    open_target_for_requests(ctx, &place, far, &[request], records)?,
-                    request,
-                    records,
-                )
-            });
-            done.map_err(|error| {
-                add_was_repaired_hint(error, revived, &format!("the bridge `{link}`"))
+            recover::reclaim_abandoned_published_ports(ctx, &resolved_target.target, request)?;
+
+            let result = run_with_inherited_links_removed(
+                ctx,
+                &resolved_target,
+                request,
+                records,
+                |records| {
+                    work(
+                        open_target_for_requests(ctx, &resolved_target, peer, &[request], records)?,
+                        request,
+                        records,
+                    )
+                },
+            );
+            result.map_err(|error| {
+                add_was_repaired_hint(error, bridge_was_recreated, &format!("the bridge `{link}`"))
             })
         },
     )
 }
 
-/// Tells of a repair that came before a failure. It stays, as `check --repair` would make it too.
-fn add_was_repaired_hint(error: Error, did: bool, what: &str) -> Error {
-    if did {
+/// Adds a hint that `object` was repaired before the failure. The repair is not rolled back,
+/// because `check --repair` would make the same repair.
+fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Error {
+    if was_repaired {
         error.with_hint(format!(
-            "{what} differed from its record, and has been repaired"
+            "{object} differed from its record, and has been repaired"
         ))
     } else {
         error
     }
 }
 
-/// Retries while other processes take the addresses that `auto` chose.
+/// Runs `attempt`, and retries it when another process takes an address that `auto` chose.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
-    mut attempt: impl FnMut(&mut OpenTarget<'_>) -> Result<Result<T, AddressConflict>>,
+    mut attempt: impl FnMut(&mut OpenTarget<'_>) -> Result<ReservationOutcome<T>>,
 ) -> Result<T> {
-    // No link is locked between attempts: freeing an address may need the same lock, and probes are
-    // slow.
+    // No link lock is held between attempts: freeing an address may need that lock, and address
+    // probes are slow.
     while open_target.lost < MAX_CAS_ATTEMPTS {
         match attempt(open_target) {
-            Ok(Ok(outcome)) => return Ok(outcome),
-            Ok(Err(taken)) => free_conflicting_ip_or_fail(ctx, request, taken)?,
+            Ok(ReservationOutcome::Reserved(outcome)) => return Ok(outcome),
+            Ok(ReservationOutcome::AddressInUse(conflict)) => {
+                free_conflicting_ip_or_fail(ctx, request, *conflict)?
+            }
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => continue,
             Err(_)
                 if recover::reclaim_abandoned_addresses(
@@ -330,10 +367,11 @@ fn retry_on_address_conflict<T>(
         }
         open_target.lost += 1;
     }
+
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
 }
 
-/// Creates a new attachment, possibly in place of a removed one.
+/// Creates a new attachment. `replaced` is the removed attachment that it replaces, if any.
 fn create_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -341,40 +379,39 @@ fn create_attachment(
     records: &[AttachmentRecord],
     replaced: Option<ReplacedRecord<'_>>,
 ) -> Result<AttachOutcome> {
-    retry_on_address_conflict(ctx, open_target, request, |site| {
-        let new = OpenTargetWithRequests {
-            site,
+    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+        let target = OpenTargetWithRequests {
+            site: open_target,
             requests: &[request],
             records,
             replaced,
         };
-        transaction::extract_only_attachment_result(group::create_attachments(
-            ctx,
-            vec![new],
-            true,
-        )?)
+        let outcome = group::create_attachments(ctx, vec![target], AttachBatchMode::Unbatched)?;
+        transaction::extract_only_attachment_result(outcome)
     })
 }
 
-/// Succeeds if a taken address is worth a retry: `auto` chose it, or a crashed netpipe on this host
-/// had left it behind.
+/// Returns `Ok` if an address conflict is worth a retry: `auto` chose the address, or a crashed
+/// netpipe process on this host left it behind and it has now been freed.
 fn free_conflicting_ip_or_fail(
     ctx: &Context,
     request: &AttachRequest,
     conflict: AddressConflict,
 ) -> Result<()> {
-    let given = request
+    let is_static = request
         .static_ips_of_both_ends()
         .any(|ip| ip == conflict.ip);
-    if !given || recover::try_free_abandoned_address(ctx, &conflict)? {
+    if !is_static || recover::try_free_abandoned_address(ctx, &conflict)? {
         return Ok(());
     }
+
     if conflict.held.holder.is_some()
         || conflict.held.service_name().is_some()
         || (conflict.held.is_engine_reservation() && ctx.origin.engine_network().is_none())
     {
         return Err(conflict.into());
     }
+
     match (&conflict.held.owner, request.reserved) {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
@@ -385,33 +422,35 @@ fn free_conflicting_ip_or_fail(
     }
 }
 
-/// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
+/// Stores the flags `named`, `pipework_for`, `unprobed` and `own_port_security` of a repeated
+/// request in the record. Returns the new record, or `None` if nothing changed.
 fn write_request_flags_to_store(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
-    let mut told = record.clone();
+    let mut updated = record.clone();
     if request.ifname.is_some() && !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
-        told.named = Some(true);
+        updated.named = Some(true);
     }
-    if request.is_from_pipework && told.pipework_for.is_some() {
-        told.pipework_for = Some(open_target.place.container.clone().unwrap_or_default());
+    if request.is_from_pipework && updated.pipework_for.is_some() {
+        updated.pipework_for = Some(open_target.place.container.clone().unwrap_or_default());
     }
-    told.leasing.unprobed |= request.no_probe;
-    if let Some(inherited) = &mut told.inherited {
+    updated.leasing.unprobed |= request.no_probe;
+    if let Some(inherited) = &mut updated.inherited {
         inherited.own_port_security |= request.port_security;
     }
-    if told == *record {
+
+    if updated == *record {
         return Ok(None);
     }
-    ctx.registry()?.update_attachment(record, &told)?;
-    Ok(Some(told))
+    ctx.registry()?.update_attachment(record, &updated)?;
+    Ok(Some(updated))
 }
 
-/// Changes an attachment that does not conflict with the request. Its access lists and services come first, so that
-/// a link which is repaired or extended never has the earlier ones.
+/// Updates an attachment that does not conflict with the request. Access lists and services are set
+/// first, so that a repaired or extended link never runs with the old ones.
 fn update_and_repair_in_place(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -423,12 +462,14 @@ fn update_and_repair_in_place(
     if !difference.changes_lists_or_services() {
         return repair_and_add_addresses(ctx, open_target, request, record, records, &difference);
     }
+
     let lists = difference.lists.take();
     let services = difference.services.take();
     let network = record.network.as_ref();
-    let names = services.as_deref().unwrap_or_default();
-    services::allocate::check_named_network_allows_backends(ctx, names, network)?;
-    let new = services::allocate::find_missing_services(ctx, network, names)?;
+    let service_names = services.as_deref().unwrap_or_default();
+    services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
+    let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
+
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {
@@ -438,16 +479,18 @@ fn update_and_repair_in_place(
             updated =
                 service_labels::set_services_and_reply_routes(ctx, open_target, record, services)?;
         }
-        let current = |one: &AttachmentRecord| {
-            if one.owner == updated.owner {
+
+        let refresh = |other: &AttachmentRecord| {
+            if other.owner == updated.owner {
                 updated.clone()
             } else {
-                one.clone()
+                other.clone()
             }
         };
-        let records = Vec::from_iter(records.iter().map(current));
+        let records = Vec::from_iter(records.iter().map(refresh));
         repair_and_add_addresses(ctx, open_target, request, &updated, &records, &difference)
     };
+
     match update() {
         Ok(outcome) if outcome.change == AttachChangeKind::Unchanged => Ok(AttachOutcome {
             change: AttachChangeKind::Updated,
@@ -457,16 +500,16 @@ fn update_and_repair_in_place(
         Err(mut error) => {
             ctx.interrupt.clear_received_signal();
             if updated.backend != record.backend
-                && let Err(why) = backend::roll_back_services_and_health(ctx, record)
+                && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, record)
             {
-                error = error.with_hint(format!("the new services stay: {why}"));
+                error = error.with_hint(format!("the new services stay: {rollback_error}"));
             }
-            if let Err(why) =
+            if let Err(rollback_error) =
                 access::set_access_lists_and_names(ctx, record, record.own_access_lists(), |_| {})
             {
-                error = error.with_hint(format!("the new access lists stay: {why}"));
+                error = error.with_hint(format!("the new access lists stay: {rollback_error}"));
             }
-            new.remove_if_unused(ctx);
+            new_services.remove_if_unused(ctx);
             Err(error)
         }
     }
@@ -482,8 +525,9 @@ fn repair_and_add_addresses(
     records: &[AttachmentRecord],
     difference: &AttachRequestDiff,
 ) -> Result<AttachOutcome> {
-    let told = write_request_flags_to_store(ctx, open_target, request, record)?;
-    let record = told.as_ref().unwrap_or(record);
+    let updated = write_request_flags_to_store(ctx, open_target, request, record)?;
+    let record = updated.as_ref().unwrap_or(record);
+
     let repaired = repair::repair_attachment(
         ctx,
         open_target,
@@ -492,6 +536,7 @@ fn repair_and_add_addresses(
         repair::NetAdminRepairMode::Skip,
     )?;
     let record = repaired.as_ref().unwrap_or(record);
+
     if difference.is_satisfied() {
         let change = match repaired {
             Some(_) => AttachChangeKind::Repaired,
@@ -499,22 +544,24 @@ fn repair_and_add_addresses(
         };
         return Ok(AttachOutcome::new(change, record.clone()));
     }
-    retry_on_address_conflict(ctx, open_target, request, |site| {
-        let extension = plan_address_additions(ctx, site, request, record, difference)?;
+
+    retry_on_address_conflict(ctx, open_target, request, |open_target| {
+        let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
         ctx.probes.fail_and_schedule_if_pending()?;
         let reservation = PendingRecordAndNewIps {
             pending: &extension.pending,
             known: Some(record),
             fresh: extension.pending.adding.iter().map(|ip| ip.ip()).collect(),
         };
-        let done = transaction::reserve_apply_and_commit_one(
+
+        let result = transaction::reserve_apply_and_commit_one(
             ctx,
-            site,
+            open_target,
             &extension.steps,
             reservation,
             None,
         )?;
-        Ok(done.map(|record| AttachOutcome {
+        Ok(result.map(|record| AttachOutcome {
             warnings: extension.warnings,
             ..AttachOutcome::new(AttachChangeKind::Extended, record)
         }))
@@ -528,8 +575,9 @@ fn repair_and_add_addresses(
     })
 }
 
-/// Takes the old attachment down and creates the new one; restores the old one on failure. One of
-/// them is always recorded, and the old addresses stay reserved until the new one is complete.
+/// Tears down the old attachment and creates the new one; restores the old attachment on failure.
+/// The store always has a record of one of the two, and the old addresses stay reserved until the
+/// new attachment is complete.
 fn replace_attachment(
     ctx: &Context,
     open_target: OpenTarget<'_>,
@@ -556,55 +604,62 @@ fn replace_attachment(
             error
         }
     })?;
+
     let keeps_own_default = has_container_moved_default_route(ctx, &open_target, record)?;
-    let place = open_target.place;
-    let far = open_target.far.map(|far| far.place);
-    // The old attachment's far end may be in a third target.
+    let resolved_target = open_target.place;
+    let peer = open_target.far.map(|peer| peer.place);
+    // Lock the old attachment's veth peer too, because it may be in a third target.
     let _locks = ctx.lock_target_and_peer(record)?;
-    let given_up = dhcp::find_leases_to_release(record, request);
+
+    let leases_to_release = dhcp::find_leases_to_release(record, request);
     // Release the leases while the link can still send.
-    let broken = remove::release_dhcp_leases_best_effort(
+    let release_failure = remove::release_dhcp_leases_best_effort(
         ctx,
-        TargetPresence::Here(place),
+        TargetPresence::Here(resolved_target),
         record,
-        &given_up,
+        &leases_to_release,
     )
     .pop();
-    let room = match broken {
+    let teardown = match release_failure {
         Some((_, error)) => Err(error),
-        None => remove::tear_down_for_replacement(ctx, place, record),
+        None => remove::tear_down_for_replacement(ctx, resolved_target, record),
     };
-    let replaced = room.and_then(|leaving| {
-        let mut others = ctx.registry()?.attachments_of_target(&place.target)?;
+
+    let replaced = teardown.and_then(|leaving| {
+        let mut others = ctx
+            .registry()?
+            .attachments_of_target(&resolved_target.target)?;
         others.retain(|other| other.owner != record.owner);
-        let mut again = open_target_for_requests(ctx, place, far, &[request], &others)?;
-        again.inside.is_self_managed = keeps_own_default;
+        let mut reopened_target =
+            open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
+        reopened_target.inside.is_self_managed = keeps_own_default;
         let replaced = ReplacedRecord {
             before: record,
             leaving: &leaving,
         };
-        create_attachment(ctx, &mut again, request, &others, Some(replaced))
+        create_attachment(ctx, &mut reopened_target, request, &others, Some(replaced))
     });
+
     match replaced {
         Ok(outcome) => {
             crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
-            let has = |ip: &&IpNetwork| {
-                let mut held = outcome.record.all_addresses();
-                held.any(|held| held.ip() == ip.ip())
+            let is_kept = |ip: &&IpNetwork| {
+                let mut new_addresses = outcome.record.all_addresses();
+                new_addresses.any(|new_address| new_address.ip() == ip.ip())
             };
-            let freed = record.all_addresses().filter(|ip| !has(ip));
+            let freed = record.all_addresses().filter(|ip| !is_kept(ip));
             Ok(AttachOutcome {
                 change: AttachChangeKind::Replaced,
                 freed: freed.copied().collect(),
                 ..outcome
             })
         }
-        Err(error) => Err(match restore_with_retries(ctx, place, record) {
+        Err(error) => Err(match restore_with_retries(ctx, resolved_target, record) {
             Ok(()) => error.with_hint("the previous attachment has been restored"),
-            Err(why) => error.with_hint(format!(
-                "the previous attachment could not be restored ({why}); repair it: \
+            Err(restore_error) => error.with_hint(format!(
+                "the previous attachment could not be restored ({restore_error}); repair it: \
                  netpipe check {} --repair",
-                place.target
+                resolved_target.target
             )),
         }),
     }
@@ -617,37 +672,42 @@ fn restore_with_retries(
     record: &AttachmentRecord,
 ) -> Result<()> {
     ctx.interrupt.clear_received_signal();
-    let mut back = restore_torn_down_attachment(ctx, resolved_target, record);
+
+    let mut result = restore_torn_down_attachment(ctx, resolved_target, record);
     for _ in 0..MAX_RESTORE_RETRIES {
-        let away = matches!(&back, Err(why) if why.kind() == ErrorKind::Unreachable);
-        if !away || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
+        let is_store_unreachable =
+            matches!(&result, Err(error) if error.kind() == ErrorKind::Unreachable);
+        if !is_store_unreachable || ctx.interrupt.sleep_for(Duration::from_secs(1)).is_err() {
             break;
         }
-        back = restore_torn_down_attachment(ctx, resolved_target, record);
+        result = restore_torn_down_attachment(ctx, resolved_target, record);
     }
-    back
+    result
 }
 
-/// Restores an attachment, however much of it has been taken down.
+/// Restores an attachment that has been partly or completely torn down.
 pub fn restore_torn_down_attachment(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let Some(now) = registry.attachment(&record.owner)? else {
+    let Some(stored_record) = registry.attachment(&record.owner)? else {
         return Err(Error::failed("its record no longer exists"));
     };
-    let mut site = OpenTarget::open_for_record(ctx, resolved_target, &now)?;
+
+    let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &stored_record)?;
     let records = registry.attachments_of_target(&resolved_target.target)?;
     match repair::repair_attachment(
         ctx,
-        &mut site,
-        &now,
+        &mut open_target,
+        &stored_record,
         &records,
         repair::NetAdminRepairMode::Restore,
     )? {
-        None if now.is_unfinished() => registry.activate_attachment(&now).map(drop),
+        None if stored_record.is_unfinished() => {
+            registry.activate_attachment(&stored_record).map(drop)
+        }
         _ => Ok(()),
     }
 }

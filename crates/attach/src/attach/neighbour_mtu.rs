@@ -1,6 +1,8 @@
-//! Updates the attachments that have inherited a neighbour's `--mtu`, when that neighbour changes it.
+//! Updates the attachments that inherited their MTU from a neighbour's `--mtu`, when that
+//! neighbour's MTU changes.
 //!
-//! A bridge without an MTU of its own has that of its narrowest port, and gives it to each new attachment.
+//! A bridge without an explicit MTU takes the lowest MTU of its ports, and each new attachment
+//! inherits that MTU.
 
 use crate::change::update::lock_and_update_attachment;
 use netpipe_base::Result;
@@ -10,24 +12,26 @@ use netpipe_host::bridge::mtu::find_default_attachment_mtu;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 
+/// A planned MTU change for the attachments that inherited a bridge's MTU.
 pub struct NeighbourMtuUpdate {
     neighbours: Vec<AttachmentRecord>,
     mtu: u32,
 }
 
 impl NeighbourMtuUpdate {
-    /// Returns none if changing `record` to `request` concerns no neighbour.
+    /// Plans the MTU update for changing `record` to `request`. Returns `None` if no neighbour is
+    /// affected.
     pub fn plan(
         ctx: &Context,
         request: &AttachRequest,
         record: &AttachmentRecord,
     ) -> Result<Option<Self>> {
-        let stays = request.link.name == record.link;
-        let requested = request.mtu.map(|mtu| mtu.0).filter(|_| stays);
+        let keeps_link = request.link.name == record.link;
+        let requested = request.mtu.map(|mtu| mtu.0).filter(|_| keeps_link);
         Self::plan_for_mtu(ctx, requested, record)
     }
 
-    /// The same for the removal of `record`.
+    /// Plans the MTU update for detaching `record`. Returns `None` if no neighbour is affected.
     pub fn plan_for_detach(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
         Self::plan_for_mtu(ctx, None, record)
     }
@@ -43,13 +47,15 @@ impl NeighbourMtuUpdate {
         {
             return Ok(None);
         }
+
         let inherited = record.port_mtu();
         let Some(default) =
             find_default_attachment_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited)
         else {
             return Ok(None);
         };
-        // An administrator may have fixed another bridge at this MTU.
+        // Only touch bridges that netpipe owns: on another bridge, an administrator may have set
+        // this MTU explicitly.
         let Some(bridge) =
             linux_bridge::find(ctx, &record.link)?.filter(LinuxBridge::is_owned_by_netpipe)
         else {
@@ -57,42 +63,46 @@ impl NeighbourMtuUpdate {
         };
 
         let mut neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
-        neighbours.retain(|it| {
-            it.kind == LinkKind::Bridge && it.own_mtu == Some(false) && it.port_mtu() == inherited
+        neighbours.retain(|attachment| {
+            attachment.kind == LinkKind::Bridge
+                && attachment.own_mtu == Some(false)
+                && attachment.port_mtu() == inherited
         });
-        let changing = Vec::from_iter(
+        let changing_ports = Vec::from_iter(
             neighbours
                 .iter()
                 .chain([record])
-                .flat_map(|it| &it.host_ifname),
+                .flat_map(|attachment| &attachment.host_ifname),
         );
         let mut other_ports = bridge.ports;
-        other_ports.retain(|port| changing.iter().all(|name| name.as_str() != port.name));
+        other_ports.retain(|port| changing_ports.iter().all(|name| name.as_str() != port.name));
 
-        let others = other_ports.iter().map(|port| port.mtu);
-        let mtu = choose_inherited_mtu(inherited, requested.unwrap_or(default), others);
+        let other_mtus = other_ports.iter().map(|port| port.mtu);
+        let mtu = choose_inherited_mtu(inherited, requested.unwrap_or(default), other_mtus);
         Ok((mtu != inherited && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
     }
 
-    /// Resizes the neighbours and then runs `change`: all or nothing. In this order, the repeat of a killed command
-    /// still finds the old MTU. The caller holds no lock of a target.
+    /// Sets the neighbours' MTU and then runs `change`; restores the old MTUs if either fails. The
+    /// neighbours go first so that a killed command, when repeated, still finds the old MTU in its
+    /// record. The caller must not hold a target lock.
     pub fn apply_then_run<T>(
         &self,
         ctx: &Context,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let resized = self
-            .neighbours
-            .iter()
-            .try_for_each(|it| update_inherited_mtu(ctx, &it.owner, it.mtu, self.mtu));
+        let resized = self.neighbours.iter().try_for_each(|neighbour| {
+            update_inherited_mtu(ctx, &neighbour.owner, neighbour.mtu, self.mtu)
+        });
 
         resized.and_then(|()| change()).map_err(|mut error| {
             for AttachmentRecord { owner, mtu, .. } in &self.neighbours {
-                if let Err(why) =
+                if let Err(rollback_error) =
                     update_inherited_mtu(&ctx.to_uninterruptible(), owner, self.mtu, *mtu)
                 {
-                    error =
-                        error.with_hint(format!("{owner} may keep the MTU {}: {why}", self.mtu));
+                    error = error.with_hint(format!(
+                        "{owner} may keep the MTU {}: {rollback_error}",
+                        self.mtu
+                    ));
                 }
             }
             error
@@ -118,7 +128,8 @@ impl NeighbourMtuUpdate {
     }
 }
 
-/// Leaves an attachment alone that another command has changed meanwhile.
+/// Changes an inherited MTU from `old` to `new`. Skips an attachment whose MTU another command has
+/// changed meanwhile.
 fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32) -> Result<()> {
     let edit = |record: &mut AttachmentRecord| {
         if record.own_mtu == Some(false) && record.mtu == old {
@@ -129,13 +140,14 @@ fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32)
     lock_and_update_attachment(ctx, owner, edit).map(drop)
 }
 
-/// The bridge's MTU after one port has gone from `old` to `new`, but none that would cost a neighbour its IPv6.
+/// Returns the bridge's MTU after one port changes from `old` to `new`. The result never drops
+/// below 1280 if `old` did not, because the neighbours would lose IPv6.
 fn choose_inherited_mtu(old: u32, new: u32, other_ports: impl IntoIterator<Item = u32>) -> u32 {
-    let narrowest = other_ports.into_iter().fold(new, u32::min);
+    let lowest = other_ports.into_iter().fold(new, u32::min);
     if old >= IPV6_MIN_MTU {
-        narrowest.max(IPV6_MIN_MTU)
+        lowest.max(IPV6_MIN_MTU)
     } else {
-        narrowest
+        lowest
     }
 }
 

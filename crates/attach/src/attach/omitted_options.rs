@@ -18,94 +18,102 @@ use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{AttachRequest, AttachmentDiff, LinkKind, NetworkName, NicSubinterfaceMode};
 use netpipe_tenants::ipam::network;
 
-/// Describes what an attachment has beyond a request and its network, apart from access lists, services and shaping.
+/// Describes the attachment's settings that neither the request nor its network asks for. Access
+/// lists, services and traffic shaping are ignored.
 pub fn describe_unrequested_settings(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> Vec<String> {
-    let own = networks
+    let network = networks
         .iter()
-        .find(|(name, _)| Some(name) == record.network.as_ref());
-    let own = own.map(|(_, spec)| spec);
-    let asked = managed_network::copy_without_network_defaults(
+        .find(|(name, _)| Some(name) == record.network.as_ref())
+        .map(|(_, spec)| spec);
+    let stripped = managed_network::copy_without_network_defaults(
         ctx,
         record,
-        own,
+        network,
         networks.iter().map(|(_, spec)| spec),
     );
     let mut diff = AttachmentDiff {
-        extras: diff_request_against_record(request, &asked).extras,
+        extras: diff_request_against_record(request, &stripped).extras,
         ..AttachmentDiff::default()
     };
 
-    let subnets = match own {
+    let subnets = match network {
         Some(spec) if request.subnets.is_empty() => &spec.subnets,
         _ => &request.subnets,
     };
     if request.wants_auto_address() && !subnets.is_empty() {
-        let kept = subnets
+        let auto_ips = subnets
             .iter()
             .filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
-        let wanted: Vec<IpAddr> = request.static_ips_of_both_ends().chain(kept).collect();
+        let requested_ips: Vec<IpAddr> =
+            request.static_ips_of_both_ends().chain(auto_ips).collect();
         let surplus = record
             .addresses
             .iter()
-            .filter(|own| !wanted.contains(&own.ip()));
+            .filter(|address| !requested_ips.contains(&address.ip()));
         diff.extras
-            .extend(surplus.map(|own| format!("it has the address {own}")));
+            .extend(surplus.map(|address| format!("it has the address {address}")));
     }
+
     if request.wants_lease() {
         if !request.default_route {
             diff.add_unrequested_as_extras(
                 &request.all_gateways(),
-                &asked.gateways,
+                &stripped.gateways,
                 "it has a default route via {}",
             );
         }
         let omits_default = !request.default_route && request.metric.is_none();
         diff.add_extra_if(
-            asked.default_route && omits_default,
+            stripped.default_route && omits_default,
             "it has a default route",
         );
         diff.add_extra_if(
-            asked.metric.is_some() && request.metric.is_none(),
+            stripped.metric.is_some() && request.metric.is_none(),
             "its default route has a metric",
         );
     }
 
-    // An error about the link is reported when the attachment is changed or repaired.
+    // Ignore a failure to look up the link here: it is reported when the attachment is changed or
+    // repaired.
     if request.mtu.is_none() && find_default_mtu(ctx, record).is_ok_and(|mtu| mtu != record.mtu) {
         diff.extras.push(format!("it has the MTU {}", record.mtu));
     }
-    let has = record.to_link_config();
+
+    let recorded_config = record.to_link_config();
     diff.add_extra_if(
-        has.same_subnet && !request.same_subnet,
+        recorded_config.same_subnet && !request.same_subnet,
         "it has --same-subnet",
     );
     diff.add_extra_if(
-        has.no_announce && !request.no_announce,
+        recorded_config.no_announce && !request.no_announce,
         "it has --no-announce",
     );
     diff.add_extra_if(
-        has.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
+        recorded_config.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
         "it has a DHCP timeout",
     );
+
     diff.extras
         .extend(describe_extras_needing_new_link(request, record, networks));
     diff.extras
 }
 
-/// Describes the requested options that a plain repeat of `attach` does not compare.
+/// Describes the requested options that the attachment lacks, among those that `attach` compares
+/// only with `--exact`.
 pub fn describe_unmet_minor_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Vec<String> {
-    let has = record.to_link_config();
+    let recorded_config = record.to_link_config();
     let mut diff = AttachmentDiff::default();
+
     diff.add_conflict_if(
-        request.same_subnet && !has.same_subnet,
+        request.same_subnet && !recorded_config.same_subnet,
         "it lacks --same-subnet",
     );
     diff.add_conflict_if(
@@ -113,7 +121,7 @@ pub fn describe_unmet_minor_options(
         "it announces its addresses",
     );
     diff.add_conflict_if(
-        request.no_firewall && !has.no_firewall,
+        request.no_firewall && !recorded_config.no_firewall,
         "it lacks --no-firewall",
     );
     diff.add_conflict_if(
@@ -121,13 +129,14 @@ pub fn describe_unmet_minor_options(
         "it is not exempt from port security",
     );
     diff.add_conflict_if(
-        request.dhcp_timeout.is_some() && request.dhcp_timeout != has.dhcp_timeout,
+        request.dhcp_timeout.is_some() && request.dhcp_timeout != recorded_config.dhcp_timeout,
         "it has another DHCP timeout",
     );
     diff.add_conflict_if(
-        !request.requested_reserved_ips().is_empty() && !has.reserved,
+        !request.requested_reserved_ips().is_empty() && !recorded_config.reserved,
         "it lacks --reserved",
     );
+
     if let Some(inherited) = &record.inherited {
         diff.add_conflict_if(
             request.port_security
@@ -145,17 +154,21 @@ pub fn describe_unmet_minor_options(
             "it has its gateway only from its network",
         );
     }
+
     for subnet in request.subnets.iter().filter(|_| record.auto) {
-        let is_in = |own: &IpNetwork| subnet.contains(own.ip()) && subnet.prefix() == own.prefix();
+        let is_in_subnet = |address: &IpNetwork| {
+            subnet.contains(address.ip()) && subnet.prefix() == address.prefix()
+        };
         diff.add_conflict_if(
-            !record.addresses.iter().any(is_in),
+            !record.addresses.iter().any(is_in_subnet),
             &format!("it has no address of {subnet}"),
         );
     }
     diff.conflicts
 }
 
-/// Describes the settings that have the requested value, but differ in whether they follow the bridge or the network.
+/// Describes the settings that have the requested value but a different origin: set explicitly, or
+/// inherited from the bridge or the network.
 pub fn describe_setting_origin_mismatches(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -173,6 +186,7 @@ pub fn describe_setting_origin_mismatches(
         record.auto && !request.wants_auto_address(),
         "its address is automatic",
     );
+
     if let Some(inherited) = &record.inherited {
         diff.add_conflict_if(
             inherited.own_port_security && !request.port_security,
@@ -186,51 +200,55 @@ pub fn describe_setting_origin_mismatches(
     diff.conflicts
 }
 
-/// The omitted options whose defaults only a new link can have.
+/// Describes the settings that the request omits and that can only be reset to their default by
+/// recreating the link.
 fn describe_extras_needing_new_link(
     request: &AttachRequest,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> Vec<String> {
     fn describe_if_unrequested<T: std::fmt::Display, A>(
-        what: &str,
-        has: Option<T>,
-        asked: Option<&A>,
+        setting: &str,
+        recorded: Option<T>,
+        requested: Option<&A>,
     ) -> Option<String> {
-        has.filter(|_| asked.is_none())
-            .map(|has| format!("it has the {what} {has}"))
+        recorded
+            .filter(|_| requested.is_none())
+            .map(|recorded| format!("it has the {setting} {recorded}"))
     }
 
-    let default_mac = record
-        .home
-        .as_ref()
-        .map_or_else(|| names::derive_target_mac(&record.owner), |home| home.mac);
-    let has_own_mac = record.mac != default_mac && !record.shares_parent_mac();
+    let default_mac = record.home.as_ref().map_or_else(
+        || names::derive_target_mac(&record.owner),
+        |original_nic| original_nic.mac,
+    );
+    let has_custom_mac = record.mac != default_mac && !record.shares_parent_mac();
+
     let peer = record.peer.as_ref();
-    let far_end = peer.map(|peer| &peer.ifname).filter(|name| {
-        let stem = name
-            .as_str()
-            .trim_end_matches(|it: char| it.is_ascii_digit());
+    let custom_peer_ifname = peer.map(|peer| &peer.ifname).filter(|name| {
+        let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
         !matches!(stem, "eth" | "np")
     });
-    let peer = peer.filter(|peer| {
-        peer.mac != names::derive_target_mac(&peer.attachment_id(&record.owner.host))
+    let peer_with_custom_mac = peer.filter(|peer_with_custom_mac| {
+        peer_with_custom_mac.mac
+            != names::derive_target_mac(&peer_with_custom_mac.attachment_id(&record.owner.host))
     });
-    let port = record
+
+    let custom_host_ifname = record
         .host_ifname
         .as_ref()
         .filter(|name| !names::is_generated_host_ifname(name.as_str()));
     let mode = record
         .nic_mode()
         .filter(|mode| Some(*mode) != NicSubinterfaceMode::default_for_link_kind(record.kind));
-    let told = &record.leasing.told;
+    let dhcp_options = &record.leasing.told;
 
-    // An attachment may be older than the registered network of its link.
+    // Also try without registered networks: the attachment may have been created before its link's
+    // network was registered.
     let is_default = |name: &NetworkName| {
-        [networks, &[]].iter().any(|all| {
-            network::choose_network_name_by_link_and_vlan(all, request, &record.link)
+        [networks, &[]].iter().any(|candidates| {
+            network::choose_network_name_by_link_and_vlan(candidates, request, &record.link)
                 .ok()
-                .is_none_or(|it| it == *name)
+                .is_none_or(|default_name| default_name == *name)
         })
     };
     let is_same_vlan = request.port_vlan() == record.vlan && request.link.name == record.link;
@@ -239,45 +257,55 @@ fn describe_extras_needing_new_link(
         .as_ref()
         .filter(|name| is_same_vlan && !is_default(name));
 
-    let all = [
+    let descriptions = [
         describe_if_unrequested(
             "MAC",
-            has_own_mac.then_some(record.mac),
+            has_custom_mac.then_some(record.mac),
             request.mac.as_ref(),
         ),
         describe_if_unrequested(
             "peer MAC",
-            peer.map(|peer| peer.mac),
+            peer_with_custom_mac.map(|peer| peer.mac),
             request.peer_mac.as_ref(),
         ),
-        describe_if_unrequested("peer interface", far_end, request.peer_ifname.as_ref()),
-        describe_if_unrequested("host interface", port, request.host_ifname.as_ref()),
+        describe_if_unrequested(
+            "peer interface",
+            custom_peer_ifname,
+            request.peer_ifname.as_ref(),
+        ),
+        describe_if_unrequested(
+            "host interface",
+            custom_host_ifname,
+            request.host_ifname.as_ref(),
+        ),
         describe_if_unrequested("mode", mode, request.mode.as_ref()),
         describe_if_unrequested("mode", record.ipoib.mode, request.mode.as_ref()),
         describe_if_unrequested("partition", record.ipoib.pkey, request.pkey.as_ref()),
         describe_if_unrequested(
             "DHCP client id",
-            told.client_id.as_ref(),
+            dhcp_options.client_id.as_ref(),
             request.dhcp_client_id.as_ref(),
         ),
         describe_if_unrequested(
             "DHCP host name",
-            told.hostname.as_ref(),
+            dhcp_options.hostname.as_ref(),
             request.dhcp_hostname.as_ref(),
         ),
         describe_if_unrequested("network", network, request.network.as_ref()),
         (!record.firewall && !request.no_firewall).then(|| "it has --no-firewall".into()),
     ];
-    all.into_iter().flatten().collect()
+    descriptions.into_iter().flatten().collect()
 }
 
-/// Whether an attachment can become exactly as requested without a new link.
+/// Returns whether the attachment can be made to match the request exactly without recreating its
+/// link.
 pub fn can_change_in_place(
     request: &AttachRequest,
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> bool {
-    // Every option that is not copied here needs a new link, also one that is added later.
+    // Copy the options that can change in place. Any other option, including one added in future,
+    // shows up in the diff and needs a new link.
     let mut changed = record.clone();
     changed.mtu = request.mtu.map_or(record.mtu, |mtu| mtu.0);
     changed.gateways = request.all_gateways();
@@ -290,34 +318,37 @@ pub fn can_change_in_place(
     let mut diff = AttachmentDiff::default();
     diff.add_option_differences(request, &changed.to_link_config());
 
-    let (has_link, link) = format_old_and_new_link(request, record);
-    let asks = Vec::from_iter(
+    let (recorded_link, requested_link) = format_old_and_new_link(request, record);
+    let requested_leases = Vec::from_iter(
         request
             .addresses
             .iter()
             .filter_map(LeaseKind::from_address_spec),
     );
-    let leases = &record.leasing.asks;
+    let recorded_leases = &record.leasing.asks;
     let network =
         network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
+
     diff == AttachmentDiff::default()
-        && has_link == link
+        && recorded_link == requested_link
         && request.link.kind.is_none_or(|kind| kind == record.kind)
         && (request.network.is_some() || request.no_register || network == record.network)
         && request.no_firewall != record.firewall
-        && asks.len() == leases.len()
-        && asks.iter().all(|kind| leases.contains(kind))
+        && requested_leases.len() == recorded_leases.len()
+        && requested_leases
+            .iter()
+            .all(|kind| recorded_leases.contains(kind))
         && describe_extras_needing_new_link(request, record, networks).is_empty()
 }
 
-/// The MTU that an attachment would have without `--mtu`.
+/// Returns the MTU that an attachment would have without `--mtu`.
 pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     let may_be_explicit = record.mtu != DEFAULT_MTU && record.asked_mtu.is_none();
     if !record.own_mtu.unwrap_or(may_be_explicit) {
         return Ok(record.mtu);
     }
-    if let Some(home) = &record.home {
-        return Ok(home.mtu);
+    if let Some(original_nic) = &record.home {
+        return Ok(original_nic.mtu);
     }
     if record.kind == LinkKind::Veth {
         return Ok(DEFAULT_MTU);
@@ -329,14 +360,15 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
         return Ok(link_kind::choose_link_mtu(&attach_point, None));
     }
 
-    // The bridge's present MTU says little, because this port may have lowered it.
+    // Do not use the bridge's current MTU, because this port may have lowered it.
     let default = find_default_attachment_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
     if record.own_mtu.is_none() && default != record.mtu {
-        // The record of an earlier release may have inherited a neighbour's MTU.
+        // A record from an earlier release does not say whether its MTU was explicit. If a
+        // neighbour has the same MTU, assume that it was inherited.
         let neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
         if neighbours
             .iter()
-            .any(|it| it.owner != record.owner && it.mtu == record.mtu)
+            .any(|neighbour| neighbour.owner != record.owner && neighbour.mtu == record.mtu)
         {
             return Ok(record.mtu);
         }

@@ -12,22 +12,23 @@ use netpipe_spec::pipework::{
 };
 use netpipe_spec::{IfName, Target};
 
-/// How long to wait for a container to run. pipework tries three times, a second apart.
+/// How long to wait for a container to start. The pipework script tries three times, a second
+/// apart.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Resolves pipework's link argument on this host.
 pub fn resolve_link_arg(
     ctx: &Context,
-    plug: PipeworkAttachArgs,
+    args: PipeworkAttachArgs,
 ) -> Result<TranslatedAttachRequest> {
-    with_error_context(&format!("cannot attach to `{}`", plug.link), || {
-        let name = match &plug.link {
+    with_error_context(&format!("cannot attach to `{}`", args.link), || {
+        let name = match &args.link {
             HostLinkArg::Name(name) => ctx.canonical_link_name(name)?,
             HostLinkArg::Nic(mac) => {
                 attach_point::find_nic_by_mac(&mut ctx.open_host_netlink()?, *mac)?
             }
         };
-        plug.into_attach_request(&name, |name| classify_host_link(ctx, name))
+        args.into_attach_request(&name, |name| classify_host_link(ctx, name))
     })
 }
 
@@ -42,9 +43,10 @@ fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> 
     })
 }
 
-/// Resolves a container as pipework does, and runs an operation on it. The engine is asked first,
-/// as by the script on a kernel with cgroup v2. If it is missing or does not know the name, a
-/// cgroup of that name is used, such as LXC's. A container that is not yet running is waited for.
+/// Resolves a container as pipework does, and calls `run` on it. The container engine is queried
+/// first, as the script does on a kernel with cgroup v2. If there is no engine or it does not know
+/// the name, a cgroup with that name is used, such as an LXC container's. Waits for a container
+/// that is not running yet.
 pub fn with_container_or_cgroup<T>(
     ctx: &Context,
     guest: &Target,
@@ -62,17 +64,23 @@ pub fn with_container_or_cgroup<T>(
         }
         outcome => return outcome,
     };
+
     let Target::Container(name) = guest else {
         return Err(error);
     };
-    // Retry only if the container's look-up was what failed.
+    // Retry only if `run` failed because the container could not be resolved.
     match ctx.resolve_target(guest, None) {
-        Err(again) if again.kind() == ErrorKind::Failed => {
+        Err(lookup_error) if lookup_error.kind() == ErrorKind::Failed => {
             run(guest, Some(CONTAINER_START_TIMEOUT))
         }
-        Err(again) if matches!(again.kind(), ErrorKind::NotFound | ErrorKind::Unreachable) => {
+        Err(lookup_error)
+            if matches!(
+                lookup_error.kind(),
+                ErrorKind::NotFound | ErrorKind::Unreachable
+            ) =>
+        {
             match cgroup::find_process_and_netns_by_name(name) {
-                Err(missing) if missing.kind() == ErrorKind::NotFound => {
+                Err(cgroup_error) if cgroup_error.kind() == ErrorKind::NotFound => {
                     Err(error.with_hint(format!("there is no control group `{name}` either")))
                 }
                 _ => run(&Target::Cgroup(name.clone()), None),

@@ -1,7 +1,7 @@
-//! Removes what `pipework` gave to an earlier container of the same name.
+//! Removes the links that `pipework` attached to an earlier container with the same name.
 //!
-//! The agent gives a recreated container the links of its predecessor. A script that calls `pipework` again expects a
-//! container without links, as the original tool leaves it.
+//! The agent gives a recreated container the links of its predecessor. However, a script that calls
+//! `pipework` again expects a container without links, as with the original pipework.
 
 use super::compare::find_matching_attachment;
 use crate::change::remove;
@@ -12,7 +12,8 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
-/// Runs `work` with the target's remaining records, and restores the removed links if it fails.
+/// Removes the links inherited from an earlier container, and runs `work` with the target's
+/// remaining records. Restores the removed links if `work` fails.
 pub(super) fn run_with_inherited_links_removed<T>(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -23,16 +24,17 @@ pub(super) fn run_with_inherited_links_removed<T>(
     let mut removed = Vec::new();
     let remaining =
         remove_inherited_pipework_links(ctx, resolved_target, request, records, &mut removed);
+
     remaining
         .and_then(|records| work(&records))
         .map_err(|mut error| {
             for record in &removed {
-                if let Err(why) =
+                if let Err(restore_error) =
                     restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
                 {
                     let ifname = &record.owner.ifname;
                     error = error.with_hint(format!(
-                        "`{ifname}` of the earlier container is removed: {why}"
+                        "`{ifname}` of the earlier container is removed: {restore_error}"
                     ));
                 }
             }
@@ -56,7 +58,9 @@ fn restore_removed_link(
     super::restore_torn_down_attachment(ctx, resolved_target, record)
 }
 
-/// Returns the target's remaining records. A link that is exactly as requested stays, and so keeps its leases.
+/// Removes the pipework links inherited from an earlier container, adds their records to `removed`,
+/// and returns the target's remaining records. A link that exactly matches the request is kept, and
+/// so keeps its leases.
 fn remove_inherited_pipework_links(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -71,6 +75,7 @@ fn remove_inherited_pipework_links(
     else {
         return Ok(records);
     };
+
     let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
         difference.is_satisfied()
             && record.addresses.len() + record.leasing.asks.len() == request.addresses.len()
@@ -91,10 +96,15 @@ fn remove_inherited_pipework_links(
         return Ok(records);
     }
 
-    // A removal passes what it has displaced on to the other records.
+    // Read the records again: removing an attachment passes its displaced routes and sysctls on to
+    // the other records.
     let mut remaining = ctx
         .registry()?
         .attachments_of_target(&resolved_target.target)?;
-    remaining.retain(|now| records.iter().any(|it| it.owner == now.owner));
+    remaining.retain(|current| {
+        records
+            .iter()
+            .any(|original| original.owner == current.owner)
+    });
     Ok(remaining)
 }

@@ -1,4 +1,5 @@
-//! From arguments to a validated request. The command line and all engines come this way.
+//! Builds a validated attach request from arguments. The command line and all engines use this
+//! module.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -7,7 +8,8 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
-/// Looks up the link, and checks that the options agree with it and with each other.
+/// Builds a request: resolves the link argument, and checks that the options fit the link and each
+/// other.
 pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Result<AttachRequest> {
     build_for_resolved_link(
         target,
@@ -16,40 +18,46 @@ pub fn build_request(ctx: &Context, target: Target, args: AttachLinkArgs) -> Res
     )
 }
 
-/// The request for a link that was looked up.
+/// Builds and validates the request for a link argument that is already resolved.
 pub(super) fn build_for_resolved_link(
     target: Target,
-    meant: ResolvedAttachLinkArg,
+    resolved_link: ResolvedAttachLinkArg,
     args: AttachLinkArgs,
 ) -> Result<AttachRequest> {
-    let mut request = AttachRequest::new(target, meant.link, args.addresses);
+    let mut request = AttachRequest::new(target, resolved_link.link, args.addresses);
     request.config = args.options;
-    request.peer = meant.peer;
-    if let Some(network) = meant.network {
+    request.peer = resolved_link.peer;
+    if let Some(network) = resolved_link.network {
         request.network.get_or_insert(network);
         if request.addresses.is_empty() {
             request.addresses.push(AddressSpec::Auto);
         }
     }
-    request.inherit_network_vlan(meant.vlan)?;
-    request.default_route |= meant.gives_default_route && request.metric.is_some();
-    let of_peer = [
+    request.inherit_network_vlan(resolved_link.vlan)?;
+    request.default_route |= resolved_link.gives_default_route && request.metric.is_some();
+
+    let peer_options = [
         ("--peer-ifname", request.peer_ifname.is_some()),
         ("--peer-address", !request.peer_addresses.is_empty()),
         ("--peer-mac", request.peer_mac.is_some()),
     ];
-    if let (None, Some((option, _))) = (&request.peer, of_peer.iter().find(|(_, given)| *given)) {
+    if let (None, Some((option, _))) = (
+        &request.peer,
+        peer_options.iter().find(|(_, is_set)| *is_set),
+    ) {
         let link = &request.link;
-        let needs = format!("{option} needs the link `veth:TARGET`, not `{link}`");
+        let message = format!("{option} needs the link `veth:TARGET`, not `{link}`");
         return Err(
-            Error::usage(needs).with_hint("specify the other target as the link: `veth:TARGET`")
+            Error::usage(message).with_hint("specify the other target as the link: `veth:TARGET`")
         );
     }
+
     super::host_target::validate_and_adapt_request(&mut request)?;
     request.validated()
 }
 
-/// Reads a bare LINK as `net:NAME` if it would fail as the name of a link. Only then is the store read.
+/// Reinterprets a bare `LINK` argument as `net:NAME` if it cannot be used as a link name and a
+/// network has that name. The store is read only in that case.
 pub fn resolve_link_arg_as_network(
     ctx: &Context,
     mut args: AttachLinkArgs,
@@ -57,10 +65,10 @@ pub fn resolve_link_arg_as_network(
     let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
         return Ok(args);
     };
-    // Only a network needs no address.
+    // A request without addresses is valid only for a network, so then skip the check for a link.
     if !args.addresses.is_empty() {
-        let is_created = name.as_str().starts_with("br") || has_ovs_prefix(name);
-        if is_created || ctx.has_host_link(name)? {
+        let would_be_created = name.as_str().starts_with("br") || has_ovs_prefix(name);
+        if would_be_created || ctx.has_host_link(name)? {
             return Ok(args);
         }
     }

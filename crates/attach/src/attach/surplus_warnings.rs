@@ -1,19 +1,22 @@
-//! Warns of what the `attach` command leaves in place, although the user probably meant to remove it.
+//! Warns about settings and interfaces that `attach` leaves in place although the user probably
+//! meant to remove them.
 
 use super::omitted_options::describe_unrequested_settings;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, LinkKind, comma_list_or_dash};
 
-/// The warning for a request that has resulted in `record`. The target had the `earlier` attachments.
+/// Returns a warning if `record`, the result of `request`, keeps settings that the request omits,
+/// or if an old interface remains. `previous_records` are the target's attachments before the
+/// request.
 pub(super) fn omitted_settings_kept_warning(
     ctx: &Context,
     request: &AttachRequest,
     record: &AttachmentRecord,
-    earlier: &[AttachmentRecord],
+    previous_records: &[AttachmentRecord],
 ) -> Option<String> {
-    if earlier.iter().all(|old| old.owner != record.owner) {
-        return old_interface_stays_warning(request, record, earlier);
+    if previous_records.iter().all(|old| old.owner != record.owner) {
+        return old_interface_stays_warning(request, record, previous_records);
     }
     if record.engine_network.is_some() || is_lists_or_services_only(request) {
         return None;
@@ -30,28 +33,34 @@ pub(super) fn omitted_settings_kept_warning(
     })
 }
 
-/// Whether a request is the documented way to change only access lists or services.
+/// Returns whether a request has the documented form for changing only access lists or services.
 fn is_lists_or_services_only(request: &AttachRequest) -> bool {
-    let updates =
+    let sets_lists_or_services =
         !request.access_lists().is_empty() || !request.services.is_empty() || request.no_service;
-    let lists_more =
+    let sets_other_options =
         !request.publish.is_empty() || !request.aliases.is_empty() || !request.routes.is_empty();
-    updates && !lists_more && !request.replace
+    sets_lists_or_services && !sets_other_options && !request.replace
 }
 
-/// A second interface is probably a failed move if the command has `--replace`, or if both are on one link.
+/// Returns a warning if the user probably meant to move an interface but added a second one: the
+/// command has `--replace`, or both interfaces are on the same link.
 fn old_interface_stays_warning(
     request: &AttachRequest,
     new: &AttachmentRecord,
-    earlier: &[AttachmentRecord],
+    previous_records: &[AttachmentRecord],
 ) -> Option<String> {
     if request.ifname.is_some() || request.same_subnet {
         return None;
     }
+
     let is_segment = !matches!(new.kind, LinkKind::Routed | LinkKind::Dummy);
-    let mut own = earlier.iter().filter(|old| old.engine_network.is_none());
-    let on_link = own.clone().find(|old| is_segment && old.link == new.link);
-    let old = on_link.or_else(|| own.next().filter(|_| request.replace))?;
+    let mut candidates = previous_records
+        .iter()
+        .filter(|old| old.engine_network.is_none());
+    let on_same_link = candidates
+        .clone()
+        .find(|old| is_segment && old.link == new.link);
+    let old = on_same_link.or_else(|| candidates.next().filter(|_| request.replace))?;
 
     let vlan = old.vlan.as_ref().map(|vlan| format!(", VLAN {vlan},"));
     let ifname = &old.owner.ifname;

@@ -1,4 +1,5 @@
-//! Drafting, comparing and address choice, on requests as they are typed. These tests need no root.
+//! Tests drafting, comparison and address selection, with requests written as command lines. These
+//! tests do not need root.
 
 use serde_json::json;
 
@@ -25,7 +26,7 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network::ResolvedAttachLinkArg;
 
-/// The request for what follows `netpipe attach web`.
+/// Parses the arguments that follow `netpipe attach web` into a request.
 fn parse_request(line: &str) -> AttachRequest {
     let args = option_samples::parse_attach_args(line);
     let (link, peer) = match args.link.clone() {
@@ -36,17 +37,19 @@ fn parse_request(line: &str) -> AttachRequest {
         ),
         other => panic!("{other:?} needs a host"),
     };
-    let meant = ResolvedAttachLinkArg {
+
+    let resolved_link = ResolvedAttachLinkArg {
         link,
         network: None,
         vlan: None,
         peer,
         gives_default_route: false,
     };
-    build_for_resolved_link("web".parse().unwrap(), meant, args).unwrap()
+    build_for_resolved_link("web".parse().unwrap(), resolved_link, args).unwrap()
 }
 
-/// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
+/// Drafts the record for a command line, with its static addresses, on a host whose NICs have an
+/// MTU of 9000.
 fn draft_record(line: &str) -> Result<AttachmentRecord> {
     let request = parse_request(line);
     let name = request.link.name.to_string();
@@ -57,33 +60,48 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         mtu: 9000,
         ..Link::default()
     };
-    let on = match request.link.kind {
+    let attach_point = match request.link.kind {
         None => AttachPoint::Bridge(ExistingOrMissingBridge::Missing(request.link.name.clone())),
         Some(LinkKind::Dummy) => AttachPoint::Nothing,
         Some(LinkKind::Veth) => AttachPoint::Veth,
         Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
         Some(kind) => AttachPoint::OnNic(Box::new(ParentNic::new(kind, nic))),
     };
-    let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth_numbered(1));
+
+    let ifname_or_default =
+        |requested: &Option<IfName>| requested.clone().unwrap_or(IfName::eth_numbered(1));
     let host = "h".into();
     let target = request.target.clone();
     let owner = AttachmentId {
         host,
         target,
-        ifname: name(&request.ifname),
+        ifname: ifname_or_default(&request.ifname),
     };
+
     let peer = request.peer.as_ref().map(|peer| {
         let mac = request
             .peer_mac
             .as_ref()
             .map_or(Mac::from_seed(b"far"), |mac| mac.0);
-        let end = json!({"target": peer.target, "ifname": name(&request.peer_ifname), "mac": mac,
+        let peer_json = json!({"target": peer.target, "ifname": ifname_or_default(&request.peer_ifname), "mac": mac,
                 "addresses": request.peer_addresses, "netns_cookie": 2});
-        serde_json::from_value(end).unwrap()
+        serde_json::from_value(peer_json).unwrap()
     });
-    let on_nic = validate_link_options(&request, &on)?;
-    let mut record = build_initial_attachment_record(&request, owner, 1, &on, on_nic, peer, &[])?;
-    record.addresses = request.static_addresses().map(|given| given.ip).collect();
+
+    let subinterface = validate_link_options(&request, &attach_point)?;
+    let mut record = build_initial_attachment_record(
+        &request,
+        owner,
+        1,
+        &attach_point,
+        subinterface,
+        peer,
+        &[],
+    )?;
+    record.addresses = request
+        .static_addresses()
+        .map(|address| address.ip)
+        .collect();
     Ok(record)
 }
 
@@ -107,16 +125,18 @@ fn what_is_not_requested_comes_from_the_owner_and_the_link() {
         names::derive_host_ifname(&port.owner, 1).ok()
     );
     assert_eq!(port.network, "br0.10".parse().ok());
+
     let ipvlan = draft_record("ipvlan:eth0 none --no-register").unwrap();
     assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::from_seed(b"NIC"), 9000));
     assert_eq!(ipvlan.nic_mode(), Some(NicSubinterfaceMode::L2));
     assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
+
     assert!(port.announce && !draft_record("ipoib:ib0 none").unwrap().announce);
 }
 
 #[test]
 fn options_for_another_kind_of_link_are_refused() {
-    for (line, why) in [
+    for (line, expected) in [
         ("br0 none --pkey=0x8001", "--pkey is for a child"),
         ("br0 none --take-default-route", "interface that moves"),
         ("dummy none --host-ifname=end", "has no end on the host"),
@@ -126,7 +146,7 @@ fn options_for_another_kind_of_link_are_refused() {
         ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
     ] {
         let error = draft_record(line).unwrap_err().to_string();
-        assert!(error.contains(why), "{line}: {error}");
+        assert!(error.contains(expected), "{line}: {error}");
     }
 }
 
@@ -136,16 +156,25 @@ fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
     lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
     let gateways = |line| {
         let mut record = draft_record(line).unwrap();
-        managed_network::fill_routes_and_check_ports(&mut record, Some(&lan), false).unwrap();
+        managed_network::fill_routes_and_check_ports(
+            &mut record,
+            Some(&lan),
+            managed_network::NetworkDefaultRouteMode::Add,
+        )
+        .unwrap();
         netpipe_spec::join_with_commas(record.gateways)
     };
+
     assert_eq!(gateways("br0 10.0.0.5/24"), "");
     let both = gateways("br0 10.0.0.5/24@10.0.0.9 fd00::5/64 --default-route");
     assert_eq!(both, "10.0.0.9, fd00::1");
 }
 
-fn diff_command_lines(asked: &str, made: &str) -> AttachRequestDiff {
-    diff_request_against_record(&parse_request(asked), &draft_record(made).unwrap())
+fn diff_command_lines(request: &str, recorded_line: &str) -> AttachRequestDiff {
+    diff_request_against_record(
+        &parse_request(request),
+        &draft_record(recorded_line).unwrap(),
+    )
 }
 
 #[test]
@@ -157,13 +186,16 @@ fn every_option_is_recorded_and_compared() {
             AttachRequestDiff::default(),
             "{with}"
         );
-        let more = diff_command_lines(&with, without);
-        let less = diff_command_lines(without, &with);
-        for (found, start) in [(more.conflicts, conflict), (less.extras, extra)] {
-            let is_expected = found.is_empty() == start.is_empty();
+        let with_option = diff_command_lines(&with, without);
+        let without_option = diff_command_lines(without, &with);
+        for (descriptions, expected_prefix) in [
+            (with_option.conflicts, conflict),
+            (without_option.extras, extra),
+        ] {
+            let is_expected = descriptions.is_empty() == expected_prefix.is_empty();
             assert!(
-                is_expected && found.concat().starts_with(start),
-                "{with}: {found:?}"
+                is_expected && descriptions.concat().starts_with(expected_prefix),
+                "{with}: {descriptions:?}"
             );
         }
     }
@@ -171,40 +203,44 @@ fn every_option_is_recorded_and_compared() {
 
 #[test]
 fn access_lists_change_in_place_and_stay_unless_named() {
-    let made = "br0 10.0.0.5/24 --network=br0 --in=web --out=none";
-    assert!(diff_command_lines("br0 10.0.0.5/24", made).is_satisfied());
-    let records = [draft_record(made).unwrap()];
-    for asked in ["br0 10.0.0.5/24", "br0 auto --network=br0"] {
-        let asked = parse_request(&format!("{asked} --in=any"));
-        let (_, found) = find_matching_attachment(&asked, &records).unwrap();
-        assert!(found.leaves_link_unchanged() && !found.is_satisfied());
-        let options = found.lists.unwrap().to_shell_options();
+    let recorded_line = "br0 10.0.0.5/24 --network=br0 --in=web --out=none";
+    assert!(diff_command_lines("br0 10.0.0.5/24", recorded_line).is_satisfied());
+
+    let records = [draft_record(recorded_line).unwrap()];
+    for request in ["br0 10.0.0.5/24", "br0 auto --network=br0"] {
+        let request = parse_request(&format!("{request} --in=any"));
+        let (_, difference) = find_matching_attachment(&request, &records).unwrap();
+        assert!(difference.leaves_link_unchanged() && !difference.is_satisfied());
+        let options = difference.lists.unwrap().to_shell_options();
         assert_eq!(options, ["--in 'any'", "--out 'none'"]);
     }
 }
 
 #[test]
 fn services_change_in_place_and_stay_unless_named() {
-    let made = "br0 10.0.0.5/24 --network=br0 --service=api";
-    assert!(diff_command_lines("br0 10.0.0.5/24", made).is_satisfied());
-    let records = [draft_record(made).unwrap()];
-    let mut asked = parse_request("br0 auto --network=br0 --service=web");
-    let (_, found) = find_matching_attachment(&asked, &records).unwrap();
-    assert!(found.leaves_link_unchanged());
-    assert_eq!(found.services.as_ref(), Some(&asked.services));
-    (asked.config.services, asked.no_service) = (Vec::new(), true);
-    let (_, found) = find_matching_attachment(&asked, &records).unwrap();
-    assert_eq!(found.services, Some(Vec::new()));
+    let recorded_line = "br0 10.0.0.5/24 --network=br0 --service=api";
+    assert!(diff_command_lines("br0 10.0.0.5/24", recorded_line).is_satisfied());
+
+    let records = [draft_record(recorded_line).unwrap()];
+    let mut request = parse_request("br0 auto --network=br0 --service=web");
+    let (_, difference) = find_matching_attachment(&request, &records).unwrap();
+    assert!(difference.leaves_link_unchanged());
+    assert_eq!(difference.services.as_ref(), Some(&request.services));
+
+    (request.config.services, request.no_service) = (Vec::new(), true);
+    let (_, difference) = find_matching_attachment(&request, &records).unwrap();
+    assert_eq!(difference.services, Some(Vec::new()));
 }
 
 #[test]
 fn further_addresses_are_no_conflict() {
-    let found = diff_command_lines(
+    let difference = diff_command_lines(
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
         "br0 10.0.0.5/24",
     );
-    assert!(found.conflicts.is_empty() && found.auto && found.asks.len() == 1);
-    assert_eq!(found.addresses, ["10.0.0.6/24".parse().unwrap()]);
+    assert!(difference.conflicts.is_empty() && difference.auto && difference.asks.len() == 1);
+    assert_eq!(difference.addresses, ["10.0.0.6/24".parse().unwrap()]);
+
     let extras = diff_command_lines("br0 none", "br0 10.0.0.5/24 dhcp").extras;
     assert_eq!(
         extras,
@@ -215,25 +251,32 @@ fn further_addresses_are_no_conflict() {
 #[test]
 fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
     let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| draft_record(line).unwrap());
-    let meant = |line| {
-        let (record, found) = find_matching_attachment(&parse_request(line), &records)?;
+    let describe_match = |line| {
+        let (record, difference) = find_matching_attachment(&parse_request(line), &records)?;
         Some(format!(
             "{}: {}",
             record.owner.ifname,
-            found.conflicts.concat()
+            difference.conflicts.concat()
         ))
     };
-    assert_eq!(meant("br0 10.0.0.5/24").unwrap(), "a: ");
-    assert_eq!(meant("br1 none").unwrap(), "b: ");
+
+    assert_eq!(describe_match("br0 10.0.0.5/24").unwrap(), "a: ");
+    assert_eq!(describe_match("br1 none").unwrap(), "b: ");
     assert_eq!(
-        meant("br0 none -i b").unwrap(),
+        describe_match("br0 none -i b").unwrap(),
         "b: its link is br1, not br0"
     );
     assert_eq!(
-        meant("br0 10.0.0.5/16").unwrap(),
+        describe_match("br0 10.0.0.5/16").unwrap(),
         "a: it has 10.0.0.5 as /24, not /16"
     );
-    assert_eq!((meant("br0 none"), meant("br0 10.0.0.6/24")), (None, None));
+    assert_eq!(
+        (
+            describe_match("br0 none"),
+            describe_match("br0 10.0.0.6/24")
+        ),
+        (None, None)
+    );
 }
 
 #[test]
@@ -246,14 +289,19 @@ fn a_request_narrows_the_network_that_auto_chooses_from() {
         pool_spec_for_request(Some(&lan), &parse_request("br0 auto")).unwrap(),
         lan
     );
-    let mut asked = parse_request("br0 auto --subnet=10.0.1.0/24");
-    let second = pool_spec_for_request(Some(&lan), &asked).unwrap();
-    assert_eq!(second.subnets, lan.subnets[1..]);
-    assert_eq!(second.ranges, lan.ranges[1..]);
-    asked.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
-    asked.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
-    let own = pool_spec_for_request(Some(&lan), &asked).unwrap();
-    assert_eq!((own.ranges, own.exclude), (asked.ranges, asked.exclude));
+
+    let mut request = parse_request("br0 auto --subnet=10.0.1.0/24");
+    let second_subnet_pool = pool_spec_for_request(Some(&lan), &request).unwrap();
+    assert_eq!(second_subnet_pool.subnets, lan.subnets[1..]);
+    assert_eq!(second_subnet_pool.ranges, lan.ranges[1..]);
+
+    request.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
+    request.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
+    let custom_pool = pool_spec_for_request(Some(&lan), &request).unwrap();
+    assert_eq!(
+        (custom_pool.ranges, custom_pool.exclude),
+        (request.ranges, request.exclude)
+    );
 }
 
 #[test]
@@ -263,6 +311,7 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
         record.addresses.push(chosen.parse().unwrap());
         check_gateways_and_mtu(&record).is_ok()
     };
+
     assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
     assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
     assert!(check("dhcp --gateway=10.0.0.1", "10.0.1.5/24"));
@@ -282,7 +331,7 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
 #[test]
 fn only_some_changes_need_a_new_link() {
     let before = draft_record("br0 10.0.0.5/24").unwrap();
-    for (line, stays) in [
+    for (line, expected) in [
         ("br0 10.0.0.7/24@10.0.0.1 --port-security", true),
         ("br0 10.0.0.5/24 --mtu 1280", true),
         ("br0 10.0.0.5/24 --mtu 1279", false),
@@ -290,9 +339,9 @@ fn only_some_changes_need_a_new_link() {
         ("br0 10.0.0.5/24 --mac U:web", false),
         ("br1 10.0.0.5/24", false),
     ] {
-        let found = can_change_in_place(&parse_request(line), &before, &[])
+        let changes_in_place = can_change_in_place(&parse_request(line), &before, &[])
             && !needs_new_link(&before, &draft_record(line).unwrap());
-        assert_eq!(found, stays, "{line}");
+        assert_eq!(changes_in_place, expected, "{line}");
     }
 }
 
@@ -301,11 +350,11 @@ fn an_mtu_that_equals_the_default_differs_from_none() {
     let lines = ["br0 10.0.0.5/24", "br0 10.0.0.5/24 --mtu 1500"];
     for old in lines {
         for new in lines {
-            let found = describe_setting_origin_mismatches(
+            let mismatches = describe_setting_origin_mismatches(
                 &parse_request(new),
                 &draft_record(old).unwrap(),
             );
-            assert_eq!(found.is_empty(), old == new);
+            assert_eq!(mismatches.is_empty(), old == new);
         }
     }
 }

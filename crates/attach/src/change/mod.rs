@@ -1,4 +1,5 @@
-//! Changes to one attachment whose target is locked. Commands are built from these.
+//! Changes to one attachment whose target is already locked. The commands are built from these
+//! operations.
 
 pub mod recover;
 pub mod remove;

@@ -1,4 +1,4 @@
-//! Crash recovery: completes or rolls back the records of operations whose process is gone.
+//! Crash recovery: completes or rolls back the records of operations whose process has died.
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
@@ -19,17 +19,20 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_spec::{AttachRequest, NetworkName, Target};
 use netpipe_tenants::ConvergeScope;
 
+/// What crash recovery did with an unfinished record.
 #[derive(Debug)]
 pub enum AttachmentRecoveryOutcome {
     /// The kernel had the whole attachment, so the record is now active.
     Completed(AttachmentRecord),
-    /// It is from an earlier boot, and is kept for a repair.
+    /// The record is from an earlier boot, and is kept so that a repair can recreate its link.
     Kept(AttachmentRecord),
     /// The addresses that were being added were rolled back.
     Shortened(AttachmentRecord),
-    /// A repair was interrupted. Its link was removed, for another repair to create.
+    /// A repair was interrupted. The partial link was removed, so that another repair can create
+    /// it.
     Unmade(AttachmentRecord),
-    /// An unfinished replacement was rolled back to this record, whose link a repair must create.
+    /// An unfinished replacement was rolled back to this record. A repair must still create its
+    /// link.
     PutBack(AttachmentRecord),
     RolledBack,
     Detached,
@@ -79,13 +82,13 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
     }
 }
 
-/// Recovers a target's unfinished records, and drops those of a vanished container with the same
-/// name or process with the same id. Returns the remaining active records. The caller holds the
-/// target's lock, so no other process is working on them.
+/// Recovers a target's unfinished records, and removes the records of a deleted container that had
+/// the same name or of an exited process that had the same PID. Returns the remaining active
+/// records. The caller holds the target's lock, so no other process is changing these records.
 ///
 /// # Errors
-/// A leftover cannot be removed; a conflict if the earlier container still exists under another
-/// name.
+/// Fails if a leftover cannot be removed. Fails with a conflict if the earlier container still
+/// exists under another name.
 pub fn recover_pending_records(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -95,7 +98,8 @@ pub fn recover_pending_records(
     for record in registry.attachments_of_target(&resolved_target.target)? {
         target_state::reject_other_host_netns(ctx, &record)?;
         if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
-            // Either the record or this command is an engine's, and the other the user's: leave it.
+            // One of the record and this command comes from an engine and the other from the user,
+            // so do not recover or remove the record.
             if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
                 active.push(record);
             }
@@ -118,73 +122,91 @@ pub fn recover_pending_records(
     Ok(active)
 }
 
-/// Completes a pending record if the kernel has all of it, and otherwise rolls it back. Finishes an
-/// interrupted detach. The caller holds the target's lock.
+/// Completes a pending record if the kernel already matches it, and otherwise rolls it back.
+/// Finishes an interrupted detach. The caller holds the target's lock.
 pub fn complete_or_roll_back(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
     if record.phase() == LifecyclePhase::Leaving {
-        return remove::remove_attachment(ctx, optional_target_to_here_or_gone(place), record)
-            .map(|()| AttachmentRecoveryOutcome::Detached);
+        return remove::remove_attachment(
+            ctx,
+            optional_target_to_here_or_gone(resolved_target),
+            record,
+        )
+        .map(|()| AttachmentRecoveryOutcome::Detached);
     }
+
     if record.boot_id != ctx.boot_id()? {
-        // The reboot removed the link, but success may have been reported, so keep the record. A
-        // later repair creates the link, or gc finds the target gone.
+        // The reboot removed the link, but the command may have reported success, so keep the
+        // record. A later repair recreates the link, or `gc` finds that the target no longer
+        // exists.
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Kept);
     }
     if record.phase() == LifecyclePhase::Updating {
-        return update::resume_interrupted_update(ctx, place, record)
+        return update::resume_interrupted_update(ctx, resolved_target, record)
             .map(AttachmentRecoveryOutcome::Completed);
     }
-    let Some(place) = place else {
+
+    let Some(resolved_target) = resolved_target else {
         return roll_back_pending_record(ctx, None, record);
     };
-    let mut site = OpenTarget::open(ctx, place, |_| list_sysctl_keys(record))?;
-    let host = inspect::read_host_side(ctx, &mut site.host, record)?;
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
+    let host_side = inspect::read_host_side(ctx, &mut open_target.host, record)?;
     let others = ctx
         .registry()?
         .attachment_list_of_target(&record.owner.target)?
         .records;
-    if find_attachment_drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
+
+    if find_attachment_drift(
+        ctx.boot_id()?,
+        record,
+        &others,
+        &host_side,
+        &open_target.inside,
+    )
+    .is_empty()
+    {
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
-    roll_back_pending_record(ctx, Some(site), record)
+    roll_back_pending_record(ctx, Some(open_target), record)
 }
 
-/// Rolls back a pending record even if the kernel has all of it. The caller holds the target's
+/// Rolls back a pending record even if the kernel already matches it. The caller holds the target's
 /// lock.
 pub fn roll_back_even_if_complete(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    let site = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
-    roll_back_pending_record(ctx, Some(site), record).map(drop)
+    let open_target = OpenTarget::open(ctx, resolved_target, |_| list_sysctl_keys(record))?;
+    roll_back_pending_record(ctx, Some(open_target), record).map(drop)
 }
 
-fn optional_target_to_here_or_gone(place: Option<&ResolvedTarget>) -> TargetPresence<'_> {
-    place.map_or(TargetPresence::Gone, TargetPresence::Here)
+fn optional_target_to_here_or_gone(resolved_target: Option<&ResolvedTarget>) -> TargetPresence<'_> {
+    resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
 
 fn roll_back_pending_record(
     ctx: &Context,
-    site: Option<OpenTarget<'_>>,
+    open_target: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecoveryOutcome> {
-    let presence = optional_target_to_here_or_gone(site.as_ref().map(|site| site.place));
+    let presence =
+        optional_target_to_here_or_gone(open_target.as_ref().map(|open_target| open_target.place));
     if let Some(before) = &record.replaces {
         remove::roll_back_replacement(ctx, presence, record, before)?;
         return Ok(AttachmentRecoveryOutcome::PutBack((**before).clone()));
     }
+
     match record.phase() {
         LifecyclePhase::Restoring => {
             let before = record.to_active();
             run_rollback_and_restore_record(
                 ctx,
-                site,
+                open_target,
                 record,
                 &before,
                 &teardown::detach_link_steps(record)?,
@@ -195,7 +217,7 @@ fn roll_back_pending_record(
             let before = copy_record_without_added_ips(record);
             let mut steps = teardown::roll_back_added_address_steps(record);
             steps.extend(host_side_update_steps(Some(record), &before)?);
-            run_rollback_and_restore_record(ctx, site, record, &before, &steps)?;
+            run_rollback_and_restore_record(ctx, open_target, record, &before, &steps)?;
             Ok(AttachmentRecoveryOutcome::Shortened(before))
         }
         _ => {
@@ -213,81 +235,92 @@ fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord 
             .own_addresses
             .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
     }
-    let kept = before.clone();
+
+    let snapshot = before.clone();
     before
         .reserved
-        .retain(|ip| kept.all_addresses().any(|own| own.ip() == *ip));
+        .retain(|ip| snapshot.all_addresses().any(|address| address.ip() == *ip));
+
     let added = &record.leasing.adding;
     before.leasing.asks.retain(|kind| !added.contains(kind));
     before
         .leasing
         .leases
-        .retain(|one| !added.contains(&one.kind));
+        .retain(|lease| !added.contains(&lease.kind));
     before
 }
 
 /// Runs the rollback steps, restores the earlier record, and frees the added addresses.
 fn run_rollback_and_restore_record(
     ctx: &Context,
-    site: Option<OpenTarget<'_>>,
+    open_target: Option<OpenTarget<'_>>,
     record: &AttachmentRecord,
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
     let restoring = record.phase() == LifecyclePhase::Restoring;
-    let place = site.as_ref().map(|site| site.place);
-    let mut failed = match site {
-        Some(mut site) if record.is_in_netns(ctx.boot_id()?, site.inside.cookie) => {
-            site.executor(ctx).run_steps_best_effort(steps)
+    let resolved_target = open_target.as_ref().map(|open_target| open_target.place);
+    let mut failed = match open_target {
+        Some(mut open_target) if record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) => {
+            open_target.executor(ctx).run_steps_best_effort(steps)
         }
-        // The link went with its namespace, but may have left objects on the host.
+        // The link was deleted together with its namespace, but may have left objects on the host.
         _ if restoring && record.has_host_side_link() => {
             Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
                 .run_steps_best_effort(steps)
         }
         _ => Vec::new(),
     };
-    if let Some(place) = place.filter(|_| restoring) {
-        // Until the link is recreated, the target gets its displaced routes and sysctls back.
+
+    if let Some(resolved_target) = resolved_target.filter(|_| restoring) {
+        // Restore the target's displaced routes and sysctls for the time until the link is
+        // recreated.
         failed.extend(displaced_config::restore_routes_and_sysctls(
-            ctx, place, record,
+            ctx,
+            resolved_target,
+            record,
         )?);
     }
+
     failed =
         physical_nic::filter_failures_to_retry(ctx, &mut ctx.open_host_netlink()?, record, failed)?;
-    // An unreachable Open vSwitch does not block this: `gc` finds the port by its mark.
-    failed.retain(|(step, why)| {
-        !(matches!(step, Step::Ovs(_)) && why.kind() == ErrorKind::Unreachable)
+    // An unreachable Open vSwitch does not block the rollback: `gc` later finds the port by its
+    // owner mark.
+    failed.retain(|(step, error)| {
+        !(matches!(step, Step::Ovs(_)) && error.kind() == ErrorKind::Unreachable)
     });
     first_failed_step_error(failed)?;
+
     ctx.registry()?.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
-    let mut gone = record.adding.clone();
-    gone.extend(record.leasing.addresses());
-    gone.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
-    ctx.registry()?.free_addresses(record, &gone)
+    let mut freed = record.adding.clone();
+    freed.extend(record.leasing.addresses());
+    freed.retain(|ip| !before.has_address(before.network.as_ref(), ip.ip()));
+    ctx.registry()?.free_addresses(record, &freed)
 }
 
-/// Frees the addresses of vanished targets in these address spaces, or else those of services without backends.
-/// Returns whether it freed any.
+/// Frees the addresses of targets that no longer exist in the given address spaces, or, failing
+/// that, the addresses of services without backends. Returns whether any address was freed.
 pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Result<bool> {
     let registry = ctx.registry()?;
     let mut freed = false;
     for space in spaces {
-        for (network, ip, held) in registry
+        for (network, ip, address_record) in registry
             .used_address_results(Some(space))?
             .into_iter()
             .flatten()
         {
             ctx.interrupt.fail_if_interrupted()?;
-            let taken = registry.build_address_conflict(held, &network, ip);
-            match free_address_if_abandoned(ctx, &taken) {
+            let conflict = registry.build_address_conflict(address_record, &network, ip);
+            match free_address_if_abandoned(ctx, &conflict) {
                 Ok(is_free) => freed |= is_free,
-                // Stop: each further container would wait for the same timeout.
+                // Stop if the engine is unreachable: each further container would wait for the same
+                // timeout.
                 Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(freed),
                 Err(_) => {}
             }
         }
+
         if !freed {
             freed = netpipe_tenants::services::allocate::reclaim_unused_service_addresses(
                 ctx,
@@ -299,8 +332,9 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
     Ok(freed)
 }
 
-/// Frees a taken address if its holder is gone, or a netpipe on this host crashed while holding it.
-/// Returns whether it did. A target that is locked or in an unknown state is left alone.
+/// Frees a conflicting address if its owner no longer exists, or if a netpipe process on this host
+/// crashed while reserving it. Returns whether the address was freed. A target that is locked or in
+/// an unknown state is left alone.
 pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     match free_address_if_abandoned(ctx, conflict) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
@@ -310,39 +344,48 @@ pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> 
 
 fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     if let Some(entry) = conflict.as_host_address() {
-        return ctx.registry()?.find_or_free_stale_address(&entry, true);
+        let free_if_stale = true;
+        return ctx
+            .registry()?
+            .find_or_free_stale_address(&entry, free_if_stale);
     }
     let owner = conflict.held.owner.as_ref();
     let Some(owner) = owner.filter(|owner| owner.host == ctx.host) else {
         return Ok(false);
     };
+
     let registry = ctx.registry()?;
-    let is_at_work = ctx.holds_target_lock(&owner.target);
-    let seen = registry.attachment(owner)?;
-    let target_state = seen
+    let is_locked_by_this_process = ctx.holds_target_lock(&owner.target);
+    let unlocked_record = registry.attachment(owner)?;
+    let target_state = unlocked_record
         .as_ref()
-        .map(|seen| target_state::query_both_ends_before_locking(ctx, seen))
+        .map(|unlocked_record| target_state::query_both_ends_before_locking(ctx, unlocked_record))
         .transpose()?;
+
     let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
         return Ok(false);
     };
     let record = registry.attachment(owner)?;
-    if record != seen {
+    if record != unlocked_record {
         return Ok(false);
     }
     let (Some(record), Some(target_state)) = (record, target_state) else {
         return registry.free_orphan_address(&conflict.network, conflict.ip, owner);
     };
-    let _far = match &record.peer {
+
+    let _peer_lock = match &record.peer {
         Some(peer) => match ctx.try_lock_target(&peer.target)? {
             None => return Ok(false),
             lock => lock,
         },
         None => None,
     };
+
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
-    } else if record.is_unfinished() && !is_at_work && !matches!(target_state, TargetState::Gone(_))
+    } else if record.is_unfinished()
+        && !is_locked_by_this_process
+        && !matches!(target_state, TargetState::Gone(_))
     {
         complete_or_roll_back(ctx, target_state.into_resolved().as_deref(), &record)?;
     } else {
@@ -351,8 +394,8 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
     Ok(!registry.is_address_used(&conflict.network, conflict.ip)?)
 }
 
-/// Frees those of a request's ports that attachments of other targets hold which are gone or were never finished.
-/// The caller holds no lock of a link.
+/// Frees the request's ports if they are published by another target's attachment that is
+/// unfinished or whose target no longer exists. The caller must not hold a link lock.
 pub fn reclaim_abandoned_published_ports(
     ctx: &Context,
     target: &Target,
@@ -362,31 +405,36 @@ pub fn reclaim_abandoned_published_ports(
     if ports.is_empty() {
         return Ok(());
     }
+
     for record in ctx.registry()?.attachments_publishing_ports()? {
-        let is_same = record.network == request.network
+        let is_same_service = record.network == request.network
             && record.published_ports_service() == request.services.first();
-        let service = record.published_ports_service_id().filter(|_| is_same);
-        let is_in_the_way = record.owner.target != *target
+        let service = record
+            .published_ports_service_id()
+            .filter(|_| is_same_service);
+        let has_conflict = record.owner.target != *target
             && publish::find_attachment_with_clashing_port(ports, service.as_ref(), [&record])
                 .is_some();
         let (Some(network), Some(ip)) = (
             &record.network,
-            record.addresses.first().filter(|_| is_in_the_way),
+            record.addresses.first().filter(|_| has_conflict),
         ) else {
             continue;
         };
-        // The ports go with the attachment, as its addresses do.
-        let held = AddressRecord::new_owned_by(&record.owner);
+
+        // Reclaiming the attachment's address removes the whole attachment, which frees its ports
+        // too.
+        let address_record = AddressRecord::new_owned_by(&record.owner);
         try_free_abandoned_address(
             ctx,
             &ctx.registry()?
-                .build_address_conflict(held, network, ip.ip()),
+                .build_address_conflict(address_record, network, ip.ip()),
         )?;
     }
     Ok(())
 }
 
-/// Removes what is left of an attachment whose target is gone.
+/// Removes the remains of an attachment whose target no longer exists.
 pub fn remove_orphaned_attachment(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     physical_nic::wait_for_nic_return_or_fail(ctx, record)?;
     remove::remove_attachment(ctx, TargetPresence::Gone, record)

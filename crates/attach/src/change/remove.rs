@@ -1,5 +1,5 @@
-//! Removes an attachment from the kernel: its link and the host objects that only it needed.
-//! Restores what it displaced in the target.
+//! Removes an attachment from the kernel: its link, and the host objects that no other attachment
+//! needs. Also restores the routes and sysctls that the attachment displaced in the target.
 
 use crate::link::{displaced_config, nic_side, physical_nic, veth};
 use crate::publish;
@@ -24,28 +24,31 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Removes the link itself, wherever it is. Returns the failed steps.
+/// Removes the attachment's link from whichever namespace it is in. Returns the failed steps.
 fn remove_link(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    site: &mut LinkNetns,
+    link_netns: &mut LinkNetns,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let there = match (site, presence) {
+    let target_netns = match (link_netns, presence) {
         (LinkNetns::Gone, _) if record.kind == LinkKind::Phys => {
             return physical_nic::restore_nic_on_host(ctx, host, record);
         }
         (LinkNetns::Gone, _) => return veth::delete_peer_end(ctx, host, record),
         (LinkNetns::Old(old), _) => Some((&old.netns, &mut old.netlink)),
-        (LinkNetns::Target(netlink), TargetPresence::Here(place)) => Some((&place.netns, netlink)),
+        (LinkNetns::Target(netlink), TargetPresence::Here(resolved_target)) => {
+            Some((&resolved_target.netns, netlink))
+        }
         _ => None,
     };
-    let steps = match there {
+
+    let steps = match target_netns {
         Some(_) => teardown::detach_link_steps(record)?,
         None => vec![teardown::delete_link_step(record)],
     };
-    Ok(Executor::new(host, there, &ctx.interrupt).run_steps_best_effort(&steps))
+    Ok(Executor::new(host, target_netns, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
 /// Removes an attachment from the kernel. The caller holds the locks of its target and its link.
@@ -56,18 +59,24 @@ pub fn tear_down_kernel_state(
 ) -> Result<()> {
     let registry = ctx.registry()?;
     let mut host = ctx.open_host_netlink()?;
-    let mut site = find_link_netns(ctx, presence, record)?;
-    // A failure here must not keep the link. The removal of the record's ports tries again, and reports it.
+    let mut link_netns = find_link_netns(ctx, presence, record)?;
+
+    // Ignore errors, so that they cannot prevent the link's removal. Withdrawing the record's ports
+    // later retries this and reports any error.
     let _ = converge(ctx, ConvergeScope::Leaving(record));
-    let broken = release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.asks);
-    // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
-    let mut switch = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
-    let mut failed = remove_link(ctx, &mut host, &mut site, presence, record)?;
+    let lease_failures =
+        release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.asks);
+    // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
+    // missing link.
+    let mut ovs_failures = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
+    let mut failed = remove_link(ctx, &mut host, &mut link_netns, presence, record)?;
     failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
+
     if let Some((_, error)) =
-        failed.pop_if(|_| link_exists_or_lookup_fails(&mut host, &mut site, record))
+        failed.pop_if(|_| link_exists_or_lookup_fails(&mut host, &mut link_netns, record))
     {
-        // Nothing was removed, so there is no detach to finish.
+        // The link was not removed, so clear the `detaching` flag: there is no detach left to
+        // finish.
         let before = AttachmentRecord {
             detaching: false,
             ..record.clone()
@@ -75,14 +84,16 @@ pub fn tear_down_kernel_state(
         registry.update_attachment(record, &before)?;
         return Err(publish::roll_back_published_ports(ctx, &[&before], error));
     }
-    failed.append(&mut switch);
+
+    failed.append(&mut ovs_failures);
     failed.extend(delete_engine_returned_links(ctx, &mut host, record)?);
-    failed.extend(broken);
+    failed.extend(lease_failures);
     failed.extend(veth::restore_peer_sysctls(ctx, record)?);
     failed.extend(restore_target_routes_and_sysctls(ctx, presence, record)?);
     if failed.is_empty() {
         failed = delete_unused_host_links_and_rules(ctx, &mut host, record)?;
     }
+
     if failed.is_empty() {
         Ok(())
     } else {
@@ -92,17 +103,19 @@ pub fn tear_down_kernel_state(
     }
 }
 
-/// An engine that moves links itself returns them to the host before it calls its driver, which deletes them
-/// there. If that call was missed, only the mark tells which link it is.
+/// Deletes links that an engine has moved back to the host. An engine that moves links itself
+/// returns them before calling its driver, which normally deletes them. If that call was missed,
+/// only the owner mark identifies the link.
 fn delete_engine_returned_links(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let is_missed = record.engine_network.is_some() && ctx.origin.driver_call().is_none();
-    if !is_missed || record.host_end().is_ok() || record.kind == LinkKind::Phys {
+    let missed_driver_call = record.engine_network.is_some() && ctx.origin.driver_call().is_none();
+    if !missed_driver_call || record.host_end().is_ok() || record.kind == LinkKind::Phys {
         return Ok(FailedSteps::new());
     }
+
     let mark = Some(record.owner_mark());
     let mut steps = Vec::new();
     for link in links::list(host)?
@@ -119,15 +132,16 @@ fn delete_engine_returned_links(
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Restores the routes and sysctls that an attachment displaced in its target. Returns only
-/// injected faults: a route whose gateway has moved away must not block the detach for ever.
+/// Restores the routes and sysctls that an attachment displaced in its target. Failed steps become
+/// warnings, because a route whose gateway has moved away must not block the detach forever. Only
+/// injected faults are returned.
 fn restore_target_routes_and_sysctls(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let place = match presence {
-        TargetPresence::Here(place) => place,
+    let resolved_target = match presence {
+        TargetPresence::Here(resolved_target) => resolved_target,
         TargetPresence::Unknown if displaced_config::has_routes_or_sysctls_to_restore(record) => {
             return Err(Error::unreachable(
                 "the container engine does not answer, so the target's previous settings cannot be \
@@ -139,40 +153,44 @@ fn restore_target_routes_and_sysctls(
         }
         TargetPresence::Unknown | TargetPresence::Gone => return Ok(FailedSteps::new()),
     };
-    let failed = displaced_config::restore_routes_and_sysctls(ctx, place, record)?;
+
+    let failed = displaced_config::restore_routes_and_sysctls(ctx, resolved_target, record)?;
     Ok(downgrade_failures_to_warnings(
         ctx,
-        place,
+        resolved_target,
         "not restored",
         failed,
     ))
 }
 
-/// Warns of each failed step in a target. Returns the injected faults instead, which stay errors.
+/// Logs a warning for each step that failed in a target. Injected faults stay errors, and are
+/// returned instead.
 fn downgrade_failures_to_warnings(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
-    what: &str,
+    prefix: &str,
     mut failed: FailedSteps,
 ) -> FailedSteps {
-    for (step, why) in failed.extract_if(.., |(_, why)| !fault_injection::is_injected_error(why)) {
+    for (step, error) in
+        failed.extract_if(.., |(_, error)| !fault_injection::is_injected_error(error))
+    {
         let command = step.to_shell_command(&resolved_target.nsenter_command());
-        ctx.warn(format!("{what}: `{command}`: {why}"));
+        ctx.warn(format!("{prefix}: `{command}`: {error}"));
     }
     failed
 }
 
-/// Removes the host's objects for an attachment whose link is gone, unless others use them; returns
-/// the steps that failed.
+/// Removes the host objects of an attachment whose link has been deleted, unless other attachments
+/// use them. Returns the failed steps.
 fn delete_unused_host_links_and_rules(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let registry = ctx.registry()?;
-    let table = port_security::delete_nft_table_step(record);
+    let table_step = port_security::delete_nft_table_step(record);
     let mut failed =
-        Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(table.as_slice());
+        Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(table_step.as_slice());
     if !record.restoring {
         let steps = vlan_filtering::plan_disable_after_detach(
             ctx,
@@ -182,34 +200,39 @@ fn delete_unused_host_links_and_rules(
         )?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
     }
+
     // Remove the bridge and its rules before the record, so that after any interruption the record
     // still shows what is left to do.
-    let is_last = || registry.are_only_link_users(&[&record.owner], &record.link);
-    if failed.is_empty() && record.kind == LinkKind::Ovs && is_last()? {
+    let is_last_user = || registry.are_only_link_users(&[&record.owner], &record.link);
+    if failed.is_empty() && record.kind == LinkKind::Ovs && is_last_user()? {
         failed.extend(run_ovs_removal(
             ctx,
             host,
             plan::delete_unused_bridge_step(record),
         ));
     }
-    if failed.is_empty() && record.kind == LinkKind::Bridge && is_last()? {
+
+    if failed.is_empty() && record.kind == LinkKind::Bridge && is_last_user()? {
         let mut rules = firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))?;
         if !rules.is_empty() && linux_bridge::has_attachment_ports(host, record.link.as_str())? {
             // Attachments of another host name or store still need the rules.
             rules.clear();
         }
-        // A bridge that a reboot has removed keeps its VLANs.
-        let was_there = links::find(host, &record.link)?.is_some();
+        // Keep the record and VLANs of a bridge that is missing only because of a reboot.
+        let bridge_existed = links::find(host, &record.link)?.is_some();
         let steps = teardown::unused_bridge_cleanup_steps(record, rules);
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
-        if was_there && !record.restoring {
+        if bridge_existed && !record.restoring {
             bridge_record::delete_if_auto_bridge_gone(ctx, &record.link)?;
         }
     }
+
     if record.kind == LinkKind::Bridge {
-        // The bridge's MTU rises when its narrowest port goes.
+        // The bridge's MTU rises when its lowest-MTU port is removed, which can re-enable IPv6 with
+        // default settings.
         mtu::disable_accept_ra_again(&ctx.to_uninterruptible(), &record.link, record.port_mtu())?;
     }
+
     if failed.is_empty() && record.nic.is_some() {
         let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
@@ -217,56 +240,63 @@ fn delete_unused_host_links_and_rules(
     Ok(failed)
 }
 
-/// Releases the leases while the link still exists. A failure must not block the detach, since
-/// leases expire anyway. Returns only injected faults.
+/// Releases the DHCP leases while the link still exists. A failure must not block the detach,
+/// because leases expire anyway. Only injected faults are returned.
 pub fn release_dhcp_leases_best_effort(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> FailedSteps {
-    let TargetPresence::Here(place) = presence else {
+    let TargetPresence::Here(resolved_target) = presence else {
         return FailedSteps::new();
     };
     let steps = plan_lease_release(ctx, record, kinds);
     if steps.is_empty() {
         return FailedSteps::new();
     }
-    let work = || {
-        let mut netlink = place.open_netlink()?;
+
+    let release = || {
+        let mut netlink = resolved_target.open_netlink()?;
         if !record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
             return Ok(FailedSteps::new());
         }
-        let target = Some((&place.netns, &mut netlink));
+        let target = Some((&resolved_target.netns, &mut netlink));
         let mut host = ctx.open_host_netlink()?;
         Ok::<_, Error>(
             Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps),
         )
     };
-    match work() {
-        Ok(failed) => downgrade_failures_to_warnings(ctx, place, "not done", failed),
-        Err(why) => {
-            ctx.warn(format!("no lease was released: {why}"));
+
+    match release() {
+        Ok(failed) => downgrade_failures_to_warnings(ctx, resolved_target, "not done", failed),
+        Err(error) => {
+            ctx.warn(format!("no lease was released: {error}"));
             FailedSteps::new()
         }
     }
 }
 
-/// The steps that release leases; none if the container will ask for them again.
+/// Returns the steps that release leases. Empty if the container will request the same leases
+/// again.
 pub fn plan_lease_release(
     ctx: &Context,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Vec<Step> {
     // Podman disconnects a container at each stop, and the container expects its address back.
-    let network = ctx.origin.engine_network().map(|it| &it.name);
+    let network = ctx
+        .origin
+        .engine_network()
+        .map(|membership| &membership.name);
     let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
-    // A script that calls `pipework` for a recreated container asks for its other leases again.
+    // A script that calls `pipework` for a recreated container requests the container's other
+    // leases again.
     let is_inherited = record
         .pipework_for
         .as_ref()
         .zip(record.container.as_ref())
-        .is_some_and(|(first, now)| first != now);
+        .is_some_and(|(original, current)| original != current);
 
     if record.restoring || may_return || is_inherited {
         return Vec::new();
@@ -274,50 +304,52 @@ pub fn plan_lease_release(
     lease::release_and_delete_address_steps(record, kinds)
 }
 
-/// The steps that remove the shim and VLANs that were created for a link on a NIC.
+/// Returns the steps that delete the host shim and the VLAN links that were created for an
+/// attachment on a NIC.
 fn shim_and_vlan_deletion_steps(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let plain = *record.parent_link() == record.link && record.host_shim()?.is_none();
-    let cannot = || "cannot look at the host's links".to_owned();
-    let uplink = link::find(host, record.parent_link().as_str()).or_fail_with(cannot)?;
-    if plain && uplink.is_none_or(|link| link.vlan.is_none()) {
+    let has_no_shim_or_vlan = *record.parent_link() == record.link && record.host_shim()?.is_none();
+    let error_message = || "cannot look at the host's links".to_owned();
+    let uplink = link::find(host, record.parent_link().as_str()).or_fail_with(error_message)?;
+    if has_no_shim_or_vlan && uplink.is_none_or(|link| link.vlan.is_none()) {
         // The link is directly on the NIC, so nothing was created for it.
         return Ok(Vec::new());
     }
-    let links = link::list(host).or_fail_with(cannot)?;
-    let addresses = addr::list(host).or_fail_with(cannot)?;
+
+    let links = link::list(host).or_fail_with(error_message)?;
+    let addresses = addr::list(host).or_fail_with(error_message)?;
     nic_side::plan_shim_and_vlan_cleanup(ctx, record, &[&record.owner], &links, &addresses)
 }
 
-/// Runs a removal in Open vSwitch. An unreachable one must not block the detach: `gc` later finds
-/// the leftovers by their mark.
+/// Runs a removal step in Open vSwitch. If Open vSwitch is unreachable, only warns, so that the
+/// detach is not blocked: `gc` later finds the leftovers by their owner mark.
 fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, step: Option<Step>) -> FailedSteps {
     let steps: Vec<_> = step.into_iter().collect();
     let mut failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps);
-    failed.retain(|(step, why)| {
-        let silent = why.kind() == ErrorKind::Unreachable;
-        if silent {
+    failed.retain(|(step, error)| {
+        let is_unreachable = error.kind() == ErrorKind::Unreachable;
+        if is_unreachable {
             ctx.warn(format!(
-                "not done: `{}`: {why}; `netpipe gc` does it once Open vSwitch answers",
+                "not done: `{}`: {error}; `netpipe gc` does it once Open vSwitch answers",
                 step.to_shell_command("")
             ));
         }
-        !silent
+        !is_unreachable
     });
     failed
 }
 
 /// The namespace in which an attachment's link is deleted.
 enum LinkNetns {
-    /// The host's: deleting one end of a veth pair deletes both.
+    /// The host's namespace: deleting the host end of a veth pair deletes both ends.
     Host,
     Target(NetlinkSocket),
     /// The target's previous namespace.
     Old(OldNetns),
-    /// None: the link went with its namespace.
+    /// No namespace: the link was deleted together with its namespace.
     Gone,
 }
 
@@ -329,21 +361,24 @@ fn find_link_netns(
     if record.host_end().is_ok() {
         return Ok(LinkNetns::Host);
     }
+
     match presence {
         TargetPresence::Unknown => return Err(engine_unreachable_error()),
-        TargetPresence::Here(place) => {
-            let netlink = place.open_netlink()?;
+        TargetPresence::Here(resolved_target) => {
+            let netlink = resolved_target.open_netlink()?;
             if record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
                 return Ok(LinkNetns::Target(netlink));
             }
         }
         TargetPresence::Gone => {}
     }
+
     let old = old_netns::find_netns_with_stale_link(ctx, record)?;
     Ok(old.map_or(LinkNetns::Gone, LinkNetns::Old))
 }
 
-/// The error for a link in a target that cannot be looked up.
+/// Returns the error for a link that is inside a target which cannot be resolved because the
+/// container engine is unreachable.
 pub(crate) fn engine_unreachable_error() -> Error {
     Error::unreachable("the container engine does not answer, and the link is in the target")
         .with_hint("repeat the command when the engine is up")
@@ -351,16 +386,18 @@ pub(crate) fn engine_unreachable_error() -> Error {
 
 fn link_exists_or_lookup_fails(
     host: &mut NetlinkSocket,
-    site: &mut LinkNetns,
+    link_netns: &mut LinkNetns,
     record: &AttachmentRecord,
 ) -> bool {
-    let netlink = match site {
+    let netlink = match link_netns {
         LinkNetns::Host => host,
         LinkNetns::Target(netlink) => netlink,
         LinkNetns::Old(old) => &mut old.netlink,
         LinkNetns::Gone => return false,
     };
-    // A NIC may already be back on the host, and another step may have failed.
+
+    // For a moved NIC, also check the owner mark: the NIC may already be back on the host, and the
+    // failure may have come from another step.
     let name = record.primary_link().1;
     let mark = record.owner_mark();
     match link::find(netlink, name.as_str()) {
@@ -370,44 +407,50 @@ fn link_exists_or_lookup_fails(
     }
 }
 
-/// Detaches one attachment; the caller holds its target's lock. The record is marked first, so that
-/// another command finishes the removal after a crash.
+/// Detaches one attachment. The caller holds the target's lock. The record is first marked as
+/// detaching, so that another command can finish the removal after a crash.
 ///
 /// # Errors
-/// Everything that could not be removed. The record stays, so that the command can be repeated.
+/// Lists everything that could not be removed. The record is kept, so that the command can be
+/// repeated.
 pub fn remove_attachment(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let _ends = ctx.lock_target_and_peer(record)?;
-    let _lock = if record.detaching {
-        // The detach has begun, so a signal must not end the wait.
+    let _target_locks = ctx.lock_target_and_peer(record)?;
+    let _bridge_lock = if record.detaching {
+        // The detach has already begun, so a signal must not interrupt the wait for the lock.
         ctx.lock_bridge_uninterruptibly(&record.link)?
     } else {
         ctx.lock_bridge(&record.link)?
     };
-    // Use the current record: an earlier detach may have passed it something to restore.
+
+    // Use the record as stored now: an earlier detach may have passed it routes or sysctls to
+    // restore.
     let Some(record) = registry.mark_detaching(&[&record.owner])?.pop() else {
         return Ok(());
     };
+
     tear_down_kernel_state(ctx, presence, &record)?;
     publish::withdraw_ports_and_access_lists(ctx, &[&record])?;
-    if let TargetPresence::Here(place) = presence {
-        bypass_guard::release_docker_dns_block_of_link(&record, &place.netns)?;
+    if let TargetPresence::Here(resolved_target) = presence {
+        bypass_guard::release_docker_dns_block_of_link(&record, &resolved_target.netns)?;
     }
+
     displaced_config::transfer_to_other_attachments(ctx, &record)?;
     registry.delete_attachment(&record)?;
-    // An engine writes the file anew for a container that starts again.
+    // Skip `resolv.conf` for a stopped or deleted container: the engine rewrites the file at the
+    // next start.
     if !matches!(presence, TargetPresence::Gone) {
         super::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, &record);
     }
     Ok(())
 }
 
-/// Removes an attachment from the kernel ahead of its replacement. Its record stays as `restoring`,
-/// which keeps its addresses, and is returned.
+/// Removes an attachment from the kernel before it is replaced. The record stays in the store as
+/// `restoring`, which keeps its addresses reserved. Returns that record.
 pub fn tear_down_for_replacement(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -415,60 +458,66 @@ pub fn tear_down_for_replacement(
 ) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_bridge(&record.link)?;
     ctx.interrupt.fail_if_interrupted()?;
-    let mut leaving = record.clone();
-    leaving.state = RecordState::Pending;
-    leaving.restoring = true;
-    ctx.registry()?.update_attachment(record, &leaving)?;
-    tear_down_kernel_state(ctx, TargetPresence::Here(resolved_target), &leaving)?;
-    Ok(leaving)
+
+    let mut restoring = record.clone();
+    restoring.state = RecordState::Pending;
+    restoring.restoring = true;
+    ctx.registry()?.update_attachment(record, &restoring)?;
+    tear_down_kernel_state(ctx, TargetPresence::Here(resolved_target), &restoring)?;
+    Ok(restoring)
 }
 
-/// Rolls back an unfinished replacement to the previous record, whose link is still to be created.
+/// Rolls back an unfinished replacement to the previous record. The previous link is not recreated
+/// here.
 pub fn roll_back_replacement(
     ctx: &Context,
     presence: TargetPresence<'_>,
     record: &AttachmentRecord,
     before: &AttachmentRecord,
 ) -> Result<()> {
-    let _ends = ctx.lock_target_and_peer(record)?;
-    let _lock = ctx.lock_bridge(&record.link)?;
+    let _target_locks = ctx.lock_target_and_peer(record)?;
+    let _bridge_lock = ctx.lock_bridge(&record.link)?;
     tear_down_kernel_state(ctx, presence, record)?;
+
     let registry = ctx.registry()?;
     registry.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
-    let mut gone: Vec<_> = record.all_addresses().copied().collect();
-    gone.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
-    registry.free_addresses(record, &gone)
+
+    let mut freed: Vec<_> = record.all_addresses().copied().collect();
+    freed.retain(|ip| !before.has_address(record.network.as_ref(), ip.ip()));
+    registry.free_addresses(record, &freed)
 }
 
-/// Whether a request may name a NIC that an attachment to a vanished target has not returned yet.
-/// `found` is the host's link of that name.
-pub fn may_gone_target_hold_nic(request: &AttachRequest, found: Option<&Option<Link>>) -> bool {
-    let marked = |link: &Link| {
+/// Returns whether a request may name a NIC that is still held by an attachment whose target no
+/// longer exists. `host_link` is the result of looking up that name on the host, if it was looked
+/// up.
+pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Option<Link>>) -> bool {
+    let is_marked_as_moved = |link: &Link| {
         link.alias
             .as_deref()
             .and_then(parse_original_nic_name)
             .is_some()
     };
     let may_move = matches!(request.link.kind, None | Some(LinkKind::Phys));
-    may_move && found.is_some_and(|found| found.as_ref().is_none_or(marked))
+    may_move && host_link.is_some_and(|host_link| host_link.as_ref().is_none_or(is_marked_as_moved))
 }
 
-/// Calls [`free_nic_held_by_gone_target`] if the request's NIC may be away.
+/// Calls [`free_nic_held_by_gone_target`] if the request's NIC may still belong to another
+/// attachment.
 pub fn free_nic_if_gone_target_holds_it(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     request: &AttachRequest,
 ) -> Result<()> {
-    let found = links::find(&mut open_target.host, &request.link.name)?;
-    if may_gone_target_hold_nic(request, Some(&found)) {
+    let host_link = links::find(&mut open_target.host, &request.link.name)?;
+    if may_gone_target_hold_nic(request, Some(&host_link)) {
         free_nic_held_by_gone_target(ctx, request, &open_target.place.target)
     } else {
         Ok(())
     }
 }
 
-/// Brings back a requested NIC that was moved into a target which is gone.
+/// Moves a requested NIC back to the host if it was attached to a target that no longer exists.
 pub fn free_nic_held_by_gone_target(
     ctx: &Context,
     request: &AttachRequest,
@@ -477,23 +526,29 @@ pub fn free_nic_held_by_gone_target(
     let name = &request.link.name;
     let registry = ctx.registry()?;
     for owner in registry.attachment_ids_on_link(name)? {
-        let Some(found) = registry.attachment(&owner)? else {
+        let Some(record) = registry.attachment(&owner)? else {
             continue;
         };
-        if found.kind != LinkKind::Phys || owner.target == *target {
+        if record.kind != LinkKind::Phys || owner.target == *target {
             continue;
         }
-        let target_state = target_state::query_both_ends_before_locking(ctx, &found);
+
+        let target_state = target_state::query_both_ends_before_locking(ctx, &record);
         let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
             continue;
         };
-        // A real NIC proves the end of its namespace by coming home; a virtual one ends with it.
-        let is_virtual = found.home.as_ref().is_some_and(|home| home.kind.is_some());
+
+        // When a namespace is destroyed, a physical NIC returns to the host, which proves that the
+        // target has ended. A virtual NIC is destroyed too, so it needs a separate check.
+        let is_virtual = record
+            .home
+            .as_ref()
+            .is_some_and(|original_nic| original_nic.kind.is_some());
         match target_state {
             Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => {}
-            Ok(ref gone @ TargetState::Gone(_))
+            Ok(ref state @ TargetState::Gone(_))
                 if !is_virtual
-                    || target_state::may_reclaim_addresses_and_ports(ctx, &found, gone)? => {}
+                    || target_state::may_reclaim_addresses_and_ports(ctx, &record, state)? => {}
             Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
             _ => {
                 let AttachmentId { target, ifname, .. } = &owner;
@@ -503,8 +558,9 @@ pub fn free_nic_held_by_gone_target(
                 );
             }
         }
-        physical_nic::wait_for_nic_return_or_fail(ctx, &found)?;
-        remove_attachment(ctx, TargetPresence::Gone, &found)?;
+
+        physical_nic::wait_for_nic_return_or_fail(ctx, &record)?;
+        remove_attachment(ctx, TargetPresence::Gone, &record)?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! netpipe's line in the resolv.conf of a running container that gains or loses a link.
+//! Maintains netpipe's `nameserver` line in the `resolv.conf` of a running container that gains or
+//! loses a link.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,26 +17,29 @@ use netpipe_registry::record::{AttachmentRecord, ContainerDnsNamesAndServers};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Lists netpipe first for a running container on a served network, unless the container asks netpipe
-/// already. One with servers of its own gets netpipe only in the place of Docker's server. A list `out` that
-/// needs netpipe makes it the only server in every case. The record gets the file. The link stays if this fails.
+/// Makes netpipe the first name server of a running container on a managed network, unless the
+/// container already uses netpipe. In a container with custom DNS servers, netpipe only replaces
+/// Docker's embedded server. If the outbound list needs netpipe's DNS, netpipe always becomes the
+/// only server. Stores the file's path in the record. A failure only causes a warning.
 pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
-    // Engines and the hook name the servers of the containers that they connect.
-    let is_engines = record.engine_network.is_some() || record.at_start.is_some();
-    if is_engines
+    // Engines and the OCI hook configure DNS themselves for the containers that they connect.
+    let is_connected_by_engine = record.engine_network.is_some() || record.at_start.is_some();
+    if is_connected_by_engine
         || ctx.origin.is_from_engine()
         || record.container.is_none()
         || server::find_managed_network(ctx, record).is_none()
     {
         return;
     }
-    let is_alone = needs_netpipe_dns(ctx, record);
-    if !is_alone && !server::is_dns_enabled_on_host(ctx) {
+
+    let is_only_server = needs_netpipe_dns(ctx, record);
+    if !is_only_server && !server::is_dns_enabled_on_host(ctx) {
         return;
     }
-    let listed = point_container_at_netpipe_dns(ctx, record, is_alone);
+
+    let result = point_container_at_netpipe_dns(ctx, record, is_only_server);
     agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
-    match listed {
+    match result {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             let target = &record.owner.target;
             ctx.warn(format!(
@@ -49,50 +53,55 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
 fn point_container_at_netpipe_dns(
     ctx: &Context,
     record: &mut AttachmentRecord,
-    is_alone: bool,
+    is_only_server: bool,
 ) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
-    let found = ctx
+    let container = ctx
         .connect_engine_for_record(record)?
         .inspect_container(id, &ctx.interrupt)?;
-    let Some(file) = found
+    let Some(file) = container
         .resolv_conf
-        .filter(|_| is_alone || !is_disabled_by_label(&found.labels))
+        .filter(|_| is_only_server || !is_disabled_by_label(&container.labels))
     else {
         return Ok(());
     };
-    if !found.dns.is_empty() {
-        let has_dockers =
+
+    if !container.dns.is_empty() {
+        let uses_docker_dns =
             ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
-        if has_dockers || is_alone {
-            record_container_dns_servers(ctx, record, &found.dns, found.pid);
+        if uses_docker_dns || is_only_server {
+            record_container_dns_servers(ctx, record, &container.dns, container.pid);
         }
-        if has_dockers || !is_alone {
+        if uses_docker_dns || !is_only_server {
             return Ok(());
         }
     }
+
     let Some(server) = find_usable_netpipe_nameserver(ctx, record) else {
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
-    // netpipe finds the engine's own server by the file, so the record comes first.
-    let Some(noted) =
-        update_record_and_access_rules(ctx, record, |it| it.resolv_conf = Some(file.clone()))?
+    // Update the record first: netpipe needs the file's path to find the engine's own DNS server.
+    let Some(updated) = update_record_and_access_rules(ctx, record, |record| {
+        record.resolv_conf = Some(file.clone())
+    })?
     else {
         return Ok(());
     };
-    *record = noted;
-    let process = found.pid;
+    *record = updated;
+
+    let process = container.pid;
     edit_or_warn(ctx, &file, |conf| {
         conf.listed
             .get_or_insert(NetpipeNameserver { server, process });
-        conf.is_alone |= is_alone;
+        conf.is_alone |= is_only_server;
     });
     Ok(())
 }
 
-/// Records a container's own DNS servers, to which netpipe then forwards its other names. With `process`, the
-/// server answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
+/// Records a container's custom DNS servers, to which netpipe forwards the names that it does not
+/// serve itself. If `process` is given, netpipe's server replaces Docker's embedded server in that
+/// process's network namespace. A failure only causes a warning.
 pub fn record_container_dns_servers(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -104,65 +113,74 @@ pub fn record_container_dns_servers(
         process,
         ..ContainerDnsNamesAndServers::default()
     });
+
     let target = &record.owner.target;
-    let noted = ctx.lock_targets([target]);
-    if let Err(error) =
-        noted.and_then(|_lock| update_record_and_access_rules(ctx, record, |it| it.dns = Some(dns)))
-    {
+    let lock = ctx.lock_targets([target]);
+    if let Err(error) = lock.and_then(|_lock| {
+        update_record_and_access_rules(ctx, record, |record| record.dns = Some(dns))
+    }) {
         ctx.warn(format!(
             "cannot record the DNS servers of `{target}`: {error}"
         ));
     }
 }
 
-/// Changes the current record of a locked target, and returns it; none if it has been detached.
+/// Applies `change` to the stored record of a locked target, and returns the new record. Returns
+/// `None` if the attachment has been detached.
 fn update_record_and_access_rules(
     ctx: &Context,
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<Option<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let Some(now) = registry.attachment(&record.owner)? else {
+    let Some(stored) = registry.attachment(&record.owner)? else {
         return Ok(None);
     };
-    let mut noted = now.clone();
-    change(&mut noted);
-    if noted != now {
-        registry.update_attachment(&now, &noted)?;
-        converge(ctx, ConvergeScope::Renamed(&now, &noted))?;
+
+    let mut updated = stored.clone();
+    change(&mut updated);
+    if updated != stored {
+        registry.update_attachment(&stored, &updated)?;
+        converge(ctx, ConvergeScope::Renamed(&stored, &updated))?;
     }
-    Ok(Some(noted))
+    Ok(Some(updated))
 }
 
-/// Takes netpipe out of the resolv.conf of a container that has reached it only by an attachment
-/// that is removed or replaced. Each of its questions would wait for netpipe first. The gateway of
-/// another served network takes its place.
+/// Removes netpipe from a container's `resolv.conf` if the container could reach netpipe only
+/// through `former`, an attachment that was removed or replaced. Otherwise each DNS query would
+/// first wait for a timeout. If the container is on another managed network, that network's gateway
+/// is listed instead.
 pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecord) {
     let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
     let Some(file) = find_resolv_conf_path(ctx, former).filter(is_listed) else {
         return;
     };
+
     edit_or_warn(ctx, &file, |conf| {
         let Some(listed) = conf.listed else { return };
         let reaches = |record: &AttachmentRecord| {
-            let own = record.static_and_leased_addresses();
-            own.iter().any(|own| own.contains(listed.server))
-        };
-        let left = || ctx.registry()?.attachments_of_target(&former.owner.target);
-        if reaches(former)
-            && let Ok(left) = left()
-            && !left.iter().any(reaches)
-        {
-            let next = left
+            let addresses = record.static_and_leased_addresses();
+            addresses
                 .iter()
-                .find_map(|it| server::find_attachment_gateway(ctx, it));
-            conf.listed = next.map(|server| NetpipeNameserver { server, ..listed });
+                .any(|address| address.contains(listed.server))
+        };
+        let read_remaining = || ctx.registry()?.attachments_of_target(&former.owner.target);
+        if reaches(former)
+            && let Ok(remaining) = read_remaining()
+            && !remaining.iter().any(reaches)
+        {
+            let next_gateway = remaining
+                .iter()
+                .find_map(|record| server::find_attachment_gateway(ctx, record));
+            conf.listed = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
         }
     });
+
     bypass_guard::hide_or_show_resolv_conf_servers(ctx, former);
 }
 
-/// Lists the new gateway of a served network in the place of the old one.
+/// Replaces the old gateway of a managed network with the new gateway in the container's
+/// `resolv.conf`.
 pub(super) fn update_nameserver_to_new_gateway(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -170,22 +188,26 @@ pub(super) fn update_nameserver_to_new_gateway(
 ) {
     let [old, new] = [before, after].map(|record| {
         let inherited = record.inherited.as_ref();
-        inherited.map_or(&record.gateways, |it| &it.settings.gateways)
+        inherited.map_or(&record.gateways, |inherited| &inherited.settings.gateways)
     });
-    // The target is locked, so its engine must not be asked for the file.
+    // The target is locked, so the container engine must not be queried for the file's path.
     let knows_file = before.described_in.is_some() || before.resolv_conf.is_some();
     if old == new || !knows_file || server::find_managed_network(ctx, after).is_none() {
         return;
     }
 
-    let reached = new
+    let reachable_gateways = new
         .iter()
-        .filter(|ip| after.addresses.iter().any(|it| it.contains(**ip)));
-    if let Some(server) = reached.min_by_key(|ip| ip.is_ipv6())
+        .filter(|ip| after.addresses.iter().any(|address| address.contains(**ip)));
+    if let Some(server) = reachable_gateways.min_by_key(|ip| ip.is_ipv6())
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {
         edit_or_warn(ctx, &file, |conf| {
-            if let Some(listed) = conf.listed.as_mut().filter(|it| old.contains(&it.server)) {
+            if let Some(listed) = conf
+                .listed
+                .as_mut()
+                .filter(|listed| old.contains(&listed.server))
+            {
                 listed.server = *server;
             }
         });
@@ -202,16 +224,18 @@ fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) 
 
 fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
-    // On an engine's network, the engine or the agent names the next server.
+    // On an engine's network, the engine or the agent chooses the replacement name server.
     if !leads_to_agent || record.engine_network.is_some() {
         return None;
     }
+
     let id = record.container.as_ref()?;
     match &record.described_in {
-        Some(all) => starting::find_resolv_conf(all, id),
+        Some(state_dir) => starting::find_resolv_conf(state_dir, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
         None if ctx.origin.is_from_engine() => None,
-        // A link that was added later may be the last way to netpipe.
+        // Query the engine: a link that was added after the start may be the container's last route
+        // to netpipe.
         None => {
             let mut engine = ctx.connect_engine_for_record(record).ok()?;
             engine

@@ -1,5 +1,5 @@
-//! Reserves, runs the steps and commits, or rolls everything back. It serves a single attachment as
-//! well as many links of several targets.
+//! Reserves records and addresses, runs the steps and commits, or rolls everything back. Handles a
+//! single attachment as well as many links in several targets.
 
 use std::net::IpAddr;
 
@@ -25,228 +25,320 @@ use netpipe_sys::netns::Netns;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, services};
 
-/// A pending record to be written.
-pub struct PendingRecordAndNewIps<'a> {
-    pub pending: &'a AttachmentRecord,
-    /// The current record, which is restored on failure.
-    pub known: Option<&'a AttachmentRecord>,
-    /// The addresses that are not reserved for it yet.
-    pub fresh: Vec<IpAddr>,
+/// The result of an operation that first reserves addresses in the store.
+#[must_use]
+pub enum ReservationOutcome<T> {
+    /// The addresses were reserved, and the operation produced this value.
+    Reserved(T),
+    /// An address is already in use, so nothing has changed. The caller may retry with another
+    /// address.
+    AddressInUse(Box<AddressConflict>),
 }
 
-impl<'a> PendingRecordAndNewIps<'a> {
-    /// A reservation that replaces `known`, if any.
-    pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
-        let network = pending.network.as_ref();
-        let has = |ip: &IpAddr| known.is_some_and(|known| known.has_address(network, *ip));
-        let all = pending.all_addresses().map(|ip| ip.ip());
-        Self {
-            pending,
-            known,
-            fresh: all.filter(|ip| !has(ip)).collect(),
+impl<T> ReservationOutcome<T> {
+    pub fn map<U>(self, convert: impl FnOnce(T) -> U) -> ReservationOutcome<U> {
+        match self {
+            Self::Reserved(value) => ReservationOutcome::Reserved(convert(value)),
+            Self::AddressInUse(conflict) => ReservationOutcome::AddressInUse(conflict),
+        }
+    }
+
+    /// Turns an address conflict into an error, for callers that do not retry.
+    pub fn into_result(self) -> Result<T> {
+        match self {
+            Self::Reserved(value) => Ok(value),
+            Self::AddressInUse(conflict) => Err((*conflict).into()),
         }
     }
 }
 
-/// The atomic work in one target.
+/// The results of a batch, in which each target succeeds or fails independently.
+pub struct PerTargetResults<T> {
+    /// For each target, in order: one value per attachment, or the error after which the target was
+    /// rolled back.
+    pub targets: Vec<Result<Vec<T>>>,
+}
+
+impl<T> PerTargetResults<T> {
+    pub fn all_succeeded(&self) -> bool {
+        self.targets.iter().all(Result::is_ok)
+    }
+}
+
+/// A pending record to be written, with the addresses to reserve for it.
+pub struct PendingRecordAndNewIps<'a> {
+    pub pending: &'a AttachmentRecord,
+    /// The record that is currently stored, which is restored on failure. `None` for a new
+    /// attachment.
+    pub known: Option<&'a AttachmentRecord>,
+    /// The addresses that are not yet reserved for this attachment.
+    pub fresh: Vec<IpAddr>,
+}
+
+impl<'a> PendingRecordAndNewIps<'a> {
+    /// Creates the reservation for `pending`, which replaces the `previous` record if there is one.
+    pub fn new(pending: &'a AttachmentRecord, previous: Option<&'a AttachmentRecord>) -> Self {
+        let network = pending.network.as_ref();
+        let is_reserved =
+            |ip: &IpAddr| previous.is_some_and(|previous| previous.has_address(network, *ip));
+        let ips = pending.all_addresses().map(|ip| ip.ip());
+        Self {
+            pending,
+            known: previous,
+            fresh: ips.filter(|ip| !is_reserved(ip)).collect(),
+        }
+    }
+}
+
+/// The steps and reservations of one target, which succeed or fail together.
 pub struct TargetStepsAndReservations<'a, 'p> {
     pub site: &'a mut OpenTarget<'p>,
     pub steps: &'a [Step],
     pub reservations: Vec<PendingRecordAndNewIps<'a>>,
 }
 
-/// Reserves for all targets in one transaction, runs each one's steps, and activates the finished
-/// records in another. Returns each target's active records or its error, rolled back; or [`AddressConflict`]
-/// if an address was taken.
+/// Reserves the records of all targets in one store transaction, runs each target's steps, and
+/// activates the finished records in a second transaction. Returns each target's active records, or
+/// its error after a rollback.
 ///
-/// On a bridge with spanning tree, a port takes up to a minute to forward, and earlier
-/// announcements are lost. That wait comes after the commit and without `bridges`, the bridges'
-/// locks, since the attachment does not depend on the announcement.
+/// On a bridge with spanning tree, a port takes up to a minute to start forwarding, and address
+/// announcements sent earlier are lost. That wait happens after the commit and after `bridge_locks`
+/// are released, because the attachment does not depend on the announcement.
 ///
 /// # Errors
-/// The reservation failed. Nothing has changed then, nor if an address was taken.
+/// The reservation failed, and nothing has changed. An address conflict also changes nothing.
 pub fn reserve_apply_and_commit(
     ctx: &Context,
-    works: Vec<TargetStepsAndReservations<'_, '_>>,
-    mut bridges: Vec<FileLock>,
-) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, AddressConflict>> {
+    targets: Vec<TargetStepsAndReservations<'_, '_>>,
+    mut bridge_locks: Vec<FileLock>,
+) -> Result<ReservationOutcome<PerTargetResults<AttachmentRecord>>> {
     ctx.interrupt.fail_if_interrupted()?;
-    if let Err(taken) = reserve_pending_records_and_ips(ctx, &works)? {
-        return Ok(Err(taken));
+    if let Some(conflict) = reserve_pending_records_and_ips(ctx, &targets)? {
+        return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
     }
-    let works = works.into_iter();
-    let mut all: Vec<Result<OpenTransaction<'_>>> = works
-        .map(|work| OpenTransaction::begin_and_run_steps(ctx, work, &mut bridges))
+
+    let mut transactions: Vec<Result<OpenTransaction<'_>>> = targets
+        .into_iter()
+        .map(|target_plan| {
+            OpenTransaction::begin_and_run_steps(ctx, target_plan, &mut bridge_locks)
+        })
         .collect();
-    if let Err(error) = mark_pending_records_active(ctx, &mut all)
-        && let [Ok(begun)] = all.as_mut_slice()
+    if let Err(error) = mark_pending_records_active(ctx, &mut transactions)
+        && let [Ok(transaction)] = transactions.as_mut_slice()
     {
-        all = vec![Err(begun.roll_back(ctx, error))];
+        transactions = vec![Err(transaction.roll_back(ctx, error))];
     }
-    drop(bridges);
-    let ended = all.into_iter().map(|one| one?.commit_and_announce(ctx));
-    Ok(Ok(ended.collect()))
+
+    drop(bridge_locks);
+    let results = transactions
+        .into_iter()
+        .map(|transaction| transaction?.commit_and_announce(ctx));
+    Ok(ReservationOutcome::Reserved(PerTargetResults {
+        targets: results.collect(),
+    }))
 }
 
-/// [`reserve_apply_and_commit`] for one attachment.
+/// Runs [`reserve_apply_and_commit`] for a single attachment.
 ///
 /// # Errors
-/// The failed step; everything has been undone, unless the error says otherwise.
+/// A step failed. Everything has been rolled back, unless the error says otherwise.
 pub fn reserve_apply_and_commit_one(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     steps: &[Step],
     reservation: PendingRecordAndNewIps<'_>,
-    bridge: Option<FileLock>,
-) -> Result<Result<AttachmentRecord, AddressConflict>> {
-    let work = TargetStepsAndReservations {
+    bridge_lock: Option<FileLock>,
+) -> Result<ReservationOutcome<AttachmentRecord>> {
+    let target_plan = TargetStepsAndReservations {
         site: open_target,
         steps,
         reservations: vec![reservation],
     };
     extract_only_attachment_result(reserve_apply_and_commit(
         ctx,
-        vec![work],
-        Vec::from_iter(bridge),
+        vec![target_plan],
+        Vec::from_iter(bridge_lock),
     )?)
 }
 
-/// The result of an attachment that was attached alone.
+/// Extracts the result of the only attachment from the results of a batch.
 pub fn extract_only_attachment_result<T>(
-    done: Result<Vec<Result<Vec<T>>>, AddressConflict>,
-) -> Result<Result<T, AddressConflict>> {
-    let done = match done {
-        Ok(done) => done.into_iter().collect::<Result<Vec<_>>>()?,
-        Err(taken) => return Ok(Err(taken)),
+    outcome: ReservationOutcome<PerTargetResults<T>>,
+) -> Result<ReservationOutcome<T>> {
+    let results = match outcome {
+        ReservationOutcome::Reserved(results) => results,
+        ReservationOutcome::AddressInUse(conflict) => {
+            return Ok(ReservationOutcome::AddressInUse(conflict));
+        }
     };
-    let one = done.into_iter().flatten().next();
-    one.map(Ok)
+
+    let values = results.targets.into_iter().collect::<Result<Vec<_>>>()?;
+    values
+        .into_iter()
+        .flatten()
+        .next()
+        .map(ReservationOutcome::Reserved)
         .ok_or_else(|| Error::failed("nothing was attached"))
 }
 
+/// Writes the pending records and reserves their addresses. Returns the conflict if an address of a
+/// single attachment is in use. In a batch, any conflict is an error.
 fn reserve_pending_records_and_ips(
     ctx: &Context,
-    works: &[TargetStepsAndReservations<'_, '_>],
-) -> Result<Result<(), AddressConflict>> {
+    targets: &[TargetStepsAndReservations<'_, '_>],
+) -> Result<Option<AddressConflict>> {
     let registry = ctx.registry()?;
-    let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
-    if let [one] = all.as_slice() {
-        let _ports = publish::lock_and_check_ports(ctx, one.pending, one.known)?;
-        return registry.reserve_attachment(one.pending, one.known, &one.fresh);
+    let reservations: Vec<_> = targets
+        .iter()
+        .flat_map(|target_plan| &target_plan.reservations)
+        .collect();
+    if let [reservation] = reservations.as_slice() {
+        let _ports_lock =
+            publish::lock_and_check_ports(ctx, reservation.pending, reservation.known)?;
+        let result = registry.reserve_attachment(
+            reservation.pending,
+            reservation.known,
+            &reservation.fresh,
+        )?;
+        return Ok(result.err());
     }
-    let records: Vec<_> = all.iter().map(|one| one.pending).collect();
+
+    let records: Vec<_> = reservations
+        .iter()
+        .map(|reservation| reservation.pending)
+        .collect();
     if registry.reserve_attachments(&records)? {
-        Ok(Ok(()))
+        Ok(None)
     } else {
         Err(Error::conflict("another process was faster"))
     }
 }
 
-/// Activates the finished records. If that fails, the next command on the target completes it. Only
-/// a single target is rolled back, and only if the store is reachable.
+/// Activates the records whose steps have finished. If that fails, the next command on the target
+/// completes the activation. An error, which causes a rollback, is returned only for a single
+/// target and only if the store is reachable.
 fn mark_pending_records_active(
     ctx: &Context,
-    all: &mut [Result<OpenTransaction<'_>>],
+    transactions: &mut [Result<OpenTransaction<'_>>],
 ) -> Result<()> {
-    let is_single = all.len() == 1;
-    let done = all.iter().flatten().flat_map(|begun| &begun.leased);
-    let done: Vec<_> = done.map(|(record, _)| record).collect();
-    let marked = match done.as_slice() {
+    let is_single = transactions.len() == 1;
+    let finished: Vec<_> = transactions
+        .iter()
+        .flatten()
+        .flat_map(|transaction| &transaction.leased)
+        .map(|(record, _)| record)
+        .collect();
+    let activation = match finished.as_slice() {
         [] => return Ok(()),
-        [one] => activate_record(ctx, one).map(|record| vec![record]),
-        several => ctx.registry()?.activate_attachments(several),
+        [record] => activate_record(ctx, record).map(|record| vec![record]),
+        records => ctx.registry()?.activate_attachments(records),
     };
-    let noted = marked.and_then(|active| {
-        let leased = all.iter_mut().flatten().flat_map(|begun| &mut begun.leased);
-        leased
-            .zip(active)
-            .for_each(|((record, _), active)| *record = active);
+
+    let result = activation.and_then(|active| {
+        let leased = transactions
+            .iter_mut()
+            .flatten()
+            .flat_map(|transaction| &mut transaction.leased);
+        for ((record, _), active) in leased.zip(active) {
+            *record = active;
+        }
         fault_injection::inject_if_due("the commit")
     });
-    match noted {
+
+    match result {
         Err(error) if !is_single || error.kind() == ErrorKind::Unreachable => {
             ctx.warn(format!("the record may still say pending: {error}"));
             Ok(())
         }
-        noted => noted,
+        result => result,
     }
 }
 
-/// The steps that have run in a target and can still be undone.
+/// The steps that have run in one target and can still be rolled back.
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
     reservations: Vec<PendingRecordAndNewIps<'a>>,
-    /// The records with their leases, each with the addresses that it no longer needs.
+    /// The records with their DHCP leases added, each with the addresses that the record no longer
+    /// needs.
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
+    /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
+    /// addresses.
     later: &'a [Step],
     netns: &'a Netns,
-    /// Whether a list `out` of its links needs netpipe's DNS server.
+    /// Whether the outbound list or exit of one of the new links needs netpipe's DNS server.
     needs_netpipe_dns: bool,
 }
 
 impl<'a> OpenTransaction<'a> {
-    /// Requests leases. That can be slow, so the bridges' locks are released first; the ports exist
-    /// by now.
-    fn request_leases(&mut self, steps: &[Step], bridges: &mut Vec<FileLock>) -> Result<()> {
+    /// Runs the DHCP steps. They can be slow, so the bridge locks are released first, which is safe
+    /// because the ports already exist.
+    fn request_leases(&mut self, steps: &[Step], bridge_locks: &mut Vec<FileLock>) -> Result<()> {
         if !steps.is_empty() {
-            bridges.clear();
+            bridge_locks.clear();
         }
         self.executor.run_steps(steps)
     }
 
     fn begin_and_run_steps(
         ctx: &'a Context,
-        work: TargetStepsAndReservations<'a, '_>,
-        bridges: &mut Vec<FileLock>,
+        target_plan: TargetStepsAndReservations<'a, '_>,
+        bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
         let OpenTarget {
-            place,
-            inside,
+            place: resolved_target,
+            inside: netns_state,
             target,
             host,
-            far,
+            far: peer,
             ..
-        } = work.site;
-        let resolved_target: &ResolvedTarget = place;
-        let far = far.as_mut();
-        let (far_place, far) = far
-            .map(|far| (&far.place, (&far.place.netns, &mut far.netlink)))
+        } = target_plan.site;
+        let resolved_target: &ResolvedTarget = resolved_target;
+        let peer = peer.as_mut();
+        let (peer_target, peer_netns) = peer
+            .map(|peer| (&peer.place, (&peer.place.netns, &mut peer.netlink)))
             .unzip();
         let target = Some((&resolved_target.netns, target));
-        let (steps, later) = split_steps_before(work.steps, |step| {
+
+        let (steps, steps_after_commit) = split_steps_before(target_plan.steps, |step| {
             matches!(step, Step::AwaitForwarding { .. })
         });
-        let (made, asked) = split_steps_before(steps, |step| matches!(step, Step::Dhcp(_)));
-        let mut begun = Self {
-            executor: Executor::new(host, target, &ctx.interrupt).with_peer_netns(far),
-            reservations: work.reservations,
+        let (link_steps, lease_steps) =
+            split_steps_before(steps, |step| matches!(step, Step::Dhcp(_)));
+
+        let mut transaction = Self {
+            executor: Executor::new(host, target, &ctx.interrupt).with_peer_netns(peer_netns),
+            reservations: target_plan.reservations,
             leased: Vec::new(),
-            later,
+            later: steps_after_commit,
             netns: &resolved_target.netns,
             needs_netpipe_dns: false,
         };
-        let pending = Vec::from_iter(begun.pending_records());
-        let done = fault_injection::inject_if_due("the reservation")
+
+        let pending = Vec::from_iter(transaction.pending_records());
+        let result = fault_injection::inject_if_due("the reservation")
             .and_then(|()| {
                 pending
                     .iter()
-                    .try_for_each(|record| begun.claim_ports_and_guard_dns(ctx, record))
+                    .try_for_each(|record| transaction.claim_ports_and_guard_dns(ctx, record))
             })
-            // Before the links, so that the tables are ready for the first packet.
+            // Converge before creating the links, so that the nftables rules are ready for the
+            // first packet.
             .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending)))
-            .and_then(|_| begun.executor.run_steps(made))
+            .and_then(|_| transaction.executor.run_steps(link_steps))
             .and_then(|()| netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending)))
-            .and_then(|_| begun.request_leases(asked, bridges))
+            .and_then(|_| transaction.request_leases(lease_steps, bridge_locks))
             .and_then(|()| resolved_target.require_alive())
-            .and_then(|()| far_place.map_or(Ok(()), ResolvedTarget::require_alive))
-            .and_then(|()| begun.apply_leases(ctx, inside));
-        match done {
-            Ok(()) => Ok(begun),
-            Err(error) => Err(begun.roll_back(ctx, error)),
+            .and_then(|()| peer_target.map_or(Ok(()), ResolvedTarget::require_alive))
+            .and_then(|()| transaction.apply_leases(ctx, netns_state));
+
+        match result {
+            Ok(()) => Ok(transaction),
+            Err(error) => Err(transaction.roll_back(ctx, error)),
         }
     }
 
-    /// Confirms a link's network and services, and guards the container's DNS before the link exists.
+    /// Checks that the link's network is unchanged, claims its services and fabric ports, and
+    /// blocks Docker's DNS if needed. Runs before the link exists.
     fn claim_ports_and_guard_dns(
         &mut self,
         ctx: &Context,
@@ -255,24 +347,25 @@ impl<'a> OpenTransaction<'a> {
         let network = check_network_unchanged(ctx, record)?;
         services::allocate::recreate_services_if_removed(ctx, record)?;
         port_claims::claim_fabric_ports(ctx, record)?;
+
         let list = network
             .as_ref()
-            .and_then(|it| record.effective_outbound_list(it));
+            .and_then(|list| record.effective_outbound_list(list));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
         self.needs_netpipe_dns |= !record.awaits_engine_move()
-            && (uses_exit || list.is_some_and(|it| it.needs_netpipe_dns()));
+            && (uses_exit || list.is_some_and(|list| list.needs_netpipe_dns()));
         bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
     }
 
     fn apply_leases(&mut self, ctx: &Context, netns_state: &NetnsSnapshot) -> Result<()> {
-        for one in &mut self.reservations {
+        for reservation in &mut self.reservations {
             let executor = &mut self.executor;
             let leased = dhcp::reserve_and_configure_leases(
                 ctx,
                 executor,
                 netns_state,
-                one.pending,
-                &mut one.fresh,
+                reservation.pending,
+                &mut reservation.fresh,
             )?;
             self.leased.push(leased);
         }
@@ -280,37 +373,47 @@ impl<'a> OpenTransaction<'a> {
     }
 
     fn roll_back(&mut self, ctx: &Context, error: Error) -> Error {
-        let leftover = self.executor.roll_back();
-        let new = self.reservations.iter().filter(|one| one.known.is_none());
-        for one in new.filter(|_| self.needs_netpipe_dns) {
+        let failed_undo_steps = self.executor.roll_back();
+        let new_attachments = self
+            .reservations
+            .iter()
+            .filter(|reservation| reservation.known.is_none());
+        for reservation in new_attachments.filter(|_| self.needs_netpipe_dns) {
             if let Err(error) =
-                bypass_guard::release_docker_dns_block_of_link(one.pending, self.netns)
+                bypass_guard::release_docker_dns_block_of_link(reservation.pending, self.netns)
             {
                 ctx.warn(error.to_string());
             }
         }
-        let mut all = self.reservations.iter();
-        let forgotten = all.try_for_each(|one| undo_record_and_ip_reservation(ctx, one));
-        let error = add_failed_undo_hints(error, leftover, forgotten);
+
+        let mut reservations = self.reservations.iter();
+        let store_rollback = reservations
+            .try_for_each(|reservation| undo_record_and_ip_reservation(ctx, reservation));
+        let error = add_failed_undo_hints(error, failed_undo_steps, store_rollback);
         publish::roll_back_published_ports(ctx, &Vec::from_iter(self.pending_records()), error)
     }
 
     fn pending_records(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
-        self.reservations.iter().map(|one| one.pending)
+        self.reservations
+            .iter()
+            .map(|reservation| reservation.pending)
     }
 
     /// Frees unused addresses and runs the steps that follow the commit.
     fn commit_and_announce(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
         self.executor.commit();
-        for (record, gone) in &self.leased {
-            if !gone.is_empty() {
-                ctx.registry()?.free_addresses(record, gone)?;
+        for (record, unused_addresses) in &self.leased {
+            if !unused_addresses.is_empty() {
+                ctx.registry()?.free_addresses(record, unused_addresses)?;
             }
         }
-        // The agent may still know the address's last holder, which had another list.
+
+        // Make the DNS server reload: the agent may still have cached the address's previous owner,
+        // which had another outbound list.
         if let Some((record, _)) = self.leased.first().filter(|_| self.needs_netpipe_dns) {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
+
         if let Err(error) = self.executor.run_steps(self.later)
             && !matches!(error.kind(), ErrorKind::Interrupted(_))
         {
@@ -320,28 +423,35 @@ impl<'a> OpenTransaction<'a> {
     }
 }
 
-/// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
-/// addresses keep the network. Returns the network of a tenant, or of published ports.
+/// Fails if the attachment's managed network was removed or changed after planning. Once the
+/// addresses are reserved, they keep the network from being removed. Returns the network if the
+/// attachment has a tenant or published ports.
 pub(super) fn check_network_unchanged(
     ctx: &Context,
     record: &AttachmentRecord,
 ) -> Result<Option<NetworkSpec>> {
-    let is_served = record.tenant.is_some() || !record.publish.is_empty();
-    let Some(name) = record.network.as_ref().filter(|_| is_served) else {
+    let needs_managed_network = record.tenant.is_some() || !record.publish.is_empty();
+    let Some(name) = record.network.as_ref().filter(|_| needs_managed_network) else {
         return Ok(None);
     };
-    let is_same = |NetworkRecord { spec, router, .. }: &NetworkRecord| {
-        let is_in = |own: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(own.ip()));
-        let is_there = match &spec.bridge {
+
+    let is_unchanged = |NetworkRecord { spec, router, .. }: &NetworkRecord| {
+        let is_in_subnet = |address: &IpNetwork| {
+            spec.subnets
+                .iter()
+                .any(|subnet| subnet.contains(address.ip()))
+        };
+        let has_same_link = match &spec.bridge {
             Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
             None => {
                 router.map(names::host_uplink_ifname).as_ref() == Some(&record.link)
-                    && record.addresses.iter().all(is_in)
+                    && record.addresses.iter().all(is_in_subnet)
             }
         };
-        spec.is_managed() && spec.tenant == record.tenant && is_there
+        spec.is_managed() && spec.tenant == record.tenant && has_same_link
     };
-    if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_same) {
+
+    if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_unchanged) {
         return Ok(Some(network.spec));
     }
     Err(Error::conflict(format!(
@@ -351,11 +461,12 @@ pub(super) fn check_network_unchanged(
 }
 
 /// Splits the steps before the first one that matches.
-fn split_steps_before(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
-    steps.split_at(steps.iter().position(is).unwrap_or(steps.len()))
+fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
+    steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }
 
-/// Activates a pending record. The attachment that it replaces passes on what it had displaced.
+/// Activates a pending record. If it replaces an attachment, the routes and sysctls that the
+/// replaced attachment displaced are first passed on to the target's other attachments.
 pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
         displaced_config::transfer_to_other_attachments(ctx, before)?;
@@ -375,22 +486,23 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
     ctx.registry()?.activate_attachment(pending)
 }
 
-/// Undoes a reservation: restores the previous record and frees the fresh addresses.
+/// Undoes a reservation: restores the previous record and frees the newly reserved addresses.
 fn undo_record_and_ip_reservation(
     ctx: &Context,
     reservation: &PendingRecordAndNewIps<'_>,
 ) -> Result<()> {
     let pending = reservation.pending;
     let registry = ctx.registry()?;
-    // The record may have been activated before the failure.
-    let Some(now) = registry.attachment(&pending.owner)? else {
+    // Read the record again, because it may have been activated before the failure.
+    let Some(stored) = registry.attachment(&pending.owner)? else {
         return Ok(());
     };
-    let Some(known) = reservation.known else {
-        return registry.delete_attachment(&now);
+    let Some(previous) = reservation.known else {
+        return registry.delete_attachment(&stored);
     };
-    registry.update_attachment(&now, known)?;
-    let mut fresh: Vec<_> = now.all_addresses().copied().collect();
-    fresh.retain(|ip| reservation.fresh.contains(&ip.ip()));
-    registry.free_addresses(pending, &fresh)
+
+    registry.update_attachment(&stored, previous)?;
+    let mut new_addresses: Vec<_> = stored.all_addresses().copied().collect();
+    new_addresses.retain(|ip| reservation.fresh.contains(&ip.ip()));
+    registry.free_addresses(pending, &new_addresses)
 }

@@ -1,13 +1,14 @@
 //! Changes an attachment in place, from its old record to a new one.
 //!
-//! The new record is written first, with the old one in `replaces`, so that both hold their addresses. It stays
-//! active, and other hosts go on using it. An undo is the same change in the other direction. After a crash, the
-//! recorded direction is finished.
+//! The new record is written first, with the old record in `replaces`, so that the addresses of
+//! both stay reserved. The record stays active, so other hosts keep using it. A rollback is the
+//! same change in the opposite direction. After a crash, recovery finishes whichever direction is
+//! recorded.
 
 use std::collections::BTreeSet;
 
 use super::resolv_conf;
-use super::transaction::{self, PendingRecordAndNewIps};
+use super::transaction::{self, PendingRecordAndNewIps, ReservationOutcome};
 use super::update_steps::{self, LinkUpdatePlan};
 use crate::link::{displaced_config, nic};
 use crate::{fabric_port, inspect, publish};
@@ -22,131 +23,134 @@ use netpipe_host::dns::bypass_guard;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_lookup::attach_point::AttachPoint;
 use netpipe_plan::{NetnsSide, Step, port_security, update};
-use netpipe_registry::AddressConflict;
 use netpipe_registry::lifecycle::LifecyclePhase;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{LinkKind, Sysctl};
 use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
-/// Locks the target, edits its current record, and changes the link to match: all or nothing. If the link does not
-/// exist, as in a stopped container, it gets the settings when it is created. Returns none if the attachment is gone.
+/// Locks the target, edits its current record, and changes the link to match. Rolls back on
+/// failure. If the link does not exist, as in a stopped container, the settings apply when the link
+/// is created. Returns `None` if the attachment no longer exists.
 ///
-/// The caller holds no lock of a link.
+/// The caller must not hold a link lock.
 pub fn lock_and_update_attachment(
     ctx: &Context,
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<Option<AttachmentRecord>> {
-    let Some(seen) = ctx.registry()?.attachment(owner)? else {
+    let Some(unlocked_record) = ctx.registry()?.attachment(owner)? else {
         return Ok(None);
     };
-    let Some(locked) = target_state::query_and_lock_attachment(ctx, &seen)? else {
+    let Some(locked) = target_state::query_and_lock_attachment(ctx, &unlocked_record)? else {
         return Ok(None);
     };
-    let place = locked.target_state.into_resolved();
+
+    let resolved_target = locked.target_state.into_resolved();
     let before = match locked.record.phase() {
         LifecyclePhase::Active => locked.record,
         LifecyclePhase::Updating => {
-            resume_interrupted_update(ctx, place.as_deref(), &locked.record)?
+            resume_interrupted_update(ctx, resolved_target.as_deref(), &locked.record)?
         }
         LifecyclePhase::Leaving => return Ok(None),
         _ => {
             let AttachmentId { target, ifname, .. } = owner;
-            let why = format!("a command for `{ifname}` of `{target}` was interrupted");
-            return Err(Error::conflict(why)
+            let message = format!("a command for `{ifname}` of `{target}` was interrupted");
+            return Err(Error::conflict(message)
                 .with_hint(format!("first run: netpipe check {target} --repair")));
         }
     };
 
     let mut after = before.clone();
     edit(&mut after)?;
-    Ok(Some(update_attachment(
-        ctx,
-        place.as_deref(),
-        &before,
-        after,
-    )??))
+    update_attachment(ctx, resolved_target.as_deref(), &before, after)?
+        .into_result()
+        .map(Some)
 }
 
-/// Changes an active attachment whose target is locked. Returns the new record, or the address that is taken.
+/// Changes an active attachment whose target is locked. Returns the new record, or the conflict if
+/// a new address is in use.
 pub fn update_attachment(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     before: &AttachmentRecord,
     mut after: AttachmentRecord,
-) -> Result<Result<AttachmentRecord, AddressConflict>> {
+) -> Result<ReservationOutcome<AttachmentRecord>> {
     if after == *before {
-        return Ok(Ok(after));
+        return Ok(ReservationOutcome::Reserved(after));
     }
+
     after.saved = update::routes_and_sysctls_still_displaced(before, &after);
-    let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
+    let prepared = PreparedUpdate::plan(ctx, resolved_target, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
+
     let mut displaced = displaced_config::collect_from_steps(&after, &steps);
-    displaced.routes.retain(|it| {
-        let is_also_added = steps.contains(&Step::AddRoute(it.clone()));
-        it.dev != after.owner.ifname && !is_also_added
+    displaced.routes.retain(|route| {
+        let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
+        route.dev != after.owner.ifname && !is_also_added
     });
     displaced
         .sysctls
-        .retain(|it| after.required_sysctl_value(&it.key).is_some());
+        .retain(|sysctl| after.required_sysctl_value(&sysctl.key).is_some());
     after.saved = displaced_config::merge_saved_routes_and_sysctls(&after.saved, displaced);
 
     ctx.interrupt.fail_if_interrupted()?;
-    let claimed = services::allocate::ensure_backend_services(ctx, &mut after)?;
+    let created_services = services::allocate::ensure_backend_services(ctx, &mut after)?;
     after.replaces = Some(Box::new(before.clone()));
-    let result = reserve_and_apply_update(ctx, place, prepared, before, &after);
-    if !matches!(result, Ok(Ok(_))) {
-        claimed.remove_if_unused(ctx);
+    let result = reserve_and_apply_update(ctx, resolved_target, prepared, before, &after);
+    if !matches!(result, Ok(ReservationOutcome::Reserved(_))) {
+        created_services.remove_if_unused(ctx);
     }
     result
 }
 
 fn reserve_and_apply_update(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     prepared: PreparedUpdate<'_>,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
-) -> Result<Result<AttachmentRecord, AddressConflict>> {
-    let fresh = PendingRecordAndNewIps::new(pending, Some(before)).fresh;
+) -> Result<ReservationOutcome<AttachmentRecord>> {
+    let new_ips = PendingRecordAndNewIps::new(pending, Some(before)).fresh;
     let ports_lock = publish::lock_and_check_ports(ctx, pending, Some(before))?;
-    if let Err(taken) = ctx
+    if let Err(conflict) = ctx
         .registry()?
-        .reserve_attachment(pending, Some(before), &fresh)?
+        .reserve_attachment(pending, Some(before), &new_ips)?
     {
-        return Ok(Err(taken));
+        return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
     }
     drop(ports_lock);
 
     let run = || {
         fault_injection::inject_if_due("the reservation")?;
-        if !fresh.is_empty() {
+        if !new_ips.is_empty() {
             transaction::check_network_unchanged(ctx, pending)?;
         }
         prepared.apply_and_activate(ctx, before, pending)
     };
-    run()
-        .map(Ok)
-        .map_err(|error| match undo_update(ctx, place, before, pending) {
+    run().map(ReservationOutcome::Reserved).map_err(|error| {
+        match undo_update(ctx, resolved_target, before, pending) {
             Ok(_) => error.with_hint("the attachment has not changed"),
-            Err(why) => error.with_hint(format!(
-                "the change could not be undone ({why}); run: netpipe check {} --repair",
+            Err(rollback_error) => error.with_hint(format!(
+                "the change could not be undone ({rollback_error}); run: netpipe check {} --repair",
                 before.owner.target
             )),
-        })
+        }
+    })
 }
 
-/// Finishes an interrupted change, or undoes it if it fails. The caller holds the target's lock.
+/// Finishes an interrupted update, or rolls it back if finishing fails. The caller holds the
+/// target's lock.
 pub(super) fn resume_interrupted_update(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     pending: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let Some(before) = &pending.replaces else {
         return Ok(pending.clone());
     };
+
     let resume = || {
-        let mut prepared = PreparedUpdate::plan(ctx, place, before, pending)?;
+        let mut prepared = PreparedUpdate::plan(ctx, resolved_target, before, pending)?;
         if before.addresses != pending.addresses {
             prepared
                 .plan
@@ -155,6 +159,7 @@ pub(super) fn resume_interrupted_update(
         }
         prepared.apply_and_activate(ctx, before, pending)
     };
+
     match resume() {
         Err(error)
             if !matches!(
@@ -162,7 +167,7 @@ pub(super) fn resume_interrupted_update(
                 ErrorKind::Interrupted(_) | ErrorKind::Unreachable
             ) =>
         {
-            let restored = undo_update(ctx, place, before, pending)?;
+            let restored = undo_update(ctx, resolved_target, before, pending)?;
             ctx.warn(format!(
                 "an interrupted change of {} was undone: {error}",
                 pending.owner
@@ -175,22 +180,22 @@ pub(super) fn resume_interrupted_update(
 
 fn undo_update(
     ctx: &Context,
-    place: Option<&ResolvedTarget>,
+    resolved_target: Option<&ResolvedTarget>,
     before: &AttachmentRecord,
     pending: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let ctx = &ctx.to_uninterruptible();
     let failed = pending.to_active();
-    let mut returning = before.clone();
-    returning.replaces = Some(Box::new(failed.clone()));
+    let mut reverting = before.clone();
+    reverting.replaces = Some(Box::new(failed.clone()));
 
-    ctx.registry()?.update_attachment(pending, &returning)?;
-    PreparedUpdate::plan(ctx, place, &failed, &returning)?
-        .apply_and_activate(ctx, &failed, &returning)
+    ctx.registry()?.update_attachment(pending, &reverting)?;
+    PreparedUpdate::plan(ctx, resolved_target, &failed, &reverting)?
+        .apply_and_activate(ctx, &failed, &reverting)
 }
 
 struct PreparedUpdate<'p> {
-    /// None if the link is not in the target.
+    /// The open target, or `None` if the link is not in the target.
     site: Option<OpenTarget<'p>>,
     plan: LinkUpdatePlan,
 }
@@ -198,36 +203,37 @@ struct PreparedUpdate<'p> {
 impl<'p> PreparedUpdate<'p> {
     fn plan(
         ctx: &Context,
-        place: Option<&'p ResolvedTarget>,
+        resolved_target: Option<&'p ResolvedTarget>,
         before: &AttachmentRecord,
         after: &AttachmentRecord,
     ) -> Result<Self> {
-        if let Some(place) = place {
-            let mut site = OpenTarget::open(ctx, place, |inside| {
-                update_steps::list_needed_sysctl_keys(before, after, inside)
+        if let Some(resolved_target) = resolved_target {
+            let mut open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
+                update_steps::list_needed_sysctl_keys(before, after, netns_state)
             })?;
-            if is_link_in_target(ctx, &site, before)? {
+            if is_link_in_target(ctx, &open_target, before)? {
                 let attach_point = match after.kind {
                     LinkKind::Routed | LinkKind::Ovs => {
-                        nic::resolve_recorded_attach_point(ctx, &mut site.host, after)?
+                        nic::resolve_recorded_attach_point(ctx, &mut open_target.host, after)?
                     }
                     _ => AttachPoint::Nothing,
                 };
                 let plan = update_steps::plan_in_place_link_update(
                     ctx,
-                    &mut site,
+                    &mut open_target,
                     &attach_point,
                     before,
                     after,
                 )?;
                 return Ok(Self {
-                    site: Some(site),
+                    site: Some(open_target),
                     plan,
                 });
             }
         }
 
-        // The host's end exists while an engine is about to move the link, or if the container has renamed it.
+        // The link is not in the target, but its host end may still exist: while an engine is about
+        // to move the link, or if the container has renamed the link.
         let has_lost_port = match after.host_end() {
             Ok((name, mac)) => {
                 !links::find(&mut ctx.open_host_netlink()?, name)?.is_some_and(|port| {
@@ -236,6 +242,7 @@ impl<'p> PreparedUpdate<'p> {
             }
             Err(_) => false,
         };
+
         let before_tables = if has_lost_port {
             Vec::from_iter(port_security::delete_nft_table_step(before))
         } else {
@@ -248,15 +255,16 @@ impl<'p> PreparedUpdate<'p> {
         Ok(Self { site: None, plan })
     }
 
-    /// An interrupted change may have left this sysctl on.
+    /// Returns the step that resets `promote_secondaries` to its default, if an interrupted update
+    /// left it enabled.
     fn promote_secondaries_reset_step(&self, record: &AttachmentRecord) -> Option<Step> {
         let sysctls = &self.site.as_ref()?.inside.sysctls;
         let key = update::promote_secondaries_sysctl_key(record.owner.ifname.as_str());
         let default = sysctls.get(&update::promote_secondaries_sysctl_key("default"))?;
         let current = sysctls.get(&key)?;
 
-        let is_left = current != default && record.required_sysctl_value(&key).is_none();
-        is_left.then(|| {
+        let was_left_enabled = current != default && record.required_sysctl_value(&key).is_none();
+        was_left_enabled.then(|| {
             Step::new_set_sysctl(
                 NetnsSide::Target,
                 Sysctl::new(key, default.clone()),
@@ -271,16 +279,16 @@ impl<'p> PreparedUpdate<'p> {
         before: &AttachmentRecord,
         pending: &AttachmentRecord,
     ) -> Result<AttachmentRecord> {
-        // The plan for the other direction undoes these.
+        // These steps are not rolled back by the executor: the reverse update's plan undoes them.
         Executor::new(&mut ctx.open_host_netlink()?, None, &ctx.interrupt)
             .run_steps(&self.plan.before_tables)?;
         update_lists_services_and_ports(ctx, before, pending, self.site.is_some())?;
 
-        if let Some(site) = &mut self.site {
-            let mut executor = site.executor(ctx);
+        if let Some(open_target) = &mut self.site {
+            let mut executor = open_target.executor(ctx);
             let outcome = executor.run_steps(&self.plan.steps);
             keep_or_roll_back_steps(executor, outcome, || Ok(()))?;
-            let failed = site
+            let failed = open_target
                 .executor(ctx)
                 .run_steps_best_effort(&self.plan.optional_steps);
             if let Some((_, error)) = failed.first() {
@@ -288,6 +296,7 @@ impl<'p> PreparedUpdate<'p> {
             }
             converge(ctx, ConvergeScope::Linked(&[pending]))?;
         }
+
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
             recompute_and_set_kernel_bridge_mtu(ctx, &pending.link)?;
         }
@@ -295,8 +304,8 @@ impl<'p> PreparedUpdate<'p> {
         resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);
 
         let registry = ctx.registry()?;
-        for (other, heir) in &self.plan.heirs {
-            registry.update_attachment(other, heir)?;
+        for (other, updated) in &self.plan.heirs {
+            registry.update_attachment(other, updated)?;
         }
         let active = registry.activate_attachment(pending)?;
         if self.site.is_some() && before.addresses != active.addresses {
@@ -306,7 +315,8 @@ impl<'p> PreparedUpdate<'p> {
     }
 }
 
-/// Whether the record's link is in the target's current namespace. A container with `NET_ADMIN` may have renamed it.
+/// Returns whether the record's link is in the target's current namespace. The link is also found
+/// if a container with `NET_ADMIN` has renamed it.
 pub(crate) fn is_link_in_target(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -315,10 +325,12 @@ pub(crate) fn is_link_in_target(
     if !record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie) {
         return Ok(false);
     }
+
     let link = open_target.inside.link(&record.owner.ifname);
     if link.is_some_and(|link| inspect::is_attachment_link(record, link)) {
         return Ok(true);
     }
+
     Ok(
         inspect::self_managed::is_target_self_managed(ctx, open_target, record)?
             && inspect::find_link_ignoring_name(
@@ -352,7 +364,8 @@ fn update_lists_services_and_ports(
     bypass_guard::apply_attachment_acl_and_dns_block(ctx, pending, update_router)
 }
 
-/// The next holder of a freed address must not get the answers to this container's connections.
+/// Deletes the conntrack entries of the freed addresses, so that their next owner does not receive
+/// replies to this container's connections.
 fn delete_flows_of_freed_ips(
     ctx: &Context,
     before: &AttachmentRecord,

@@ -1,4 +1,5 @@
-//! The whole plan that changes an existing link from one record to another, in the current state of its target.
+//! Plans the steps that change an existing link from one record to another, given the current state
+//! of its target.
 
 use ipnetwork::IpNetwork;
 
@@ -24,17 +25,19 @@ const DEFAULT_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/default/disable_ipv6";
 
 #[derive(Debug, Default)]
 pub struct LinkUpdatePlan {
-    /// The steps that precede the change of the access lists and published ports.
+    /// The steps that run before the access lists and published ports are changed.
     pub before_tables: Vec<Step>,
     pub steps: Vec<Step>,
-    /// The steps inside a container with `NET_ADMIN` that follow a change of its network. Their failure is only a
-    /// warning, because the container could otherwise keep a guard on the host from changing.
+    /// The steps inside a container with `NET_ADMIN` that apply a change of its network. Their
+    /// failure is only a warning, because the container could otherwise block a security change on
+    /// the host.
     pub optional_steps: Vec<Step>,
-    /// The target's other attachments that will have something else to restore, before and after.
+    /// The target's other attachments whose saved routes and sysctls change, each as the old and
+    /// the new record.
     pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
 }
 
-/// The sysctls whose values [`plan_in_place_link_update`] must know.
+/// Returns the sysctl keys whose values [`plan_in_place_link_update`] needs.
 pub fn list_needed_sysctl_keys(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -49,13 +52,15 @@ pub fn list_needed_sysctl_keys(
     keys.extend(
         [after.owner.ifname.as_str(), "default"].map(update::promote_secondaries_sysctl_key),
     );
+
     keys.sort();
     keys.dedup();
     keys
 }
 
-/// Frames that CNI's `bandwidth` redirects skip port security. That plugin fails on a port that is secured from the
-/// start, so only a later change needs this check.
+/// Rejects enabling port security on a port with tc ingress filters: frames that CNI's `bandwidth`
+/// plugin redirects would bypass it. That plugin fails on a port that is secured from the start, so
+/// only a later change needs this check.
 fn reject_securing_tc_filtered_port(
     open_target: &mut OpenTarget<'_>,
     before: &AttachmentRecord,
@@ -67,8 +72,8 @@ fn reject_securing_tc_filtered_port(
         && qdisc::has_ingress_filters(&mut open_target.host, link.index)
             .or_fail_with(|| format!("cannot read the tc filters of `{}`", port.name))?
     {
-        let why = format!("the tc filters of `{}` may bypass port security", port.name);
-        return Err(Error::conflict(why).with_hint(
+        let message = format!("the tc filters of `{}` may bypass port security", port.name);
+        return Err(Error::conflict(message).with_hint(
             "remove the egress limit of CNI's `bandwidth` plugin, and restart the container",
         ));
     }
@@ -87,7 +92,7 @@ pub fn plan_in_place_link_update(
     }
     reject_securing_tc_filtered_port(open_target, before, after)?;
 
-    let router = match (attach_point, &after.router_port) {
+    let router_steps = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
             update::router_port_update_steps(before, after, port, router)
         }
@@ -96,33 +101,36 @@ pub fn plan_in_place_link_update(
     let mut plan = LinkUpdatePlan {
         before_tables: [
             update::host_side_update_steps(Some(before), after)?,
-            router.before_lists,
+            router_steps.before_lists,
         ]
         .concat(),
-        steps: router.after_lists,
+        steps: router_steps.after_lists,
         ..LinkUpdatePlan::default()
     };
 
     if !is_target_self_managed(ctx, open_target, before)? {
-        let inside = plan_netns_changes(ctx, before, after, &open_target.inside)?;
-        plan.steps.extend(inside.steps);
-        plan.heirs = inside.heirs;
+        let netns_plan = plan_netns_changes(ctx, before, after, &open_target.inside)?;
+        plan.steps.extend(netns_plan.steps);
+        plan.heirs = netns_plan.heirs;
     } else if netns_config_differs(before, after) {
         let is_requested = matches!(
             ctx.origin,
             RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
         );
         let mut planned = plan_netns_changes(ctx, before, after, &open_target.inside);
-        if let Ok(inside) = &mut planned {
-            inside.steps.retain(|step| {
+        if let Ok(netns_plan) = &mut planned {
+            netns_plan.steps.retain(|step| {
                 !step_would_bypass_vpn(step, before, &open_target.inside, is_requested)
             });
         }
         match planned {
-            Ok(inside) if is_requested => {
-                (plan.steps, plan.heirs) = ([plan.steps, inside.steps].concat(), inside.heirs);
+            Ok(netns_plan) if is_requested => {
+                (plan.steps, plan.heirs) =
+                    ([plan.steps, netns_plan.steps].concat(), netns_plan.heirs);
             }
-            Ok(inside) => (plan.optional_steps, plan.heirs) = (inside.steps, inside.heirs),
+            Ok(netns_plan) => {
+                (plan.optional_steps, plan.heirs) = (netns_plan.steps, netns_plan.heirs)
+            }
             Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
                 return Err(error);
             }
@@ -135,8 +143,9 @@ pub fn plan_in_place_link_update(
     Ok(plan)
 }
 
-/// Whether a step could lead the traffic of a container with `NET_ADMIN` past its VPN. Only a request for this very
-/// container may replace a default route, and only to give the link its first one.
+/// Returns whether a step could route the traffic of a container with `NET_ADMIN` around its VPN.
+/// Only an explicit request for this container may replace a default route, and only to give the
+/// link its first default route.
 fn step_would_bypass_vpn(
     step: &Step,
     before: &AttachmentRecord,
@@ -144,8 +153,8 @@ fn step_would_bypass_vpn(
     is_requested: bool,
 ) -> bool {
     let dev = &before.owner.ifname;
-    let given = update::default_routes_from_record(before);
-    if given.is_empty() && is_requested {
+    let recorded_defaults = update::default_routes_from_record(before);
+    if recorded_defaults.is_empty() && is_requested {
         return false;
     }
 
@@ -153,15 +162,18 @@ fn step_would_bypass_vpn(
     match step {
         Step::DelRoute(old) => old.route.is_default() && old.dev != *dev,
         Step::AddRoute(new) if new.route.is_default() => {
-            let is_successor = given
+            let replaces_own_default = recorded_defaults
                 .iter()
                 .any(|old| old.destination == new.route.destination);
             let has_other_default = netns_state
                 .routes
                 .iter()
-                .any(|it| it.is_default() && Some(it.link) != own_link);
-            let has_removed_one = !given.iter().all(|old| netns_state.has_route(dev, old));
-            has_removed_one || has_other_default && !is_successor && before.metric.is_none()
+                .any(|route| route.is_default() && Some(route.link) != own_link);
+            let container_removed_default = !recorded_defaults
+                .iter()
+                .all(|old| netns_state.has_route(dev, old));
+            container_removed_default
+                || has_other_default && !replaces_own_default && before.metric.is_none()
         }
         _ => false,
     }
@@ -190,7 +202,8 @@ pub fn warn_settings_need_container_restart(
     ));
 }
 
-/// The steps in the target, and the heirs of what they displace.
+/// Plans the steps inside the target, and the updates to what the target's other attachments must
+/// restore later.
 fn plan_netns_changes(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -200,19 +213,20 @@ fn plan_netns_changes(
     policy_routing_step::reject_route_held_by_other_link(after, netns_state)?;
     let mut plan = LinkUpdatePlan::default();
 
-    // What a detach would restore for the settings that go.
+    // Work out what a detach would restore for the settings that this update removes.
     let mut released = before.clone();
     released.routes.clear();
     released
         .saved
         .routes
-        .retain(|it| !after.saved.routes.contains(it));
+        .retain(|route| !after.saved.routes.contains(route));
     released
         .saved
         .sysctls
-        .retain(|it| !after.saved.sysctls.contains(it));
-    let shared = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
-    let restoring = teardown::restore_routes_and_sysctls_steps(&released, &shared, netns_state);
+        .retain(|sysctl| !after.saved.sysctls.contains(sysctl));
+    let shared_sysctls = displaced_config::load_shared_sysctl_keys(ctx, &released)?;
+    let restore_steps =
+        teardown::restore_routes_and_sysctls_steps(&released, &shared_sysctls, netns_state);
 
     let mut others = ctx
         .registry()?
@@ -220,10 +234,10 @@ fn plan_netns_changes(
         .records;
     others.retain(|other| other.owner != after.owner);
     for other in &mut others {
-        let heir = recompute_sibling_routes_to_restore(other, &released, after);
-        if heir != *other {
+        let updated = recompute_sibling_routes_to_restore(other, &released, after);
+        if updated != *other {
             plan.heirs
-                .push((std::mem::replace(other, heir.clone()), heir));
+                .push((std::mem::replace(other, updated.clone()), updated));
         }
     }
 
@@ -233,7 +247,7 @@ fn plan_netns_changes(
         before,
         after,
         &others,
-        restoring,
+        restore_steps,
         netns_state,
     )?);
     plan.steps
@@ -241,37 +255,45 @@ fn plan_netns_changes(
     Ok(plan)
 }
 
-/// An attachment that has displaced a default route of this link will restore its successor, or else what that route
-/// had displaced.
+/// Returns `other` with updated saved routes and sysctls. If `other` displaced a default route of
+/// this link that the update removes, it must later restore that route's replacement, or else the
+/// route that this link had displaced.
 fn recompute_sibling_routes_to_restore(
     other: &AttachmentRecord,
     released: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> AttachmentRecord {
     let [old, new] = [released, after].map(update::default_routes_from_record);
-    let mut heir = other.clone();
-    heir.saved.sysctls =
+    let mut updated = other.clone();
+    updated.saved.sysctls =
         displaced_config::compute_inherited_routes_and_sysctls(other, released).sysctls;
-    heir.saved.routes.clear();
+    updated.saved.routes.clear();
 
     for saved in &other.saved.routes {
-        let is_it = |route| saved.route.is_same_as(route);
-        if saved.dev != after.owner.ifname || !old.iter().any(is_it) || new.iter().any(is_it) {
-            heir.saved.routes.push(saved.clone());
+        let is_saved_route = |route| saved.route.is_same_as(route);
+        if saved.dev != after.owner.ifname
+            || !old.iter().any(is_saved_route)
+            || new.iter().any(is_saved_route)
+        {
+            updated.saved.routes.push(saved.clone());
             continue;
         }
+
         let destination = saved.route.destination;
-        let successors = new.iter().filter(|it| it.metric == saved.route.metric);
-        let successors = successors.map(|route| RouteWithIfName {
+        let replacements = new
+            .iter()
+            .filter(|route| route.metric == saved.route.metric);
+        let replacements = replacements.map(|route| RouteWithIfName {
             dev: saved.dev.clone(),
             route: route.clone(),
         });
-        let all = successors.chain(released.saved.routes.iter().cloned());
-        heir.saved
+        let candidates = replacements.chain(released.saved.routes.iter().cloned());
+        updated
+            .saved
             .routes
-            .extend(all.filter(|it| it.route.destination == destination));
+            .extend(candidates.filter(|route| route.route.destination == destination));
     }
-    heir
+    updated
 }
 
 fn plan_mtu_and_shaping(
@@ -304,12 +326,12 @@ fn plan_mtu_and_shaping(
         ));
     }
 
-    let wanted = shaping::desired_qdiscs(after)?;
+    let desired = shaping::desired_qdiscs(after)?;
     let current = netns_state.root_qdisc(link.index).netpipe_shaping();
     if (before.shape != after.shape || before.mtu != after.mtu)
-        && !wanted.matches_within_rounding(&current)
+        && !desired.matches_within_rounding(&current)
     {
-        steps.push(shaping::set_qdiscs_step(dev, wanted, current));
+        steps.push(shaping::set_qdiscs_step(dev, desired, current));
     }
     Ok(steps)
 }
@@ -318,7 +340,7 @@ fn plan_address_and_route_changes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
-    restoring: Vec<Step>,
+    restore_steps: Vec<Step>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
@@ -328,63 +350,70 @@ fn plan_address_and_route_changes(
         !netns_state
             .addresses
             .iter()
-            .any(|it| Some(it.link) == index && it.ip == *ip)
+            .any(|address| Some(address.link) == index && address.ip == *ip)
     });
 
-    // A table that goes stays in use until its successor is complete.
-    let is_in_the_way = |step: &Step| {
+    // Remove an old routing table early only if the new routes reuse it. Otherwise it stays in use
+    // until its replacement is complete.
+    let blocks_new_table = |step: &Step| {
         matches!(step, Step::Policy(PolicyRoutingStep::DelRoute { route, .. })
-            if after.routes.iter().any(|it| it.table == Some(route.table)))
+            if after.routes.iter().any(|spec| spec.table == Some(route.table)))
     };
     let removals =
         policy_routing_step::plan_route_and_rule_removals(before, after, netns_state).into_iter();
-    let (mut steps, old_tables): (Vec<Step>, Vec<Step>) =
-        removals.map(Step::Policy).partition(is_in_the_way);
+    let (mut steps, old_table_steps): (Vec<Step>, Vec<Step>) =
+        removals.map(Step::Policy).partition(blocks_new_table);
+
     let stale = update::find_routes_to_delete_first(before, after, netns_state);
     steps.extend(stale.into_iter().map(Step::DelRoute));
-    steps.extend(restoring);
-    let mut inside = netns_state.clone();
-    steps::simulate_steps_on_snapshot(&mut inside, &steps);
+    steps.extend(restore_steps);
+    let mut simulated_state = netns_state.clone();
+    steps::simulate_steps_on_snapshot(&mut simulated_state, &steps);
 
     let mut defaults = default_routes::list_not_displaced_by_other_attachment(after, others);
     defaults.retain(|default| {
         let route = default.to_route(default_routes::metrics_for_attachment(after));
-        !after.is_routed_by_docker() && !route.is_ok_and(|it| inside.has_route(dev, &it))
+        !after.is_routed_by_docker()
+            && !route.is_ok_and(|route| simulated_state.has_route(dev, &route))
     });
-    let mut routing = Vec::new();
-    for step in steps::plan_addresses_and_routes(after, &defaults, &missing, &inside)? {
+    let mut routing_steps = Vec::new();
+    for step in steps::plan_addresses_and_routes(after, &defaults, &missing, &simulated_state)? {
         match &step {
             Step::AddAddress { .. } => {}
-            Step::AddRoute(new) if inside.has_route(dev, &new.route) => {}
+            Step::AddRoute(new) if simulated_state.has_route(dev, &new.route) => {}
             Step::SetSysctl { setting, .. } if after.sysctls.contains(setting) => {}
             Step::SetSysctl { .. } => steps.push(step),
-            _ => routing.push(step),
+            _ => routing_steps.push(step),
         }
     }
 
-    let addresses = update::address_update_steps(before, after, &missing, &inside);
+    let addresses = update::address_update_steps(before, after, &missing, &simulated_state);
     Ok([
         addresses.add_stand_ins,
         steps,
         addresses.changes,
-        routing,
-        old_tables,
+        routing_steps,
+        old_table_steps,
         addresses.delete_stand_ins,
     ]
     .concat())
 }
 
-/// Turns IPv6 off again on a link that had it only for its addresses.
+/// Returns the step that disables IPv6 again on a link where it was enabled only for the link's
+/// addresses.
 fn plan_disable_ipv6(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Option<Step> {
-    let [had, has] = [before, after]
-        .map(|it| it.addresses.iter().any(IpNetwork::is_ipv6) || it.leasing.requests_ipv6());
+    let [had_ipv6, has_ipv6] = [before, after].map(|record| {
+        record.addresses.iter().any(IpNetwork::is_ipv6) || record.leasing.requests_ipv6()
+    });
     let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
     let default = netns_state.sysctls.get(DEFAULT_DISABLE_IPV6_SYSCTL)?;
 
-    let ends = had && !has && default != "0" && after.required_sysctl_value(&key).is_none();
-    ends.then(|| Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default.clone()), "0"))
+    let should_disable =
+        had_ipv6 && !has_ipv6 && default != "0" && after.required_sysctl_value(&key).is_none();
+    should_disable
+        .then(|| Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, default.clone()), "0"))
 }

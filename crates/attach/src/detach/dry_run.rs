@@ -1,5 +1,6 @@
-//! Previews a detach as commands, with the same checks and order. Each step is planned for the
-//! state that the previous ones would leave.
+//! `detach --dry-run`: prints a detach as shell commands, with the same checks and in the same
+//! order as a real detach. Each step is planned against the state that the previous steps would
+//! leave.
 
 use super::InterfaceSelector;
 use crate::change::remove;
@@ -21,15 +22,16 @@ use netpipe_spec::{IfName, LinkKind, Target};
 use netpipe_sys::firewall::{self, BridgeAcceptRule};
 use netpipe_sys::link::Link;
 
-/// The steps a detach would run, as commands. Nothing is changed.
+/// Returns the steps that a detach would run, as shell commands. Nothing is changed.
 pub fn plan_detach_commands(
     ctx: &Context,
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
     with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = detach::select_own_links_and_incoming_veths(ctx, target, selector)?;
-        let mut commands = if own {
+        let (selects_own_links, veths) =
+            detach::select_own_links_and_incoming_veths(ctx, target, selector)?;
+        let mut commands = if selects_own_links {
             plan_commands_for_target(ctx, target, selector)?
         } else {
             Vec::new()
@@ -41,6 +43,7 @@ pub fn plan_detach_commands(
                 &InterfaceSelector::Named(owner.ifname),
             )?);
         }
+
         if commands.is_empty() {
             detach::reject_mistyped_names(ctx, target, selector)?;
         }
@@ -53,41 +56,47 @@ fn plan_commands_for_target(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<String>> {
-    let found = ctx.resolve_target(target, None);
-    let name = detach::recorded_target_name(ctx, target, &found)?;
-    let (found, records) = detach::load_and_check_records_to_detach(ctx, found, &name, selector)?;
-    let Some(presence) = detach::target_lookup_to_presence(&found, &records) else {
-        return found.map(|_| Vec::new());
+    let lookup = ctx.resolve_target(target, None);
+    let name = detach::recorded_target_name(ctx, target, &lookup)?;
+    let (lookup, records) = detach::load_and_check_records_to_detach(ctx, lookup, &name, selector)?;
+    let Some(presence) = detach::target_lookup_to_presence(&lookup, &records) else {
+        return lookup.map(|_| Vec::new());
     };
     if records.is_empty() {
         return Ok(Vec::new());
     }
-    let mut preview = DetachSimulation::new(ctx, presence, &name, &records)?;
-    let mut steps = preview.simulate_link_removal(ctx)?;
+
+    let mut simulation = DetachSimulation::new(ctx, presence, &name, &records)?;
+    let mut steps = simulation.simulate_link_removal(ctx)?;
     for record in &records {
-        steps.extend(preview.simulate_cleanup(ctx, record)?);
+        steps.extend(simulation.simulate_cleanup(ctx, record)?);
     }
-    let enter = match presence {
-        TargetPresence::Here(place) => place.nsenter_command(),
+
+    let nsenter = match presence {
+        TargetPresence::Here(resolved_target) => resolved_target.nsenter_command(),
         TargetPresence::Gone | TargetPresence::Unknown => String::new(),
     };
-    Ok(messages::steps_to_shell_commands(&steps, &enter))
+    Ok(messages::steps_to_shell_commands(&steps, &nsenter))
 }
 
-/// The predicted state of host and target.
+/// The simulated state of the host and the target during a dry run of a detach.
 struct DetachSimulation<'a> {
-    /// The contents of the target, if it exists.
+    /// The state of the target's namespace, or `None` if the target cannot be entered.
     inside: Option<NetnsSnapshot>,
+    /// The links in the target that the detach deletes.
     doomed: Vec<Link>,
+    /// The target's records that have not been detached yet.
     remaining: Vec<AttachmentRecord>,
-    /// The ports in Open vSwitch.
+    /// The Open vSwitch bridges and ports of the attachments.
     switched: AttachmentOvsBridgesSnapshot,
     links: Vec<Link>,
     records: &'a [AttachmentRecord],
+    /// How many of `records` have been processed.
     done: usize,
 }
 
-/// Refuses work that must be done inside a target whose engine is unreachable.
+/// Fails if the detach needs to enter the target. Used when the target's container engine is
+/// unreachable.
 fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()> {
     if records
         .iter()
@@ -98,6 +107,7 @@ fn check_detachable_while_engine_down(records: &[AttachmentRecord]) -> Result<()
         )
         .with_hint("repeat the command when the engine is up"));
     }
+
     if records.iter().all(|record| record.host_end().is_ok()) {
         Ok(())
     } else {
@@ -115,31 +125,36 @@ impl<'a> DetachSimulation<'a> {
         if matches!(presence, TargetPresence::Unknown) {
             check_detachable_while_engine_down(records)?;
         }
+
         let remaining = ctx.registry()?.attachment_list_of_target(name)?.records;
-        let settings = || {
+        let sysctl_keys = || {
             remaining
                 .iter()
                 .flat_map(displaced_config::list_saved_sysctl_keys)
         };
-        let mut doomed = Vec::new();
-        let inside = match presence {
-            TargetPresence::Here(place) => {
-                let (mut inside, _) = NetnsSnapshot::read(&place.netns, |_| settings().collect())?;
+
+        let mut links_to_delete = Vec::new();
+        let netns_state = match presence {
+            TargetPresence::Here(resolved_target) => {
+                let (mut netns_state, _) =
+                    NetnsSnapshot::read(&resolved_target.netns, |_| sysctl_keys().collect())?;
                 // A detach deletes all links before it restores anything.
                 let boot_id = ctx.boot_id()?;
-                let cookie = inside.cookie;
-                let own = |record: &&AttachmentRecord| record.is_in_netns(boot_id, cookie);
-                for record in records.iter().filter(own) {
-                    doomed.extend(inside.link(&record.owner.ifname).cloned());
-                    inside.remove_link(&record.owner.ifname);
+                let cookie = netns_state.cookie;
+                let is_in_this_netns =
+                    |record: &&AttachmentRecord| record.is_in_netns(boot_id, cookie);
+                for record in records.iter().filter(is_in_this_netns) {
+                    links_to_delete.extend(netns_state.link(&record.owner.ifname).cloned());
+                    netns_state.remove_link(&record.owner.ifname);
                 }
-                Some(inside)
+                Some(netns_state)
             }
             TargetPresence::Gone | TargetPresence::Unknown => None,
         };
+
         Ok(Self {
-            inside,
-            doomed,
+            inside: netns_state,
+            doomed: links_to_delete,
             remaining,
             switched: AttachmentOvsBridgesSnapshot::read(ctx, records)?,
             links: links::list(&mut ctx.open_host_netlink()?)?,
@@ -153,18 +168,19 @@ impl<'a> DetachSimulation<'a> {
         for record in self.records {
             steps.extend(self.orphaned_link_steps(ctx, record)?);
             let (side, name, mac) = record.primary_link();
-            let is_its = |link: &Link| {
+            let is_attachment_link = |link: &Link| {
                 link_has_name(link, name)
                     && link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))
             };
-            let there = match side {
-                NetnsSide::Host => self.links.iter().any(is_its),
-                NetnsSide::Target => self.doomed.iter().any(is_its),
+            let link_exists = match side {
+                NetnsSide::Host => self.links.iter().any(is_attachment_link),
+                NetnsSide::Target => self.doomed.iter().any(is_attachment_link),
             };
             let is_in_target = self
                 .doomed
                 .iter()
                 .any(|link| link_has_name(link, &record.owner.ifname));
+
             if is_in_target {
                 steps.extend(remove::plan_lease_release(
                     ctx,
@@ -175,111 +191,130 @@ impl<'a> DetachSimulation<'a> {
             if self.switched.has_port(record) {
                 steps.extend(ovs::delete_port_step(record));
             }
-            if there {
-                let leaving = teardown::detach_link_steps(record)?.into_iter();
+            if link_exists {
+                let detach_steps = teardown::detach_link_steps(record)?.into_iter();
                 // The Open vSwitch port was handled above.
-                steps.extend(leaving.filter(|step| !matches!(step, Step::Ovs(_))));
+                steps.extend(detach_steps.filter(|step| !matches!(step, Step::Ovs(_))));
             }
+
             if side == NetnsSide::Host {
-                self.links.retain(|link| !is_its(link));
+                self.links.retain(|link| !is_attachment_link(link));
             }
         }
         Ok(steps)
     }
 
-    /// The steps for what outlived the target: a NIC that the kernel returned, or a veth pair's far
-    /// end.
+    /// Returns the steps for links that outlived the target: a NIC that the kernel returned to the
+    /// host, or a veth pair's peer end.
     fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
-        let mut there = self.inside.iter();
-        if there.any(|inside| record.is_in_netns(boot_id, inside.cookie)) {
+        let mut netns_states = self.inside.iter();
+        if netns_states.any(|netns_state| record.is_in_netns(boot_id, netns_state.cookie)) {
             return Ok(Vec::new());
         }
-        if let Some(far) = record.peer_view()
-            && let TargetState::Here(place) = target_state::query_for_record(ctx, &far)?
+
+        if let Some(peer_record) = record.peer_view()
+            && let TargetState::Here(resolved_target) =
+                target_state::query_for_record(ctx, &peer_record)?
         {
             return Ok(vec![veth_step::step_in_peer_netns(
-                &place.nsenter_command(),
-                teardown::delete_link_step(&far),
+                &resolved_target.nsenter_command(),
+                teardown::delete_link_step(&peer_record),
             )]);
         }
+
         let mark = record.owner_mark();
-        let is_it = |link: &&Link| link.alias.as_ref() == Some(&mark);
-        let Some(found) = self.links.iter().find(is_it) else {
+        let has_mark = |link: &&Link| link.alias.as_ref() == Some(&mark);
+        let Some(returned_link) = self.links.iter().find(has_mark) else {
             return Ok(Vec::new());
         };
         if record.kind != LinkKind::Phys {
             return Ok(Vec::new());
         }
+
         let mut nic = physical_nic::record_to_moved_nic(record)?;
-        nic.ifname = found.name.parse()?;
+        nic.ifname = returned_link.name.parse()?;
         let steps = [
             PhysicalNicStep::GoHome(nic.clone()),
             PhysicalNicStep::Unmark(nic),
         ];
-        // These run on the host, so they need no prefix.
-        let here = |step| veth_step::step_in_peer_netns("", Step::Phys(Box::new(step)));
-        Ok(steps.map(here).into())
+        // These steps run on the host, so they need no `nsenter` prefix.
+        let on_host = |step| veth_step::step_in_peer_netns("", Step::Phys(Box::new(step)));
+        Ok(steps.map(on_host).into())
     }
 
-    /// The steps that restore what a veth pair displaced at its far end.
+    /// Returns the steps that restore the sysctls that a veth pair displaced in its peer target.
     fn peer_restore_steps(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
-        let Some(far) = record
+        let Some(peer_record) = record
             .peer_view()
-            .filter(|far| !far.saved.sysctls.is_empty())
+            .filter(|peer_record| !peer_record.saved.sysctls.is_empty())
         else {
             return Ok(Vec::new());
         };
-        let TargetState::Here(place) = target_state::query_for_record(ctx, &far)? else {
+        let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, &peer_record)?
+        else {
             return Ok(Vec::new());
         };
-        let (inside, _) = NetnsSnapshot::read(&place.netns, |_| {
-            displaced_config::list_saved_sysctl_keys(&far)
+
+        let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
+            displaced_config::list_saved_sysctl_keys(&peer_record)
         })?;
         let steps = teardown::restore_routes_and_sysctls_steps(
-            &far,
-            &displaced_config::load_shared_sysctl_keys(ctx, &far)?,
-            &inside,
+            &peer_record,
+            &displaced_config::load_shared_sysctl_keys(ctx, &peer_record)?,
+            &netns_state,
         );
-        let enter = place.nsenter_command();
-        let steps = steps.into_iter();
+
+        let nsenter = resolved_target.nsenter_command();
         Ok(steps
-            .map(|step| veth_step::step_in_peer_netns(&enter, step))
+            .into_iter()
+            .map(|step| veth_step::step_in_peer_netns(&nsenter, step))
             .collect())
     }
 
-    /// The steps that follow the deletion of an attachment's link. Updates the predicted state for
-    /// the next one.
+    /// Returns the steps that follow the deletion of an attachment's link, and updates the
+    /// simulated state for the next attachment.
     fn simulate_cleanup(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let mut steps = Self::peer_restore_steps(ctx, record)?;
         steps.extend(self.simulate_config_restore(ctx.boot_id()?, record));
         self.done += 1;
+
         if record.filters {
-            let gone = self.records.get(..self.done).unwrap_or_default();
+            let detached = self.records.get(..self.done).unwrap_or_default();
             let mut host = ctx.open_host_netlink()?;
             steps.extend(vlan_filtering::plan_disable_after_detach(
-                ctx, &mut host, record, gone,
+                ctx, &mut host, record, detached,
             )?);
         }
+
         let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
-        let gone = owners.get(..self.done).unwrap_or_default();
+        let detached = owners.get(..self.done).unwrap_or_default();
         if record.nic.is_some() {
             let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
-            let leaving =
-                nic_side::plan_shim_and_vlan_cleanup(ctx, record, gone, &self.links, &addresses)?;
-            self.drop_deleted_links(&leaving);
-            steps.extend(leaving);
-        } else if ctx.registry()?.are_only_link_users(gone, &record.link)? {
+            let cleanup_steps = nic_side::plan_shim_and_vlan_cleanup(
+                ctx,
+                record,
+                detached,
+                &self.links,
+                &addresses,
+            )?;
+            self.drop_deleted_links(&cleanup_steps);
+            steps.extend(cleanup_steps);
+        } else if ctx
+            .registry()?
+            .are_only_link_users(detached, &record.link)?
+        {
             steps.extend(self.bridge_cleanup_steps(ctx, record)?);
         }
+
         self.remaining.retain(|other| other.owner != record.owner);
-        for heir in &mut self.remaining {
-            heir.saved = displaced_config::compute_inherited_routes_and_sysctls(heir, record);
+        for sibling in &mut self.remaining {
+            sibling.saved = displaced_config::compute_inherited_routes_and_sysctls(sibling, record);
         }
         Ok(steps)
     }
 
-    /// Drops the links that these steps delete from the predicted state.
+    /// Removes the links that `steps` delete from the simulated state.
     fn drop_deleted_links(&mut self, steps: &[Step]) {
         for step in steps {
             let (Step::DelLink { name, .. }
@@ -291,30 +326,34 @@ impl<'a> DetachSimulation<'a> {
         }
     }
 
-    /// The steps that restore what the attachment displaced.
+    /// Returns the steps that restore the routes and sysctls that the attachment displaced.
     fn simulate_config_restore(&mut self, boot_id: &str, record: &AttachmentRecord) -> Vec<Step> {
-        let of_now = |now: &&AttachmentRecord| now.owner == record.owner;
-        let record = self.remaining.iter().find(of_now).unwrap_or(record);
-        let inside = self.inside.as_mut();
-        let Some(inside) = inside.filter(|inside| record.is_in_netns(boot_id, inside.cookie))
+        let has_same_id = |current: &&AttachmentRecord| current.owner == record.owner;
+        let record = self.remaining.iter().find(has_same_id).unwrap_or(record);
+        let netns_state = self.inside.as_mut();
+        let Some(netns_state) =
+            netns_state.filter(|netns_state| record.is_in_netns(boot_id, netns_state.cookie))
         else {
             return Vec::new();
         };
+
         let shared = displaced_config::find_shared_sysctl_keys(&self.remaining, record);
-        let steps = teardown::restore_routes_and_sysctls_steps(record, &shared, inside);
-        steps::simulate_steps_on_snapshot(inside, &steps);
+        let steps = teardown::restore_routes_and_sysctls_steps(record, &shared, netns_state);
+        steps::simulate_steps_on_snapshot(netns_state, &steps);
         steps
     }
 
-    /// The steps for a bridge's last user: removing its rules unless other attachments need them,
-    /// and the bridge if it is automatic and unused.
+    /// Returns the cleanup steps for a bridge's last attachment: delete the bridge's firewall rules
+    /// unless other attachments need them, and delete the bridge if it was created automatically
+    /// and is now unused.
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
-            let gone = self.records.get(..self.done).unwrap_or_default();
-            let unused = self.switched.is_unused_auto_bridge(record, gone);
-            let last = ovs::delete_unused_bridge_step(record).filter(|_| unused);
-            return Ok(last.into_iter().collect());
+            let detached = self.records.get(..self.done).unwrap_or_default();
+            let is_unused = self.switched.is_unused_auto_bridge(record, detached);
+            let deletion = ovs::delete_unused_bridge_step(record).filter(|_| is_unused);
+            return Ok(deletion.into_iter().collect());
         }
+
         let bridge = self
             .links
             .iter()
@@ -323,6 +362,7 @@ impl<'a> DetachSimulation<'a> {
             record,
             self.removable_firewall_rules(record, bridge)?,
         );
+
         let addresses = links::list_addresses(&mut ctx.open_host_netlink()?)?;
         steps.retain(|step| match step {
             Step::DelUnusedBridge { mac, mark, .. } => bridge.is_some_and(|bridge| {

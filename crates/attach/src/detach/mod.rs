@@ -1,4 +1,5 @@
-//! Detaching: removes links, rules, addresses and records, and restores displaced routes.
+//! The `detach` command: removes links, firewall rules, addresses and records, and restores
+//! displaced routes.
 
 pub mod dry_run;
 pub mod select;
@@ -25,7 +26,7 @@ use netpipe_tenants::compose_provider;
 #[derive(Debug, Default)]
 pub struct DetachOutcome {
     pub removed: Vec<AttachmentRecord>,
-    /// If the named interface is not attached, those that are.
+    /// The interfaces that are attached to the target, if nothing was removed; empty otherwise.
     pub others: Vec<IfName>,
 }
 
@@ -33,13 +34,13 @@ pub struct DetachOutcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InterfaceSelector {
     Named(IfName),
-    /// The only one; an error if there are several.
+    /// The target's only interface. It is an error if the target has several.
     Only,
     All,
 }
 
-/// Detaches one or all interfaces of a target. A missing interface is success. It works from the
-/// records, so the target may be gone.
+/// Detaches one or all interfaces of a target. Succeeds if the interface is not attached. Works
+/// from the records, so the target need not exist any more.
 ///
 /// # Errors
 /// A usage error if `Only` finds several; otherwise one error that lists every failure.
@@ -49,20 +50,24 @@ pub fn detach_interfaces(
     selector: &InterfaceSelector,
 ) -> Result<DetachOutcome> {
     let outcome = with_error_context(&format!("cannot detach `{target}`"), || {
-        let (own, veths) = select_own_links_and_incoming_veths(ctx, target, selector)?;
+        let (selects_own_links, veths) =
+            select_own_links_and_incoming_veths(ctx, target, selector)?;
         let mut outcome = DetachOutcome::default();
-        if own {
+        if selects_own_links {
             outcome.removed = lock_target_and_detach_links(ctx, target, selector)?;
         }
-        // A veth pair is detached by its near end, under the locks of both targets.
+
+        // A veth pair is recorded under the other target, so detach it from there, holding both
+        // targets' locks.
         for owner in veths {
-            let near = lock_target_and_detach_links(
+            let removed = lock_target_and_detach_links(
                 ctx,
                 &owner.target,
                 &InterfaceSelector::Named(owner.ifname),
             )?;
-            outcome.removed.extend(near);
+            outcome.removed.extend(removed);
         }
+
         crate::disconnected::delete_eviction_markers(ctx, target)?;
         if outcome.removed.is_empty() {
             reject_mistyped_names(ctx, target, selector)?;
@@ -70,8 +75,9 @@ pub fn detach_interfaces(
         }
         Ok(outcome)
     })?;
-    // With the locks released, remove objects of stopped Compose services that it was the last to
-    // use.
+
+    // Now that the locks are released, delete the objects of stopped Compose services that only
+    // this target was still using.
     if !outcome.removed.is_empty()
         && let Err(error) = compose_provider::delete_all_stopped_service_leftovers(ctx)
     {
@@ -80,22 +86,26 @@ pub fn detach_interfaces(
     Ok(outcome)
 }
 
-/// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
+/// Returns a target's interface names: those of its own attachments, and the peer ends of other
+/// targets' veth pairs.
 pub fn list_target_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
     let name = ctx.recorded_target_name(target)?;
-    let own = registry
+    let own_records = registry
         .attachment_list_of_target(&name)?
         .records
         .into_iter();
-    let far = registry
+    let peer_names = registry
         .veth_peers_in_target(&name)?
         .into_iter()
-        .map(|(end, _)| end);
-    Ok(own.map(|record| record.owner.ifname).chain(far).collect())
+        .map(|(ifname, _)| ifname);
+    Ok(own_records
+        .map(|record| record.owner.ifname)
+        .chain(peer_names)
+        .collect())
 }
 
-/// Refuses a detach that found nothing because a name was mistaken.
+/// Fails if a detach found nothing because the user mistyped or confused a name.
 pub(crate) fn reject_mistyped_names(
     ctx: &Context,
     target: &Target,
@@ -105,8 +115,8 @@ pub(crate) fn reject_mistyped_names(
     spelling::reject_misspelled_target(ctx, target)
 }
 
-/// Refuses the name of another target instead of an interface's name: the user would think that
-/// both were detached.
+/// Fails if the interface argument is really the name of another target. The user would otherwise
+/// think that both targets were detached.
 fn reject_target_as_ifname(
     ctx: &Context,
     target: &Target,
@@ -115,6 +125,7 @@ fn reject_target_as_ifname(
     let InterfaceSelector::Named(ifname) = selector else {
         return Ok(());
     };
+
     let other = match target {
         Target::Netns(_) => Target::Netns(ifname.to_string()),
         _ => Target::Container(ifname.to_string()),
@@ -130,8 +141,8 @@ fn reject_target_as_ifname(
     }
 }
 
-/// Whether the target's own attachments are selected, and the owners of the veth pairs that are
-/// selected by their far end in it.
+/// Applies the selector. Returns whether it selects any of the target's own attachments, and the
+/// ids of the selected veth pairs whose peer end is in the target.
 pub(crate) fn select_own_links_and_incoming_veths(
     ctx: &Context,
     target: &Target,
@@ -143,27 +154,32 @@ pub(crate) fn select_own_links_and_incoming_veths(
     if veths.is_empty() {
         return Ok((true, Vec::new()));
     }
-    let own = registry
+
+    let own_ifnames: Vec<IfName> = registry
         .attachment_list_of_target(&name)?
         .records
-        .into_iter();
-    let own: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
+        .into_iter()
+        .map(|record| record.owner.ifname)
+        .collect();
     match selector {
         InterfaceSelector::All => {}
-        InterfaceSelector::Named(ifname) => veths.retain(|(end, _)| end == ifname),
-        InterfaceSelector::Only if own.len() + veths.len() > 1 => {
-            let ends = veths.iter().map(|(end, _)| end);
-            return Err(ambiguous_interface_error(own.iter().chain(ends)));
+        InterfaceSelector::Named(ifname) => veths.retain(|(peer_ifname, _)| peer_ifname == ifname),
+        InterfaceSelector::Only if own_ifnames.len() + veths.len() > 1 => {
+            let peer_ifnames = veths.iter().map(|(peer_ifname, _)| peer_ifname);
+            return Err(ambiguous_interface_error(
+                own_ifnames.iter().chain(peer_ifnames),
+            ));
         }
         InterfaceSelector::Only => {}
     }
+
     let owners: Vec<AttachmentId> = veths.into_iter().map(|(_, owner)| owner).collect();
-    let is_own = match selector {
-        InterfaceSelector::Named(ifname) => own.contains(ifname) || owners.is_empty(),
+    let selects_own_links = match selector {
+        InterfaceSelector::Named(ifname) => own_ifnames.contains(ifname) || owners.is_empty(),
         InterfaceSelector::Only => owners.is_empty(),
         InterfaceSelector::All => true,
     };
-    Ok((is_own, owners))
+    Ok((selects_own_links, owners))
 }
 
 fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
@@ -172,7 +188,7 @@ fn ambiguous_interface_error<'n>(names: impl Iterator<Item = &'n IfName>) -> Err
         .with_hint("specify one, or pass --all")
 }
 
-/// Locks a target and the far ends of its selected veth pairs.
+/// Locks a target and the peer targets of its selected veth pairs.
 fn lock_target_and_peers(
     ctx: &Context,
     name: &Target,
@@ -181,11 +197,11 @@ fn lock_target_and_peers(
     let registry = ctx.registry()?;
     let mut targets = vec![name.clone()];
     for record in registry.attachment_list_of_target(name)?.records {
-        let meant = match selector {
+        let is_selected = match selector {
             InterfaceSelector::Named(ifname) => record.owner.ifname == *ifname,
             InterfaceSelector::Only | InterfaceSelector::All => true,
         };
-        targets.extend(record.peer.filter(|_| meant).map(|peer| peer.target));
+        targets.extend(record.peer.filter(|_| is_selected).map(|peer| peer.target));
     }
     ctx.lock_targets(&targets)
 }
@@ -195,31 +211,34 @@ fn lock_target_and_detach_links(
     target: &Target,
     selector: &InterfaceSelector,
 ) -> Result<Vec<AttachmentRecord>> {
-    let mut found = ctx.resolve_target(target, None);
-    let mut name = recorded_target_name(ctx, target, &found)?;
+    let mut lookup = ctx.resolve_target(target, None);
+    let mut name = recorded_target_name(ctx, target, &lookup)?;
     let mut lock = lock_target_and_peers(ctx, &name, selector)?;
-    if found
+    if lookup
         .as_ref()
-        .is_ok_and(|place| !place.still_has_same_netns())
+        .is_ok_and(|resolved_target| !resolved_target.still_has_same_netns())
     {
-        // The target restarted or vanished while we waited for the lock.
+        // The target restarted or was removed while this process waited for the lock, so resolve it
+        // again.
         drop(lock);
-        found = ctx.resolve_target(target, None);
-        name = recorded_target_name(ctx, target, &found)?;
+        lookup = ctx.resolve_target(target, None);
+        name = recorded_target_name(ctx, target, &lookup)?;
         lock = lock_target_and_peers(ctx, &name, selector)?;
     }
+
     let _lock = lock;
-    let (found, records) = load_and_check_records_to_detach(ctx, found, &name, selector)?;
-    match target_lookup_to_presence(&found, &records) {
+    let (lookup, records) = load_and_check_records_to_detach(ctx, lookup, &name, selector)?;
+    match target_lookup_to_presence(&lookup, &records) {
         Some(presence) => remove_attachments(ctx, presence, records),
-        None => found.map(|_| Vec::new()),
+        None => lookup.map(|_| Vec::new()),
     }
 }
 
-/// The selected records, and the target that they belong to.
+/// Loads the selected records and checks that they may be detached. Returns the target that they
+/// belong to, resolved by its recorded container id, and the records.
 pub fn load_and_check_records_to_detach(
     ctx: &Context,
-    found: Result<ResolvedTarget>,
+    lookup: Result<ResolvedTarget>,
     name: &Target,
     selector: &InterfaceSelector,
 ) -> Result<(Result<ResolvedTarget>, Vec<AttachmentRecord>)> {
@@ -229,23 +248,24 @@ pub fn load_and_check_records_to_detach(
         ctx.origin.reject_engine_managed_link(record)?;
     }
     Ok((
-        resolve_target_by_recorded_id(ctx, found, &records)?,
+        resolve_target_by_recorded_id(ctx, lookup, &records)?,
         records,
     ))
 }
 
-/// A target's presence, from the result of its look-up; none if the error is fatal.
+/// Converts the result of a target lookup to a `TargetPresence`. Returns `None` if the lookup's
+/// error is fatal.
 pub fn target_lookup_to_presence<'p>(
-    found: &'p Result<ResolvedTarget>,
+    lookup: &'p Result<ResolvedTarget>,
     records: &[AttachmentRecord],
 ) -> Option<TargetPresence<'p>> {
-    match found {
-        Ok(place) => Some(TargetPresence::Here(place)),
+    match lookup {
+        Ok(resolved_target) => Some(TargetPresence::Here(resolved_target)),
         Err(error) if error.kind() == ErrorKind::Unreachable => Some(TargetPresence::Unknown),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Failed) => {
             Some(TargetPresence::Gone)
         }
-        // The name no longer resolves to a valid target, so the recorded one is gone.
+        // The name no longer resolves to a valid target, so the recorded target no longer exists.
         Err(error) if error.kind() == ErrorKind::Usage && !records.is_empty() => {
             Some(TargetPresence::Gone)
         }
@@ -254,42 +274,46 @@ pub fn target_lookup_to_presence<'p>(
 }
 
 /// Resolves the target by its recorded container id. The name may now belong to another container
-/// or to none, and an id prefix may match several.
+/// or to no container, and an id prefix may match several containers.
 fn resolve_target_by_recorded_id(
     ctx: &Context,
-    found: Result<ResolvedTarget>,
+    lookup: Result<ResolvedTarget>,
     records: &[AttachmentRecord],
 ) -> Result<Result<ResolvedTarget>> {
     let Some(record) = records.iter().find(|record| record.container.is_some()) else {
-        return Ok(found);
+        return Ok(lookup);
     };
-    match &found {
-        Ok(place) if place.container != record.container => {
+
+    match &lookup {
+        Ok(resolved_target) if resolved_target.container != record.container => {
             target_state::reject_if_container_exists(ctx, record)?;
             Ok(Err(Error::not_found("its container no longer exists")))
         }
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             match target_state::query_for_record(ctx, record) {
-                Ok(TargetState::Here(place) | TargetState::Renewed(place)) => Ok(Ok(*place)),
-                Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
-                    Ok(found)
+                Ok(TargetState::Here(resolved_target) | TargetState::Renewed(resolved_target)) => {
+                    Ok(Ok(*resolved_target))
                 }
-                // An engine that is not the container's cannot prove it gone.
+                Ok(TargetState::Recreated(_) | TargetState::Stopped | TargetState::Gone(_)) => {
+                    Ok(lookup)
+                }
+                // Report the target as unreachable: a different engine cannot prove that the
+                // container no longer exists.
                 Err(error) => Ok(Err(Error::unreachable(error.to_string()))),
             }
         }
-        _ => Ok(found),
+        _ => Ok(lookup),
     }
 }
 
-/// The name under which a target is recorded, whether it exists or not.
+/// Returns the name under which a target is recorded, whether or not the target exists.
 pub fn recorded_target_name(
     ctx: &Context,
     target: &Target,
-    found: &Result<ResolvedTarget>,
+    lookup: &Result<ResolvedTarget>,
 ) -> Result<Target> {
-    match found {
-        Ok(place) => ctx.recorded_name_of_resolved(place),
+    match lookup {
+        Ok(resolved_target) => ctx.recorded_name_of_resolved(resolved_target),
         Err(_) => ctx.recorded_target_name(target),
     }
 }
@@ -301,10 +325,12 @@ fn load_selected_interface_records(
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
     if let InterfaceSelector::Named(ifname) = selector {
-        // Read only this record, so that a broken one of another interface does not matter.
-        let named = registry.attachment(&ctx.attachment_id(target, ifname))?;
-        return Ok(named.into_iter().collect());
+        // Read only this interface's record, so that an unreadable record of another interface does
+        // not matter.
+        let record = registry.attachment(&ctx.attachment_id(target, ifname))?;
+        return Ok(record.into_iter().collect());
     }
+
     let records = registry.attachments_of_target(target)?;
     match selector {
         InterfaceSelector::Only if records.len() > 1 => Err(ambiguous_interface_error(
@@ -316,7 +342,7 @@ fn load_selected_interface_records(
     }
 }
 
-/// The steps that remove an attachment from a target in this state.
+/// Plans the steps that remove an attachment from a target whose state is `netns_state`.
 pub fn plan_teardown(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -333,14 +359,15 @@ pub fn plan_teardown(
     Ok(steps)
 }
 
-/// Detaches these attachments of one target, whose lock the caller holds.
+/// Detaches the given attachments of one target. The caller holds the target's lock.
 fn remove_attachments(
     ctx: &Context,
     presence: TargetPresence<'_>,
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     let mut errors: Vec<Error> = Vec::new();
-    // The last check for a signal: once the records are marked, the detach runs to its end.
+    // This is the last check for a signal: once the records are marked as detaching, the detach
+    // runs to completion.
     ctx.interrupt.fail_if_interrupted()?;
     let records = if records.len() > 1 {
         let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
@@ -350,6 +377,7 @@ fn remove_attachments(
     } else {
         records
     };
+
     let mut removed = Vec::new();
     for record in records {
         match remove::remove_attachment(ctx, presence, &record) {
@@ -360,6 +388,7 @@ fn remove_attachments(
             }
         }
     }
+
     if errors.is_empty() {
         Ok(removed)
     } else {
@@ -367,24 +396,28 @@ fn remove_attachments(
     }
 }
 
-/// Deletes the links of many attachments together, which pays the kernel's wait of some 20 ms once
-/// instead of for each link.
+/// Deletes the links of many attachments in one operation, so that the kernel's delay of about 20
+/// ms is paid once instead of once per link.
 fn delete_links_in_batch(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let mut names = Vec::new();
-    // A link must release its leases before it is deleted.
-    for record in records.iter().filter(|it| it.leasing.leases.is_empty()) {
+    // Skip links with leases: their leases must be released before they are deleted.
+    for record in records
+        .iter()
+        .filter(|record| record.leasing.leases.is_empty())
+    {
         // Links without a host end are deleted one by one.
         let Ok((name, mac)) = record.host_end() else {
             continue;
         };
-        let found = link::find(&mut netlink, name.as_str());
+        let host_end = link::find(&mut netlink, name.as_str());
         let mark = record.owner_mark();
-        let ours = matches!(&found, Ok(Some(link)) if link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
-        if ours {
+        let is_recorded_link = matches!(&host_end, Ok(Some(link)) if link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
+        if is_recorded_link {
             names.push(name.clone());
         }
     }
+
     if names.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Finds the interface that the arguments of `netpipe detach` mean.
+//! Finds the interface that the arguments of `netpipe detach` refer to.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -9,60 +9,64 @@ use netpipe_context::targets::listed_names::{
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachmentSearchTerm, IfName, Target, escape_and_truncate, join_with_commas};
 
-/// The most attachments that an error lists.
+/// The maximum number of attachments listed in an error message.
 const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
-/// The target's interface that has this name, or this link, network or address. Returns none if
-/// nothing has the name, and no interface could have it.
+/// Returns the target's interface that matches `name` as an interface name, link, network or
+/// address. If nothing matches, returns `name` itself, or `None` if it is not a valid interface
+/// name.
 pub fn resolve_search_term_to_ifname(
     ctx: &Context,
     target: &Target,
     name: &AttachmentSearchTerm,
 ) -> Result<Option<IfName>> {
-    let mut found = ctx.list_target_interfaces(target)?;
-    filter_by_ifname_else_other_fields(&mut found, name);
+    let mut matches = ctx.list_target_interfaces(target)?;
+    filter_by_ifname_else_other_fields(&mut matches, name);
 
-    let ifname = match &found[..] {
+    let ifname = match &matches[..] {
         [] => return Ok(name.to_ifname()),
         [only] => &only.owner.ifname,
         several => {
             let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
-            let why = format!("`{name}` matches several interfaces of `{target}`: {names}");
-            return Err(Error::usage(why).with_hint("specify one of them"));
+            let message = format!("`{name}` matches several interfaces of `{target}`: {names}");
+            return Err(Error::usage(message).with_hint("specify one of them"));
         }
     };
 
     // A repeated `detach web eth1` must not go on to remove a macvlan on the host's eth1.
     if ifname.as_str() != name.as_str() && is_eth_or_np_numbered_name(name) {
-        let why = format!(
+        let message = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
         );
-        return Err(Error::usage(why)
+        return Err(Error::usage(message)
             .with_hint(format!("to detach that: netpipe detach {target} {ifname}")));
     }
     Ok(Some(ifname.clone()))
 }
 
-/// Whether netpipe gives such names to interfaces in containers.
+/// Returns whether `name` looks like a name that netpipe gives to interfaces in containers, such as
+/// `eth1` or `np0`.
 fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
     let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
     stem != name.as_str() && ["eth", "np"].contains(&stem)
 }
 
-/// The attachment that has this address or end on the host, if any. `narrowing` is a second name of it.
+/// Returns the attachment whose IP address, MAC or host-side interface is `name`, if any.
+/// `narrowing` is a second search term that the attachment must match.
 ///
 /// # Errors
-/// If the name is in use in another way, such as for a link, whose containers must not all be detached.
+/// Fails if `name` is in use for something else, such as a link, whose containers must not all be
+/// detached.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
     name: &AttachmentSearchTerm,
     narrowing: Option<&AttachmentSearchTerm>,
 ) -> Result<Option<AttachmentId>> {
-    let mut found = ctx.find_local_attachments(name)?;
-    if found.is_empty() && name.to_ip().is_some() {
-        found = ctx.find_remote_attachments(name)?;
+    let mut matches = ctx.find_local_attachments(name)?;
+    if matches.is_empty() && name.to_ip().is_some() {
+        matches = ctx.find_remote_attachments(name)?;
     }
-    let Some(first) = found.first() else {
+    let Some(first) = matches.first() else {
         return Ok(None);
     };
     if first.owner.host != ctx.host {
@@ -71,40 +75,46 @@ pub fn select_by_address_or_host_ifname(
             .with_hint(format!("host `{host}` has it: run the command there")));
     }
 
-    // A container often has the name of its network, tenant or service, and scripts detach it after
-    // its removal. That must succeed.
-    let word = Target::Container(name.to_string());
-    let may_be_removed_container = found.iter().any(|record| {
-        // An attachment without a registered network has one that is named after its link.
-        let mut networks = record.network.iter().map(|it| it.as_str());
-        networks.any(|it| it == name.as_str() && !it.starts_with(record.link.as_str()))
-            || record.tenant.iter().any(|it| it.as_str() == name.as_str())
-            || matches_name_or_alias(record, &word)
+    // A container often has the same name as its network, tenant or service, and scripts detach it
+    // after removing it. That detach must succeed.
+    let as_container = Target::Container(name.to_string());
+    let may_be_removed_container = matches.iter().any(|record| {
+        // Ignore a network that is named after the link: an attachment without a registered network
+        // gets such a name.
+        let mut networks = record.network.iter().map(|network| network.as_str());
+        networks
+            .any(|network| network == name.as_str() && !network.starts_with(record.link.as_str()))
+            || record
+                .tenant
+                .iter()
+                .any(|tenant| tenant.as_str() == name.as_str())
+            || matches_name_or_alias(record, &as_container)
     });
 
-    let refusal = not_a_container_error(name, first, &found);
+    let error = not_a_container_error(name, first, &matches);
     if let Some(narrowing) = narrowing {
-        filter_by_ifname_else_other_fields(&mut found, narrowing);
+        filter_by_ifname_else_other_fields(&mut matches, narrowing);
     }
-    match &found[..] {
+    match &matches[..] {
         [only] if matches_ip_mac_or_host_ifname(only, name) => Ok(Some(only.owner.clone())),
         _ if may_be_removed_container => {
-            ctx.warn(format!("{refusal}; {}", refusal.hints().join("; ")));
+            ctx.warn(format!("{error}; {}", error.hints().join("; ")));
             Ok(None)
         }
-        _ => Err(refusal),
+        _ => Err(error),
     }
 }
 
 fn not_a_container_error(
     name: &AttachmentSearchTerm,
     first: &AttachmentRecord,
-    all: &[AttachmentRecord],
+    records: &[AttachmentRecord],
 ) -> Error {
-    let describe = |it: &AttachmentRecord| format!("{} {}", it.owner.target, it.owner.ifname);
-    let mut users = join_with_commas(all.iter().take(MAX_ATTACHMENTS_IN_ERROR).map(describe));
-    if all.len() > MAX_ATTACHMENTS_IN_ERROR {
-        users += &format!(" and {} more", all.len() - MAX_ATTACHMENTS_IN_ERROR);
+    let describe =
+        |record: &AttachmentRecord| format!("{} {}", record.owner.target, record.owner.ifname);
+    let mut users = join_with_commas(records.iter().take(MAX_ATTACHMENTS_IN_ERROR).map(describe));
+    if records.len() > MAX_ATTACHMENTS_IN_ERROR {
+        users += &format!(" and {} more", records.len() - MAX_ATTACHMENTS_IN_ERROR);
     }
 
     Error::usage(format!(

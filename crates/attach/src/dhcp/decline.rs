@@ -14,103 +14,111 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Mac;
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult, RETRY_DELAY};
 
-/// The reason to decline a leased address.
+/// A leased address that must be declined, and the error to report if no other address arrives.
 pub struct DeclineReason {
     ip: IpAddr,
     why: Error,
 }
 
-/// Probes the leased DHCPv4 address, and returns a refusal if another machine answers.
+/// Probes the leased DHCPv4 address, and returns a reason to decline it if another machine answers.
 pub fn probe_leased_ipv4_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
 ) -> Result<Option<DeclineReason>> {
-    let Some(given) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.unprobed)
+    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor).filter(|_| !record.leasing.unprobed)
     else {
         return Ok(None);
     };
-    let ip = IpAddr::V4(given.address);
+    let ip = IpAddr::V4(dhcp_lease.address);
     let Some(mac) = executor.probe_for_ip_conflict(&lease::dhcp_client_identity(record), ip)?
     else {
         return Ok(None);
     };
-    let held = match &record.network {
+
+    let owner_on_segment = match &record.network {
         Some(network) => ctx.registry()?.find_owner_on_segment(network, ip)?,
         None => None,
     };
-    let known = held.filter(|(_, held)| held.owner.as_ref() != Some(&record.owner));
-    let why = match known {
-        Some((network, held)) => Error::from(AddressConflict {
+    let other_owner = owner_on_segment
+        .filter(|(_, address_record)| address_record.owner.as_ref() != Some(&record.owner));
+    let error = match other_owner {
+        Some((network, address_record)) => Error::from(AddressConflict {
             network,
             ip,
-            held,
+            held: address_record,
             host: ctx.host.clone(),
         }),
         None => Error::conflict("a host on this link answers for it, and it is not registered")
             .with_hint("check which host has that MAC, and which addresses the DHCP server assigns")
             .with_hint("to use it anyway, pass --no-probe"),
     };
-    let why = address_in_use_error(ip, Some(mac), why);
-    Ok(Some(DeclineReason { ip, why }))
+
+    let error = address_in_use_error(ip, Some(mac), error);
+    Ok(Some(DeclineReason { ip, why: error }))
 }
 
-/// The refusal for an address that is recorded for another owner.
+/// Builds the reason to decline an address that the store has reserved for another owner.
 pub fn reason_from_registry_conflict(
     ctx: &Context,
     conflict: AddressConflict,
 ) -> Result<DeclineReason> {
     let ip = conflict.ip;
-    let holder = match &conflict.held.owner {
+    let owner_record = match &conflict.held.owner {
         Some(owner) => ctx.registry()?.attachment(owner)?,
         None => None,
     };
-    let mac = holder.map(|holder| holder.mac);
-    let why = address_in_use_error(ip, mac, conflict.into());
-    Ok(DeclineReason { ip, why })
+    let mac = owner_record.map(|owner_record| owner_record.mac);
+    let error = address_in_use_error(ip, mac, conflict.into());
+    Ok(DeclineReason { ip, why: error })
 }
 
-fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, why: Error) -> Error {
-    let by = mac.map_or_else(String::new, |mac| format!(" by {mac}"));
-    why.with_prefix(&format!("a server gave `{ip}`, which is taken{by}"))
+fn address_in_use_error(ip: IpAddr, mac: Option<Mac>, error: Error) -> Error {
+    let by_mac = mac.map_or_else(String::new, |mac| format!(" by {mac}"));
+    error.with_prefix(&format!("a server gave `{ip}`, which is taken{by_mac}"))
 }
 
 fn find_acquired_dhcp4_lease(executor: &Executor<'_>) -> Option<Dhcp4Lease> {
     executor
         .acquired_leases()
         .into_iter()
-        .find_map(|given| match given {
-            DhcpOrSlaacResult::V4(given) => Some(given),
+        .find_map(|dhcp_lease| match dhcp_lease {
+            DhcpOrSlaacResult::V4(dhcp_lease) => Some(dhcp_lease),
             DhcpOrSlaacResult::V6(_) | DhcpOrSlaacResult::Routers(_) => None,
         })
 }
 
-/// Declines the address and requests another. `times` counts the earlier attempts.
+/// Declines the address and requests another. `attempt` is the number of earlier attempts.
 ///
 /// # Errors
-/// The reason for the refusal, if no other address comes in time or it is not from DHCPv4.
+/// Returns the error in `reason` if no other address arrives in time, or if the address is not from
+/// DHCPv4.
 pub fn decline_and_request_another(
     executor: &mut Executor<'_>,
     record: &AttachmentRecord,
-    refusal: DeclineReason,
-    times: u32,
+    reason: DeclineReason,
+    attempt: u32,
 ) -> Result<()> {
-    let DeclineReason { ip, why } = refusal;
-    let Some(given) =
-        find_acquired_dhcp4_lease(executor).filter(|given| IpAddr::V4(given.address) == ip)
+    let DeclineReason { ip, why: error } = reason;
+    let Some(dhcp_lease) = find_acquired_dhcp4_lease(executor)
+        .filter(|dhcp_lease| IpAddr::V4(dhcp_lease.address) == ip)
     else {
-        return Err(why);
+        return Err(error);
     };
-    tracing::debug!(%why, "asking for another address");
-    let question = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
+
+    tracing::debug!(why = %error, "asking for another address");
+    let request = lease::build_dhcp_or_slaac_request(record, LeaseKind::Dhcp, None);
     // Pause, so that a server which repeats its offer is not flooded.
-    let pause = if times == 0 {
+    let pause = if attempt == 0 {
         Duration::ZERO
     } else {
         RETRY_DELAY
     };
-    match executor.decline_and_request_another(&question, &given, pause) {
-        Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(why),
-        asked => asked,
+
+    match executor.decline_and_request_another(&request, &dhcp_lease, pause) {
+        Err(request_error) if !matches!(request_error.kind(), ErrorKind::Interrupted(_)) => {
+            Err(error)
+        }
+        result => result,
     }
 }

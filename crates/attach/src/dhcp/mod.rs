@@ -1,4 +1,4 @@
-//! Addresses from DHCP and SLAAC: requested during an attach, renewed, and released.
+//! Requests, renews and releases an attachment's DHCP and SLAAC addresses.
 
 mod decline;
 pub mod lease_fallback;
@@ -28,40 +28,46 @@ use netpipe_spec::{AttachRequest, IfName, Target, join_with_commas};
 use netpipe_sys::dhcp::DhcpOrSlaacResult;
 use validate::{LeaseValidator, response_to_valid_leases};
 
-/// Validates the servers' answers and turns them into leases.
+/// Validates the servers' responses and converts them into leases.
 fn responses_to_validated_leases(
     ctx: &Context,
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
-    given: &[DhcpOrSlaacResult],
+    responses: &[DhcpOrSlaacResult],
 ) -> Result<Vec<AddressLease>> {
-    let bench = LeaseValidator {
+    let validator = LeaseValidator {
         record,
         inside: netns_state,
         defaults: plan::accepts_offered_default_routes(record, netns_state),
     };
-    let mut all: Vec<AddressLease> = Vec::new();
-    for one in given {
-        let (leases, left_out) = response_to_valid_leases(&bench, one)?;
-        left_out.into_iter().for_each(|text| ctx.warn(text));
+
+    let mut valid_leases: Vec<AddressLease> = Vec::new();
+    for response in responses {
+        let (leases, warnings) = response_to_valid_leases(&validator, response)?;
+        for warning in warnings {
+            ctx.warn(warning);
+        }
         for lease in leases {
-            // A DHCPv6 address may be in a prefix that routers advertise.
-            let has = |other: &AddressLease| other.address.ip() == lease.address.ip();
-            if !all.iter().any(has) {
-                all.push(lease);
+            // Skip duplicates: a DHCPv6 address may also be in a prefix that routers advertise.
+            let has_same_ip = |other: &AddressLease| other.address.ip() == lease.address.ip();
+            if !valid_leases.iter().any(has_same_ip) {
+                valid_leases.push(lease);
             }
         }
     }
-    Ok(all)
+    Ok(valid_leases)
 }
 
-/// The changes that new leases of some kinds cause.
+/// The changes to an attachment when its leases of some kinds are replaced.
 struct LeaseUpdate {
     after: AttachmentRecord,
     steps: Vec<Step>,
+    /// The addresses that must be reserved.
     fresh: Vec<IpAddr>,
+    /// The addresses to free after the commit.
     gone: Vec<IpNetwork>,
-    /// Whether only the addresses' lifetimes change, because the container manages the rest.
+    /// Whether only the addresses' lifetimes are updated, because the container manages its network
+    /// configuration itself.
     is_lifetime_only: bool,
 }
 
@@ -72,19 +78,22 @@ impl LeaseUpdate {
         new: Vec<AddressLease>,
         netns_state: &NetnsSnapshot,
     ) -> Result<Self> {
-        let all = record.leasing.leases.iter().cloned();
+        let leases = record.leasing.leases.iter().cloned();
         let (old, kept): (Vec<AddressLease>, Vec<AddressLease>) =
-            all.partition(|lease| kinds.contains(&lease.kind));
+            leases.partition(|lease| kinds.contains(&lease.kind));
         let on_link =
             |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, netns_state);
-        // A recreated link has none of the old leases yet.
-        let there: Vec<AddressLease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
+        // Only leases whose address is on the link count as old: a recreated link has none of them
+        // yet.
+        let configured: Vec<AddressLease> =
+            old.iter().filter(|lease| on_link(lease)).cloned().collect();
         let change = plan::OldAndNewLeases {
             record,
-            old: &there,
+            old: &configured,
             new: &new,
             inside: netns_state,
         };
+
         let is_lifetime_only = netns_state.is_self_managed
             && !record.is_unfinished()
             && renews_same_unexpired_addresses(&old, &new)
@@ -94,22 +103,35 @@ impl LeaseUpdate {
         } else {
             change.plan_steps(unix_now_secs())?
         };
+
         let mut after = record.clone();
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);
         after.leasing.leases.sort_by_key(|lease| lease.kind);
         steps.splice(..0, update::host_side_update_steps(Some(record), &after)?);
-        // The replaced attachment holds its addresses until the replacement is complete.
-        let replaced = record.replaces.iter();
-        let replaced = replaced.flat_map(|before| before.all_addresses());
-        let had = record.all_addresses().chain(replaced);
-        let had: Vec<IpAddr> = had.map(|ip| ip.ip()).collect();
-        let has: Vec<IpAddr> = after.all_addresses().map(|ip| ip.ip()).collect();
-        let fresh = has.iter().filter(|ip| !had.contains(ip)).copied().collect();
-        let gone = old.iter().map(|lease| lease.address);
+
+        // The replaced attachment's addresses stay reserved until the replacement is complete, so
+        // do not reserve them again.
+        let replaced = record
+            .replaces
+            .iter()
+            .flat_map(|previous| previous.all_addresses());
+        let old_ips: Vec<IpAddr> = record
+            .all_addresses()
+            .chain(replaced)
+            .map(|ip| ip.ip())
+            .collect();
+        let current_ips: Vec<IpAddr> = after.all_addresses().map(|ip| ip.ip()).collect();
+        let new_ips = current_ips
+            .iter()
+            .filter(|ip| !old_ips.contains(ip))
+            .copied()
+            .collect();
+        let freed = old.iter().map(|lease| lease.address);
+
         Ok(Self {
-            fresh,
-            gone: gone.filter(|ip| !has.contains(&ip.ip())).collect(),
+            fresh: new_ips,
+            gone: freed.filter(|ip| !current_ips.contains(&ip.ip())).collect(),
             after,
             steps,
             is_lifetime_only,
@@ -121,10 +143,10 @@ impl LeaseUpdate {
     fn apply(
         self,
         executor: &mut Executor<'_>,
-        ways: &[Step],
+        host_route_steps: &[Step],
     ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
         executor.run_steps(&self.steps)?;
-        executor.run_steps(ways)?;
+        executor.run_steps(host_route_steps)?;
         if let Some(step) = self.announce_step() {
             executor.run_steps(&[step])?;
         }
@@ -132,37 +154,40 @@ impl LeaseUpdate {
     }
 
     fn announce_step(&self) -> Option<Step> {
-        let new: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
-        let tell =
-            self.after.should_announce_addresses() && !new.is_empty() && !self.is_lifetime_only;
-        tell.then(|| Step::Announce {
+        let leased_ips: Vec<IpAddr> = self.after.leasing.addresses().map(|ip| ip.ip()).collect();
+        let should_announce = self.after.should_announce_addresses()
+            && !leased_ips.is_empty()
+            && !self.is_lifetime_only;
+        should_announce.then(|| Step::Announce {
             dev: self.after.owner.ifname.clone(),
             port: self.after.host_ifname.clone(),
             mac: self.after.mac,
-            addresses: new,
+            addresses: leased_ips,
         })
     }
 }
 
-/// Whether the server names another router, while the link still has its default route through the old one.
+/// Returns whether the server now names a different router while the link's default route still
+/// uses the old router.
 fn has_new_router(
     record: &AttachmentRecord,
     old: &[AddressLease],
     new: &[AddressLease],
     netns_state: &NetnsSnapshot,
 ) -> bool {
-    let [before, now] = [old, new].map(|all| all.iter().find_map(|lease| lease.default_via));
+    let [old_router, new_router] =
+        [old, new].map(|leases| leases.iter().find_map(|lease| lease.default_via));
     let link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
     let mut defaults = netns_state
         .routes
         .iter()
-        .filter(|it| it.is_default() && Some(it.link) == link);
-    before != now && defaults.any(|route| route.gateway == before)
+        .filter(|route| route.is_default() && Some(route.link) == link);
+    old_router != new_router && defaults.any(|route| route.gateway == old_router)
 }
 
-/// Whether `new` extends leases that are still valid.
+/// Returns whether `new` renews exactly the leases of `old` that are still valid.
 fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -> bool {
     let valid = old
         .iter()
@@ -171,174 +196,203 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
     !new.is_empty() && valid.map(addresses).eq(new.iter().map(addresses))
 }
 
-/// Reserves and configures the leases that the executor obtained. If a DHCPv4 address is in use,
-/// the server is asked for another. Adds the reserved addresses to `fresh`. Returns the updated
-/// record, and the addresses to free after the commit.
+/// Reserves and configures the leases that the executor has obtained. If a DHCPv4 address is in
+/// use, declines it and requests another. Adds the reserved addresses to `new_ips`. Returns the
+/// updated record, and the addresses to free after the commit.
 ///
 /// # Errors
-/// A conflict if an address is taken, or the failed step. The caller rolls back.
+/// A conflict if an address is in use, or the error of a failed step. The caller must roll back.
 pub fn reserve_and_configure_leases(
     ctx: &Context,
     executor: &mut Executor<'_>,
     netns_state: &NetnsSnapshot,
     record: &AttachmentRecord,
-    fresh: &mut Vec<IpAddr>,
+    new_ips: &mut Vec<IpAddr>,
 ) -> Result<(AttachmentRecord, Vec<IpNetwork>)> {
-    let kept = lease_fallback::take_reused_leases(ctx, executor);
-    for times in 0.. {
-        let given = executor.acquired_leases();
-        if given.is_empty() {
+    let reused_leases = lease_fallback::take_reused_leases(ctx, executor);
+    for attempt in 0.. {
+        let responses = executor.acquired_leases();
+        if responses.is_empty() {
             break;
         }
-        let refusal = match decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
-            Some(refusal) => refusal,
+
+        let decline_reason = match decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
+            Some(decline_reason) => decline_reason,
             None => {
-                let (change, ways) =
-                    plan_lease_update(ctx, executor, netns_state, record, &given, &kept)?;
+                let (change, host_route_steps) = plan_lease_update(
+                    ctx,
+                    executor,
+                    netns_state,
+                    record,
+                    &responses,
+                    &reused_leases,
+                )?;
                 let reserved = ctx.registry()?.reserve_attachment(
                     &change.after,
                     Some(record),
                     &change.fresh,
                 )?;
-                let Err(taken) = reserved else {
-                    fresh.extend(&change.fresh);
-                    return change.apply(executor, &ways);
+                let Err(conflict) = reserved else {
+                    new_ips.extend(&change.fresh);
+                    return change.apply(executor, &host_route_steps);
                 };
-                decline::reason_from_registry_conflict(ctx, taken)?
+                decline::reason_from_registry_conflict(ctx, conflict)?
             }
         };
-        decline::decline_and_request_another(executor, record, refusal, times)?;
+        decline::decline_and_request_another(executor, record, decline_reason, attempt)?;
     }
     Ok((record.clone(), Vec::new()))
 }
 
-/// The changes that new leases cause, and the host's routes to them.
+/// Plans the changes that new leases cause, and the steps that add the host's routes to the leased
+/// addresses.
 fn plan_lease_update(
     ctx: &Context,
     executor: &mut Executor<'_>,
     netns_state: &NetnsSnapshot,
     record: &AttachmentRecord,
-    given: &[DhcpOrSlaacResult],
-    kept: &[AddressLease],
+    responses: &[DhcpOrSlaacResult],
+    reused_leases: &[AddressLease],
 ) -> Result<(LeaseUpdate, Vec<Step>)> {
-    let kinds: Vec<LeaseKind> = given.iter().map(response_to_lease_kind).collect();
-    let mut new = responses_to_validated_leases(ctx, record, netns_state, given)?;
-    lease_fallback::backdate_reused_leases(ctx, record, &mut new, kept);
+    let kinds: Vec<LeaseKind> = responses.iter().map(response_to_lease_kind).collect();
+    let mut new = responses_to_validated_leases(ctx, record, netns_state, responses)?;
+    lease_fallback::backdate_reused_leases(ctx, record, &mut new, reused_leases);
     for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
-        // A new attachment is all or nothing; an existing one survives a move to another subnet.
+        // Fail for a new attachment, which must be created completely or not at all. An existing
+        // attachment only gets a warning, so that it survives a move to another subnet.
         if record.state == RecordState::Pending && !record.restoring {
             return Err(error);
         }
         ctx.warn(format!("left out: {error}"));
     }
+
     let mut change = LeaseUpdate::plan(record, &kinds, new, netns_state)?;
     let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
-    let ways = nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
-    let replaced = displaced_config::collect_from_steps(record, &change.steps);
-    change.after.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, replaced);
-    Ok((change, ways))
+    let host_route_steps =
+        nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
+    let displaced = displaced_config::collect_from_steps(record, &change.steps);
+    change.after.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
+    Ok((change, host_route_steps))
 }
 
-fn response_to_lease_kind(given: &DhcpOrSlaacResult) -> LeaseKind {
-    match given {
+fn response_to_lease_kind(response: &DhcpOrSlaacResult) -> LeaseKind {
+    match response {
         DhcpOrSlaacResult::V4(_) => LeaseKind::Dhcp,
         DhcpOrSlaacResult::V6(_) => LeaseKind::Dhcp6,
         DhcpOrSlaacResult::Routers(_) => LeaseKind::Slaac,
     }
 }
 
-/// Changes the leases of an attachment whose link exists, atomically. The new leases are the answers
-/// to `questions`, or the lease that the holder was `given`. Returns the updated record.
+/// Atomically changes the leases of an attachment whose link exists. The new leases come from
+/// running `request_steps`, or from `response`, which the DHCP renewer has already received.
+/// Returns the updated record.
 ///
 /// # Errors
-/// The failed step; everything is as before.
+/// A step failed, and everything was rolled back.
 pub fn obtain_and_apply_leases(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    questions: &[Step],
-    given: Option<DhcpOrSlaacResult>,
+    request_steps: &[Step],
+    responses: Option<DhcpOrSlaacResult>,
 ) -> Result<AttachmentRecord> {
     open_target.inside.is_self_managed = is_target_self_managed(ctx, open_target, record)?;
     let registry = ctx.registry()?;
     let target = Some((&open_target.place.netns, &mut open_target.target));
     let mut executor = Executor::new(&mut open_target.host, target, &ctx.interrupt);
-    let mut fresh = Vec::new();
-    let done = executor.run_steps(questions).and_then(|()| {
-        if let Some(given) = given {
-            executor.add_acquired_lease(given);
+    let mut new_ips = Vec::new();
+
+    let result = executor.run_steps(request_steps).and_then(|()| {
+        if let Some(responses) = responses {
+            executor.add_acquired_lease(responses);
         }
-        reserve_and_configure_leases(ctx, &mut executor, &open_target.inside, record, &mut fresh)
+        reserve_and_configure_leases(
+            ctx,
+            &mut executor,
+            &open_target.inside,
+            record,
+            &mut new_ips,
+        )
     });
-    match done {
-        Ok((after, gone)) => {
+
+    match result {
+        Ok((after, freed)) => {
             executor.commit();
-            registry.free_addresses(&after, &gone)?;
+            registry.free_addresses(&after, &freed)?;
             Ok(after)
         }
         Err(error) => {
-            let leftover = executor.roll_back();
-            let forgotten = match registry.attachment(&record.owner)? {
-                Some(now) if now != *record => {
-                    registry.update_attachment(&now, record).and_then(|()| {
-                        let mut gone: Vec<_> = now.all_addresses().copied().collect();
-                        gone.retain(|ip| fresh.contains(&ip.ip()));
-                        registry.free_addresses(&now, &gone)
+            let failed_undo_steps = executor.roll_back();
+            let store_rollback = match registry.attachment(&record.owner)? {
+                Some(stored) if stored != *record => {
+                    registry.update_attachment(&stored, record).and_then(|()| {
+                        let mut freed: Vec<_> = stored.all_addresses().copied().collect();
+                        freed.retain(|ip| new_ips.contains(&ip.ip()));
+                        registry.free_addresses(&stored, &freed)
                     })
                 }
                 _ => Ok(()),
             };
-            Err(add_failed_undo_hints(error, leftover, forgotten))
+            Err(add_failed_undo_hints(
+                error,
+                failed_undo_steps,
+                store_rollback,
+            ))
         }
     }
 }
 
-/// Removes leases from the link and the record. With `tell`, also releases them at the servers.
+/// Removes leases from the link and the record. If `notify_server` is set, also sends a release to
+/// the DHCP servers.
 fn remove_leases_from_link_and_record(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
-    tell: bool,
+    notify_server: bool,
 ) -> Result<AttachmentRecord> {
-    let inside = &open_target.inside;
-    let change = LeaseUpdate::plan(record, kinds, Vec::new(), inside)?;
+    let netns_state = &open_target.inside;
+    let change = LeaseUpdate::plan(record, kinds, Vec::new(), netns_state)?;
+
     let mut steps = Vec::new();
-    if tell {
-        // Release first, while the routes to the servers exist.
-        let back = plan::release_and_delete_address_steps(record, kinds);
-        let release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
-        steps.extend(back.into_iter().filter(release));
+    if notify_server {
+        // Send the releases first, while the routes to the servers still exist.
+        let release_steps = plan::release_and_delete_address_steps(record, kinds);
+        let is_release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
+        steps.extend(release_steps.into_iter().filter(is_release));
     }
     steps.extend(change.steps);
+
     // Continue despite failures: the end of a lease cannot be undone.
     let failed = open_target.executor(ctx).run_steps_best_effort(&steps);
-    for (step, why) in failed {
+    for (step, error) in failed {
         let command = step.to_shell_command(&open_target.place.nsenter_command());
-        ctx.warn(format!("not done: `{command}`: {why}"));
+        ctx.warn(format!("not done: `{command}`: {error}"));
     }
+
     let registry = ctx.registry()?;
     registry.update_attachment(record, &change.after)?;
     registry.free_addresses(record, &change.gone)?;
     Ok(change.after)
 }
 
-/// The replaced attachment's leases that the new one does not continue. Another link has another
-/// server, and another client id gets another lease.
+/// Returns the kinds of the replaced attachment's leases that the new attachment does not keep. A
+/// different link has a different server, and a different client id gets a different lease.
 pub fn find_leases_to_release(
     record: &AttachmentRecord,
     request: &AttachRequest,
 ) -> Vec<LeaseKind> {
-    let same = record.link == request.link.name
+    let is_same_client = record.link == request.link.name
         && record.vlan == request.port_vlan()
         && record.leasing.told.client_id == request.dhcp_client_id;
-    let asked: Vec<_> = request
+    let requested: Vec<_> = request
         .addresses
         .iter()
         .filter_map(LeaseKind::from_address_spec)
         .collect();
+
     let mut kinds = record.leasing.asks.clone();
-    kinds.retain(|kind| !same || !asked.contains(kind));
+    kinds.retain(|kind| !is_same_client || !requested.contains(kind));
     kinds
 }
 
@@ -354,7 +408,8 @@ fn require_dhcp_or_slaac(record: &AttachmentRecord) -> Result<Vec<LeaseKind>> {
     }
 }
 
-/// The named attachment of a target, or else its only one with leases.
+/// Returns the id of the target's attachment named `ifname`, or else of its only attachment with
+/// leases.
 pub fn select_leased_attachment(
     ctx: &Context,
     target: &Target,
@@ -364,23 +419,24 @@ pub fn select_leased_attachment(
     if let Some(ifname) = ifname {
         return Ok(ctx.attachment_id(&name, ifname));
     }
-    let mut all = ctx.registry()?.attachments_of_target(&name)?;
-    all.retain(|record| !record.leasing.asks.is_empty());
-    match all.as_slice() {
-        [one] => Ok(one.owner.clone()),
+
+    let mut records = ctx.registry()?.attachments_of_target(&name)?;
+    records.retain(|record| !record.leasing.asks.is_empty());
+    match records.as_slice() {
+        [record] => Ok(record.owner.clone()),
         [] => Err(
             Error::not_found(format!("`{target}` has no attachment with leases"))
                 .with_hint("attach it with `dhcp`, `dhcp6` or `slaac` as ADDRESS"),
         ),
         several => {
             let names = join_with_commas(several.iter().map(|record| &record.owner.ifname));
-            let why = format!("it has several interfaces with leases: {names}");
-            Err(Error::usage(why).with_hint("name one"))
+            let message = format!("it has several interfaces with leases: {names}");
+            Err(Error::usage(message).with_hint("name one"))
         }
     }
 }
 
-/// The record of an attachment of this host that has leases.
+/// Loads an attachment's record. Fails if it does not exist or does not use DHCP or SLAAC.
 fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let record = ctx.registry()?.attachment(owner)?;
     let record = record.ok_or_else(|| {
@@ -394,78 +450,88 @@ fn load_leased_record(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentR
     Ok(record)
 }
 
-/// An attachment's place; an error if its link is not there as recorded.
+/// Returns the attachment's resolved target. Fails if the record is unfinished or the target is no
+/// longer in the recorded namespace.
 fn require_target_in_recorded_netns(
     ctx: &Context,
     record: &AttachmentRecord,
     target_state: TargetState,
 ) -> Result<ResolvedTarget> {
     let AttachmentId { target, ifname, .. } = &record.owner;
-    let place = target_state.into_resolved_or_error(target)?;
-    if !record.is_in_netns(ctx.boot_id()?, place.netns.cookie()?) || record.is_unfinished() {
+    let resolved_target = target_state.into_resolved_or_error(target)?;
+    if !record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
+        || record.is_unfinished()
+    {
         return Err(
             Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
                 .with_hint(format!("restore it: netpipe check {target} --repair")),
         );
     }
-    Ok(*place)
+    Ok(*resolved_target)
 }
 
-/// Records whether the leases are to be there at all times. The caller holds the target's lock.
+/// Stores whether the leases must be kept renewed in the background. The caller holds the target's
+/// lock.
 fn save_keep_renewed_flag(
     ctx: &Context,
     record: &AttachmentRecord,
-    held: bool,
+    keep_renewed: bool,
 ) -> Result<AttachmentRecord> {
     let mut after = record.clone();
-    after.leasing.held = held;
+    after.leasing.held = keep_renewed;
     if after != *record {
         ctx.registry()?.update_attachment(record, &after)?;
     }
     Ok(after)
 }
 
-/// An attachment's place and record, under the locks of its ends.
+/// Locks the targets at both ends of an attachment, and returns the resolved target, the record and
+/// the locks.
 fn lock_and_load_leased_attachment(
     ctx: &Context,
     owner: &AttachmentId,
 ) -> Result<(ResolvedTarget, AttachmentRecord, Vec<TargetLock>)> {
     let locked = target_state::query_and_lock_attachment(ctx, &load_leased_record(ctx, owner)?)?;
     let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
-    let place = require_target_in_recorded_netns(ctx, &locked.record, locked.target_state)?;
-    Ok((place, locked.record, locked.locks))
+    let resolved_target =
+        require_target_in_recorded_netns(ctx, &locked.record, locked.target_state)?;
+    Ok((resolved_target, locked.record, locked.locks))
 }
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.
 pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let doing = format!("cannot renew the leases of `{}`", owner.target);
-    with_error_context(&doing, || {
-        let (place, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
-        let mut site = OpenTarget::open(ctx, &place, |_| Vec::new())?;
-        let questions =
-            plan::dhcp_or_slaac_request_steps(&record, &record.leasing.asks, &site.inside);
-        obtain_and_apply_leases(ctx, &mut site, &record, &questions, None)
+    let context = format!("cannot renew the leases of `{}`", owner.target);
+    with_error_context(&context, || {
+        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        let mut open_target = OpenTarget::open(ctx, &resolved_target, |_| Vec::new())?;
+        let request_steps =
+            plan::dhcp_or_slaac_request_steps(&record, &record.leasing.asks, &open_target.inside);
+        obtain_and_apply_leases(ctx, &mut open_target, &record, &request_steps, None)
     })
 }
 
 /// Releases an attachment's leases. The attachment stays, without those addresses.
 ///
 /// # Errors
-/// Not found; a conflict if a holder is running, which would request them again; or a failure of
-/// the store or the kernel.
+/// Fails if the attachment is not found, if a DHCP renewer is running (it would request the leases
+/// again), or if the store or the kernel fails.
 pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
-    let doing = format!("cannot release the leases of `{}`", owner.target);
-    with_error_context(&doing, || {
+    let context = format!("cannot release the leases of `{}`", owner.target);
+    with_error_context(&context, || {
         if let Some(pid) = renewer_process::find_renewer_pid(ctx, owner) {
             return Err(Error::conflict(format!("process {pid} renews them"))
                 .with_hint(format!("`kill {pid}` stops it, and it then releases them")));
         }
-        let (place, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
-        release_leases_in_target(ctx, &place, &save_keep_renewed_flag(ctx, &record, false)?)
+        let (resolved_target, record, _locks) = lock_and_load_leased_attachment(ctx, owner)?;
+        release_leases_in_target(
+            ctx,
+            &resolved_target,
+            &save_keep_renewed_flag(ctx, &record, false)?,
+        )
     })
 }
 
-/// Releases the leases in an open namespace. The caller holds the target's lock.
+/// Releases the attachment's DHCP leases in a resolved target. The caller holds the target's lock.
 fn release_leases_in_target(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -474,20 +540,20 @@ fn release_leases_in_target(
     let mut kinds = record.leasing.asks.clone();
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
-    let mut site = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    remove_leases_from_link_and_record(ctx, &mut site, record, &kinds, true)
+    let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
+    remove_leases_from_link_and_record(ctx, &mut open_target, record, &kinds, true)
 }
 
-/// The attachments with DHCP or SLAAC, of one target or of all.
+/// Returns the attachments that use DHCP or SLAAC, for one target or for all targets.
 pub fn list_leased_attachments(
     ctx: &Context,
     target: Option<&Target>,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let mut all = match target {
+    let mut records = match target {
         Some(target) => registry.attachments_of_target(&ctx.recorded_target_name(target)?)?,
         None => registry.attachments()?.records,
     };
-    all.retain(|record| !record.leasing.asks.is_empty());
-    Ok(all)
+    records.retain(|record| !record.leasing.asks.is_empty());
+    Ok(records)
 }

@@ -1,4 +1,5 @@
-//! The work of a lease holder: it renews leases and applies the servers' changes.
+//! The main loop of a DHCP renewer: renews an attachment's leases and applies the changes that the
+//! servers send.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,33 +30,36 @@ use netpipe_sys::dhcp_renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::{link, slaac};
 
-/// The pause before retrying an unreachable store.
+/// How long to wait before retrying when the store is unreachable.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RenewerExitReason {
+    /// The target's network namespace no longer exists.
     Gone,
     /// The attachment was detached, or its link deleted.
     Detached,
+    /// The renewer was stopped by a signal or by the agent.
     Stopped,
 }
 
 pub enum RenewerMode {
-    /// A process for this attachment alone. It releases the leases when a signal ends it.
+    /// A dedicated process for this attachment. It releases the leases when a signal stops it.
     Process,
-    /// A thread of the agent. It ends when the other end of this nonblocking socket is closed, and
-    /// leaves the leases to its successor.
+    /// A thread of the agent. The thread exits when the other end of this nonblocking socket is
+    /// closed, and keeps the leases for the next agent.
     Agent(UnixStream),
 }
 
-/// Whether the usual way to an attachment's namespace is to ask an engine.
+/// Returns whether finding the attachment's namespace normally requires querying a container
+/// engine.
 pub fn needs_engine_lookup(record: &AttachmentRecord) -> bool {
     matches!(record.owner.target, Target::Container(_)) && record.sandbox.is_none()
 }
 
-/// A container's place, found by the cookie of its namespace. Its engine may have no socket, or keep the
-/// container locked while it starts.
+/// Finds a container's namespace by its cookie, without querying the engine. The engine may have no
+/// socket, or may keep the container locked while it starts.
 pub fn find_target_by_netns_cookie(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -69,7 +73,8 @@ pub fn find_target_by_netns_cookie(
     ))
 }
 
-/// The index of the record's link in its target, which may have renamed the link.
+/// Returns the interface index of the record's link in its target, even if the container has
+/// renamed the link.
 pub fn find_link_index(
     resolved_target: &ResolvedTarget,
     record: &AttachmentRecord,
@@ -80,15 +85,17 @@ pub fn find_link_index(
     ) {
         return Ok(Some(index));
     }
-    let (inside, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-    Ok(find_attachment_link(record, &inside).map(|link| link.index))
+
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
+    Ok(find_attachment_link(record, &netns_state).map(|link| link.index))
 }
 
-/// The state of a running holder.
+/// The state of a running DHCP renewer.
 pub struct LeaseRenewer {
     holder: RenewerMode,
     place: ResolvedTarget,
     record: AttachmentRecord,
+    /// The interface index of the attachment's link in the target.
     link: u32,
     keeper: DhcpRenewalClient,
     target: TargetExitWatch,
@@ -98,65 +105,73 @@ pub struct LeaseRenewer {
 impl LeaseRenewer {
     pub fn start(
         ctx: &Context,
-        holder: RenewerMode,
+        mode: RenewerMode,
         resolved_target: ResolvedTarget,
         record: AttachmentRecord,
     ) -> Result<Self> {
-        let cannot = || format!("cannot watch `{}`", record.owner.target);
-        let target = resolved_target.watch_for_exit().or_fail_with(cannot)?;
+        let error_message = || format!("cannot watch `{}`", record.owner.target);
+        let target = resolved_target
+            .watch_for_exit()
+            .or_fail_with(error_message)?;
         let dev = &record.owner.ifname;
         let links = resolved_target
             .netns
             .run_inside(LinkMonitor::subscribe)?
-            .or_fail_with(cannot)?;
+            .or_fail_with(error_message)?;
         let link = find_link_index(&resolved_target, &record)?
             .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
+
         let client = dhcp_client_identity(&record);
-        let asks = |kind| record.leasing.asks.contains(&kind);
-        let valid = |kind| {
-            let all = record.leasing.leases_of_kind(kind);
-            all.filter(|lease| !lease.is_expired(unix_now_secs()))
+        let wants = |kind| record.leasing.asks.contains(&kind);
+        let valid_leases = |kind| {
+            record
+                .leasing
+                .leases_of_kind(kind)
+                .filter(|lease| !lease.is_expired(unix_now_secs()))
         };
-        let v4 = asks(LeaseKind::Dhcp).then(|| {
-            let held = valid(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
-            (build_dhcp4_client_config(&client, dev, link), held)
+        let v4 = wants(LeaseKind::Dhcp).then(|| {
+            let binding = valid_leases(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
+            (build_dhcp4_client_config(&client, dev, link), binding)
         });
+
         let interrupt = &ctx.interrupt;
-        let keeper = resolved_target.netns.run_inside(|| {
-            let v6 = if asks(LeaseKind::Dhcp6) {
-                let end = Instant::now() + Duration::from_secs(10);
-                let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
-                let held = valid(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
-                Some((build_dhcp6_client_config(&client, link, source), held))
+        let dhcp_client = resolved_target.netns.run_inside(|| {
+            let v6 = if wants(LeaseKind::Dhcp6) {
+                let deadline = Instant::now() + Duration::from_secs(10);
+                let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
+                let binding = valid_leases(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
+                Some((build_dhcp6_client_config(&client, link, source), binding))
             } else {
                 None
             };
             DhcpRenewalClient::start(v4, v6)
         })??;
+
         Ok(Self {
-            holder,
+            holder: mode,
             place: resolved_target,
             record,
             link,
-            keeper,
+            keeper: dhcp_client,
             target,
             links,
         })
     }
 
-    /// Renews the leases until the target ends, the link goes, or the holder is stopped. `tell` gets
-    /// one line for each event.
+    /// Renews the leases until the target ends, the link is deleted, or the renewer is stopped.
+    /// Calls `log` with one line for each event.
     pub fn run_renewal_loop(
         mut self,
         ctx: &Context,
-        tell: &dyn Fn(&str),
+        log: &dyn Fn(&str),
     ) -> Result<RenewerExitReason> {
-        tell(&self.format_status_line());
+        log(&self.format_status_line());
         let is_process = matches!(self.holder, RenewerMode::Process);
-        let ended = loop {
-            match self.handle_next_event(ctx, tell) {
+
+        let result = loop {
+            match self.handle_next_event(ctx, log) {
                 Ok(None) => {}
-                Ok(Some(end)) => break Ok(end),
+                Ok(Some(reason)) => break Ok(reason),
                 Err(error) if is_process && matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                     ctx.interrupt.clear_received_signal();
                     break Ok(RenewerExitReason::Stopped);
@@ -164,9 +179,11 @@ impl LeaseRenewer {
                 Err(error) => break Err(error),
             }
         };
-        let may_release = match ended {
+
+        let may_release = match result {
             Ok(RenewerExitReason::Detached) => false,
-            // A server may give a released address away, and a container expects it back at its next start.
+            // Keep a container's lease: a server may reassign a released address, and the container
+            // expects it back at its next start.
             Ok(RenewerExitReason::Gone) => {
                 !matches!(self.record.owner.target, Target::Container(_))
             }
@@ -175,21 +192,26 @@ impl LeaseRenewer {
         if may_release {
             with_reopened_store(ctx, |ctx| self.release_leases(ctx))?;
         }
-        ended
+        result
     }
 
     fn format_status_line(&self) -> String {
         let owner = &self.record.owner;
-        let each = self.record.leasing.leases.iter();
-        let each: Vec<_> = each.map(|lease| lease.address.to_string()).collect();
+        let addresses: Vec<_> = self
+            .record
+            .leasing
+            .leases
+            .iter()
+            .map(|lease| lease.address.to_string())
+            .collect();
         format!(
             "holding: {} {} with {}",
             owner.target,
             owner.ifname,
-            if each.is_empty() {
+            if addresses.is_empty() {
                 "nothing yet".to_owned()
             } else {
-                each.join(",")
+                addresses.join(",")
             }
         )
     }
@@ -198,170 +220,214 @@ impl LeaseRenewer {
     fn handle_next_event(
         &mut self,
         ctx: &Context,
-        tell: &dyn Fn(&str),
+        log: &dyn Fn(&str),
     ) -> Result<Option<RenewerExitReason>> {
         let mut watched: Vec<BorrowedFd<'_>> = vec![self.target.as_fd(), self.links.as_fd()];
         if let RenewerMode::Agent(stop) = &self.holder {
             watched.push(stop.as_fd());
         }
+
         let netns = &self.place.netns;
-        let keeper = &mut self.keeper;
+        let dhcp_client = &mut self.keeper;
         let interrupt = &ctx.interrupt;
-        let event = netns.run_inside(|| keeper.run_until_event(&watched, interrupt))??;
+        let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
+
         let dev = self.record.owner.ifname.clone();
         match event {
             DhcpClientEvent::Woken => return self.poll_exit_reason(ctx),
-            DhcpClientEvent::Given4(given) => return self.apply_dhcp4_lease(ctx, given, tell),
-            DhcpClientEvent::Given6(given) => {
-                return self.apply_lease(ctx, &DhcpOrSlaacResult::V6(given), tell);
+            DhcpClientEvent::Given4(lease) => return self.apply_dhcp4_lease(ctx, lease, log),
+            DhcpClientEvent::Given6(lease) => {
+                return self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log);
             }
-            DhcpClientEvent::Lost4 => retry_while_store_unreachable(ctx, tell, |ctx| {
+            DhcpClientEvent::Lost4 => retry_while_store_unreachable(ctx, log, |ctx| {
                 self.drop_lost_lease(ctx, LeaseKind::Dhcp)
             })?,
-            DhcpClientEvent::Lost6 => retry_while_store_unreachable(ctx, tell, |ctx| {
+            DhcpClientEvent::Lost6 => retry_while_store_unreachable(ctx, log, |ctx| {
                 self.drop_lost_lease(ctx, LeaseKind::Dhcp6)
             })?,
         }
-        tell(&format!("{dev}: the lease ended, requesting another one"));
+        log(&format!("{dev}: the lease ended, requesting another one"));
         Ok(None)
     }
 
-    /// Checks that the target and the link still exist, and that the holder is still wanted.
+    /// Returns a reason to exit if the target or the link no longer exists, or if the agent has
+    /// stopped this renewer.
     fn poll_exit_reason(&mut self, ctx: &Context) -> Result<Option<RenewerExitReason>> {
         self.target.discard_events();
-        let cannot = || "cannot look at the links of the target".to_owned();
-        self.links.discard_pending_events().or_fail_with(cannot)?;
+        let error_message = || "cannot look at the links of the target".to_owned();
+        self.links
+            .discard_pending_events()
+            .or_fail_with(error_message)?;
+
         if !self.place.still_has_same_netns() {
-            // A container that was found by one of its processes may outlive that process.
-            let is_by_cookie = self.place.sandbox.is_some();
-            let other = is_by_cookie.then(|| find_target_by_netns_cookie(ctx, &self.record));
-            let Some(place) = other.transpose()?.flatten() else {
+            // A container that was found through one of its processes may outlive that process, so
+            // look it up again by cookie.
+            let was_found_by_cookie = self.place.sandbox.is_some();
+            let current_target = if was_found_by_cookie {
+                find_target_by_netns_cookie(ctx, &self.record)?
+            } else {
+                None
+            };
+            let Some(resolved_target) = current_target else {
                 return Ok(Some(RenewerExitReason::Gone));
             };
-            (self.target, self.place) = (place.watch_for_exit().or_fail_with(cannot)?, place);
+            (self.target, self.place) = (
+                resolved_target
+                    .watch_for_exit()
+                    .or_fail_with(error_message)?,
+                resolved_target,
+            );
         }
+
         if let RenewerMode::Agent(stop) = &mut self.holder
             && !stop
                 .read(&mut [0])
-                .is_err_and(|why| why.kind() == io::ErrorKind::WouldBlock)
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         {
             return Ok(Some(RenewerExitReason::Stopped));
         }
+
         let mut netlink = self.place.open_netlink()?;
-        let found = link::get_by_index(&mut netlink, self.link).or_fail_with(cannot)?;
-        Ok(found.is_none().then_some(RenewerExitReason::Detached))
+        let link = link::get_by_index(&mut netlink, self.link).or_fail_with(error_message)?;
+        Ok(link.is_none().then_some(RenewerExitReason::Detached))
     }
 
-    /// Reloads the record, and returns whether it is still the held one.
+    /// Reloads the record from the store. Returns false if it no longer describes the link that
+    /// this renewer serves.
     fn reload_record(&mut self, ctx: &Context) -> Result<bool> {
         match ctx.registry()?.attachment(&self.record.owner)? {
-            Some(now) if !now.is_unfinished() && now.netns_cookie == self.record.netns_cookie => {
-                self.record = now;
+            Some(stored)
+                if !stored.is_unfinished() && stored.netns_cookie == self.record.netns_cookie =>
+            {
+                self.record = stored;
                 Ok(true)
             }
             _ => Ok(false),
         }
     }
 
-    /// Applies a DHCPv4 lease. If its address is in use, another is requested, and the keeper
-    /// continues with the final one.
+    /// Applies a DHCPv4 lease. If its address is in use, another address is requested, and the DHCP
+    /// client continues with the final lease.
     fn apply_dhcp4_lease(
         &mut self,
         ctx: &Context,
-        given: Dhcp4Lease,
-        tell: &dyn Fn(&str),
+        lease: Dhcp4Lease,
+        log: &dyn Fn(&str),
     ) -> Result<Option<RenewerExitReason>> {
-        let address = given.address;
-        match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(given), tell) {
-            // The address may be free by the time the server offers it again.
+        let address = lease.address;
+        match self.apply_lease(ctx, &DhcpOrSlaacResult::V4(lease), log) {
+            // Start over after a conflict: the address may be free by the time the server offers it
+            // again.
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                tell(&error.to_string());
+                log(&error.to_string());
                 self.keeper.set_v4_binding(None)?;
                 return Ok(None);
             }
             Ok(None) => {}
-            ended => return ended,
+            result => return result,
         }
-        let held = self
+
+        let binding = self
             .record
             .leasing
             .leases_of_kind(LeaseKind::Dhcp)
             .find_map(lease_to_dhcp4_binding);
-        if held.is_some_and(|held| held.address != address) {
-            self.keeper.set_v4_binding(held)?;
+        if binding.is_some_and(|binding| binding.address != address) {
+            self.keeper.set_v4_binding(binding)?;
         }
         Ok(None)
     }
 
-    /// Records new leases, waiting for the store if need be, because no other process renews them.
+    /// Applies and records new leases. Waits for the store if it is unreachable, because no other
+    /// process renews these leases.
     fn apply_lease(
         &mut self,
         ctx: &Context,
-        given: &DhcpOrSlaacResult,
-        tell: &dyn Fn(&str),
+        response: &DhcpOrSlaacResult,
+        log: &dyn Fn(&str),
     ) -> Result<Option<RenewerExitReason>> {
-        retry_while_store_unreachable(ctx, tell, |ctx| {
+        retry_while_store_unreachable(ctx, log, |ctx| {
             let _lock = ctx.lock_target(&self.record.owner.target)?;
             if !self.reload_record(ctx)? {
                 return Ok(Some(RenewerExitReason::Detached));
             }
-            let mut site = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
-            let before: Vec<_> = self.record.leasing.addresses().copied().collect();
-            self.record =
-                obtain_and_apply_leases(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
-            let is_same = self.record.leasing.addresses().eq(&before);
+
+            let mut open_target = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
+            let old_addresses: Vec<_> = self.record.leasing.addresses().copied().collect();
+            self.record = obtain_and_apply_leases(
+                ctx,
+                &mut open_target,
+                &self.record,
+                &[],
+                Some(response.clone()),
+            )?;
+
+            let is_same = self.record.leasing.addresses().eq(&old_addresses);
             let verb = if is_same { "renewed" } else { "changed" };
             let dev = &self.record.owner.ifname;
             for lease in self
                 .record
                 .leasing
-                .leases_of_kind(response_to_lease_kind(given))
+                .leases_of_kind(response_to_lease_kind(response))
             {
                 let ip = lease.address.ip();
                 let seconds = lease.seconds;
-                tell(&format!("{verb}: {dev}: {ip} for {seconds} s"));
+                log(&format!("{verb}: {dev}: {ip} for {seconds} s"));
             }
-            ctx.take_warnings().iter().for_each(|warning| tell(warning));
+            for warning in ctx.take_warnings() {
+                log(&warning);
+            }
             Ok(None)
         })
     }
 
     fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
-        let kept = |record: &AttachmentRecord| {
+        let recorded_binding = |record: &AttachmentRecord| {
             record
                 .leasing
                 .leases_of_kind(kind)
                 .find_map(lease_to_dhcp4_binding)
         };
-        let had = kept(&self.record).map(|held| held.address);
+        let lost_address = recorded_binding(&self.record).map(|binding| binding.address);
+
         if self.reload_record(ctx)? {
-            let valid = |lease: &&AddressLease| !lease.is_expired(unix_now_secs());
-            let now = self
+            let is_valid = |lease: &&AddressLease| !lease.is_expired(unix_now_secs());
+            let current_binding = self
                 .record
                 .leasing
                 .leases_of_kind(kind)
-                .filter(valid)
+                .filter(is_valid)
                 .find_map(lease_to_dhcp4_binding);
-            if let Some(other) = now.filter(|held| Some(held.address) != had) {
-                // Another process renewed it meanwhile and got a different address.
-                return self.keeper.set_v4_binding(Some(other));
+            if let Some(new_binding) =
+                current_binding.filter(|binding| Some(binding.address) != lost_address)
+            {
+                // Another process renewed the lease meanwhile and got a different address.
+                return self.keeper.set_v4_binding(Some(new_binding));
             }
+
             if matches!(self.holder, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
-                // Otherwise the record would look like one after `dhcp release`.
+                // Set the flag, or the record would look as if the user had run `dhcp release`.
                 self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
             }
-            let mut site = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
-            self.record =
-                remove_leases_from_link_and_record(ctx, &mut site, &self.record, &[kind], false)?;
+
+            let mut open_target = OpenTarget::open(ctx, &self.place, |_| Vec::new())?;
+            self.record = remove_leases_from_link_and_record(
+                ctx,
+                &mut open_target,
+                &self.record,
+                &[kind],
+                false,
+            )?;
         }
         Ok(())
     }
 
-    /// Releases the leases through the namespace, which is still held open.
+    /// Releases the leases through the target's namespace, which this renewer still holds open.
     fn release_leases(&mut self, ctx: &Context) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
-        // A lease that nobody asked to hold waits for its target, which then gets the same address.
+        // The agent releases only leases that it was asked to keep renewed. Other leases stay
+        // reserved, so that the target gets the same address again.
         let is_process = matches!(self.holder, RenewerMode::Process);
         if self.reload_record(ctx)? && (is_process || self.record.leasing.held) {
             self.record = release_leases_in_target(ctx, &self.place, &self.record)?;
@@ -370,43 +436,48 @@ impl LeaseRenewer {
     }
 }
 
-/// Runs `work` on the shared store, or on the local copy while that is away. A holder outlives
-/// outages, so it chooses each time.
+/// Runs `work` with a freshly opened shared store, or with the local copy while the store is
+/// unreachable. A renewer outlives store outages, so it must choose again each time.
 fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
     let mut config = ctx.records.config().clone();
-    // A member on this host may have taken the embedded store over.
+    // A store server on this host may have taken over the embedded store.
     config.remote = config
         .remote
         .or_else(|| SharedStoreConfig::for_local_member(&ctx.state_dir));
-    // The host may have joined or left a fabric, and its voters change.
-    let now = FabricMembership::read(&ctx.state_dir)?;
-    if config.fabric.is_some() != now.is_some()
-        || now.as_ref().is_some_and(|own| own.etcd.is_none())
+
+    // The host may have joined or left a fabric, and the fabric's Raft voters may have changed.
+    let membership = FabricMembership::read(&ctx.state_dir)?;
+    if config.fabric.is_some() != membership.is_some()
+        || membership
+            .as_ref()
+            .is_some_and(|membership| membership.etcd.is_none())
     {
-        let remote =
-            now.map(|own| own.shared_store_config(&ctx.state_dir, FabricFileName::Certificate));
+        let remote = membership.map(|membership| {
+            membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)
+        });
         config.remote = remote.transpose()?;
     }
+
     let records = netpipe_context::records::RecordStore::open(config, ctx.records.purpose());
     let ctx = ctx.with_record_store(records, ctx.interrupt.clone());
-    let done = work(&ctx);
-    ctx.records.refresh_local_copy(&done);
-    done
+    let result = work(&ctx);
+    ctx.records.refresh_local_copy(&result);
+    result
 }
 
-/// Repeats an operation until the store answers and no other process works on the target.
+/// Repeats `work` until the store is reachable and no other process holds the target's lock.
 fn retry_while_store_unreachable<T>(
     ctx: &Context,
-    tell: &dyn Fn(&str),
+    log: &dyn Fn(&str),
     mut work: impl FnMut(&Context) -> Result<T>,
 ) -> Result<T> {
     loop {
         match with_reopened_store(ctx, &mut work) {
             Err(error) if error.kind() == ErrorKind::Unreachable => {
-                tell(&format!("trying again: {error}"));
+                log(&format!("trying again: {error}"));
                 ctx.interrupt.sleep_for(STORE_RETRY_DELAY)?;
             }
-            done => return done,
+            result => return result,
         }
     }
 }

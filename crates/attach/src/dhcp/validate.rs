@@ -1,5 +1,5 @@
-//! Validates leases, since servers may be wrong or hostile. An invalid host address is an error;
-//! other unusable values are ignored with a warning.
+//! Validates DHCP and SLAAC leases, because servers may be misconfigured or hostile. An invalid
+//! host address is an error; other unusable values are ignored with a warning.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -21,81 +21,90 @@ use netpipe_sys::slaac::SlaacAddress;
 
 /// The maximum number of routes accepted from a server.
 const MAX_ROUTES: usize = 64;
-/// The maximum number of name servers and of domains that are recorded.
+/// The maximum number of routers, name servers or search domains that are recorded from a lease.
 const MAX_OPTION_ENTRIES: usize = 16;
-/// The minimum MTU accepted from a server: the size that every host must take (RFC 791 section
-/// 3.1).
+/// The minimum MTU accepted from a server: the datagram size that every host must accept (RFC 791
+/// section 3.1).
 const MIN_MTU: u16 = 576;
 
-/// What a lease is checked against: the attachment and its target's state.
+/// Validates leases against an attachment and the state of its target.
 pub struct LeaseValidator<'a> {
     pub record: &'a AttachmentRecord,
     pub inside: &'a NetnsSnapshot,
-    /// Whether it accepts an IPv4 and an IPv6 default route.
+    /// Whether the attachment accepts a default route from a lease, for IPv4 and for IPv6.
     pub defaults: (bool, bool),
 }
 
-/// The validated leases, and warnings about the values that were ignored.
+/// Converts a server's response into validated leases. Also returns warnings about the values that
+/// were ignored.
 pub fn response_to_valid_leases(
-    bench: &LeaseValidator<'_>,
-    given: &DhcpOrSlaacResult,
+    validator: &LeaseValidator<'_>,
+    response: &DhcpOrSlaacResult,
 ) -> Result<(Vec<AddressLease>, Vec<String>)> {
-    let mut left_out = Vec::new();
-    let leases = match given {
-        DhcpOrSlaacResult::V4(given) => vec![bench.lease_from_dhcp4(given, &mut left_out)?],
-        DhcpOrSlaacResult::V6(given) => vec![bench.lease_from_dhcp6(given, &mut left_out)?],
-        DhcpOrSlaacResult::Routers(made) => made
+    let mut warnings = Vec::new();
+    let leases = match response {
+        DhcpOrSlaacResult::V4(response) => {
+            vec![validator.lease_from_dhcp4(response, &mut warnings)?]
+        }
+        DhcpOrSlaacResult::V6(response) => {
+            vec![validator.lease_from_dhcp6(response, &mut warnings)?]
+        }
+        DhcpOrSlaacResult::Routers(addresses) => addresses
             .iter()
-            .map(|made| bench.lease_from_slaac(made))
+            .map(|address| validator.lease_from_slaac(address))
             .collect(),
     };
+
     for lease in &leases {
-        bench.inside.check_address_free(
+        validator.inside.check_address_free(
             lease.address,
-            &bench.record.owner.ifname,
-            bench.record.same_subnet,
+            &validator.record.owner.ifname,
+            validator.record.same_subnet,
         )?;
     }
-    Ok((leases, left_out))
+    Ok((leases, warnings))
 }
 
-fn unusable_lease_error(who: &str, why: &str) -> Error {
-    Error::failed(format!("{who} gave an unusable lease: {why}")).with_hint(
+fn unusable_lease_error(source: &str, reason: &str) -> Error {
+    Error::failed(format!("{source} gave an unusable lease: {reason}")).with_hint(
         "check the server's configuration, and whether another server answers on that link",
     )
 }
 
-/// The leased address, or why it is not a valid host address.
-fn validate_host_address(given: &Dhcp4Lease) -> Result<IpNetwork, String> {
-    let mask = u32::from(given.mask);
+/// Returns the leased address with its prefix length, or the reason why it is not a valid host
+/// address.
+fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
+    let mask = u32::from(lease.mask);
     if mask == 0 {
-        return Err(format!("{} without a subnet mask", given.address));
+        return Err(format!("{} without a subnet mask", lease.address));
     }
     if mask.leading_ones() != mask.count_ones() {
         return Err(format!(
             "{} with the subnet mask {}",
-            given.address, given.mask
+            lease.address, lease.mask
         ));
     }
-    let address = Ipv4Network::new(given.address, mask.leading_ones() as u8);
+
+    let address = Ipv4Network::new(lease.address, mask.leading_ones() as u8);
     let address = IpNetwork::V4(address.map_err(|error| error.to_string())?);
     check_assignable_address(address).map_err(|error| error.to_string())?;
     Ok(address)
 }
 
-/// A route's destination, if it is a unicast subnet.
+/// Returns a route's destination subnet, or `None` if it is not a unicast subnet.
 fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
-    let leads =
+    let is_unicast =
         !destination.is_multicast() && !destination.is_loopback() && destination.octets()[0] != 0;
     let network = Ipv4Network::new(destination, length)
         .ok()
-        .filter(|_| leads)?;
+        .filter(|_| is_unicast)?;
     Ipv4Network::new(network.network(), length)
         .map(IpNetwork::V4)
         .ok()
 }
 
-/// Whether a router is on-link, by the address's subnet or one of the routes.
+/// Returns whether a router is on-link: in the address's subnet, or covered by one of the direct
+/// `routes`.
 fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
     let mut direct = routes.iter().filter(|route| route.via.is_none());
     check_gateway_in_subnet(address, router).is_ok()
@@ -105,139 +114,153 @@ fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -
 impl LeaseValidator<'_> {
     fn lease_from_dhcp4(
         &self,
-        given: &Dhcp4Lease,
-        left_out: &mut Vec<String>,
+        lease: &Dhcp4Lease,
+        warnings: &mut Vec<String>,
     ) -> Result<AddressLease> {
-        let who = format!("DHCP server {}", given.server);
-        let address =
-            validate_host_address(given).map_err(|why| unusable_lease_error(&who, &why))?;
-        let mut note = |text: String| left_out.push(format!("{who}: {text}"));
-        let (routes, told) = self.usable_classless_routes(given, address, &mut note);
-        // Classless routes override the router option (RFC 3442).
-        let routers: Vec<Ipv4Addr> = match given.routes {
-            Some(_) => told.into_iter().collect(),
-            None => given
+        let source = format!("DHCP server {}", lease.server);
+        let address = validate_host_address(lease)
+            .map_err(|reason| unusable_lease_error(&source, &reason))?;
+        let mut warn = |text: String| warnings.push(format!("{source}: {text}"));
+        let (routes, classless_gateway) = self.usable_classless_routes(lease, address, &mut warn);
+
+        // Classless static routes override the router option (RFC 3442).
+        let routers: Vec<Ipv4Addr> = match lease.routes {
+            Some(_) => classless_gateway.into_iter().collect(),
+            None => lease
                 .routers
                 .iter()
                 .copied()
                 .take(MAX_OPTION_ENTRIES)
                 .collect(),
         };
+
         let on_link = |router: &Ipv4Addr| is_router_on_link(address, &routes, IpAddr::V4(*router));
-        let usable = routers.iter().copied().find(on_link);
-        if let (None, Some(first)) = (usable, routers.first()) {
-            note(format!(
+        let usable_router = routers.iter().copied().find(on_link);
+        if let (None, Some(first)) = (usable_router, routers.first()) {
+            warn(format!(
                 "its router {first} is not on the link of {address}, so there is no default route"
             ));
         }
+
         let id = dhcp_client_identity(self.record).id;
         Ok(AddressLease {
             kind: LeaseKind::Dhcp,
             address,
-            server: Some(IpAddr::V4(given.server)),
+            server: Some(IpAddr::V4(lease.server)),
             client: format_colon_hex(&[&[id.type_byte()], id.value()].concat()),
             iaid: None,
             server_id: None,
             obtained: unix_now_secs(),
-            seconds: given.seconds,
+            seconds: lease.seconds,
             preferred: None,
-            renew: given.renew,
-            rebind: given.rebind,
+            renew: lease.renew,
+            rebind: lease.rebind,
             routers: routers.into_iter().map(IpAddr::V4).collect(),
-            default_via: usable.filter(|_| self.defaults.0).map(IpAddr::V4),
-            mtu: self.usable_mtu(given.mtu, &mut note),
-            dns: filter_valid_nameservers(given.dns.iter().map(|ip| IpAddr::V4(*ip)), &mut note),
-            search: filter_valid_domains(&given.search, &mut note),
-            domain: filter_valid_domains(given.domain.as_slice(), &mut note).pop(),
+            default_via: usable_router.filter(|_| self.defaults.0).map(IpAddr::V4),
+            mtu: self.usable_mtu(lease.mtu, &mut warn),
+            dns: filter_valid_nameservers(lease.dns.iter().map(|ip| IpAddr::V4(*ip)), &mut warn),
+            search: filter_valid_domains(&lease.search, &mut warn),
+            domain: filter_valid_domains(lease.domain.as_slice(), &mut warn).pop(),
             routes,
         })
     }
 
-    /// The usable classless routes, on-link ones first, and the default route's gateway.
+    /// Returns the usable classless static routes, on-link routes first, and the gateway of their
+    /// default route.
     fn usable_classless_routes(
         &self,
-        given: &Dhcp4Lease,
+        lease: &Dhcp4Lease,
         address: IpNetwork,
-        note: &mut dyn FnMut(String),
+        warn: &mut dyn FnMut(String),
     ) -> (Vec<RouteSpec>, Option<Ipv4Addr>) {
-        let all = given.routes.as_deref().unwrap_or_default();
+        let offered = lease.routes.as_deref().unwrap_or_default();
         let mut routes: Vec<RouteSpec> = Vec::new();
-        let mut refused = 0;
+        let mut ignored_count = 0;
+
         let is_direct = |route: &&(Ipv4Addr, u8, Ipv4Addr)| route.2.is_unspecified();
-        let (defaults, others): (Vec<_>, Vec<_>) = all.iter().partition(|route| route.1 == 0);
+        let (defaults, others): (Vec<_>, Vec<_>) = offered.iter().partition(|route| route.1 == 0);
         let direct = others.iter().copied().filter(is_direct);
         let indirect = others.iter().copied().filter(|route| !is_direct(route));
+
         for (destination, length, router) in direct.chain(indirect).copied() {
             let via = Some(IpAddr::V4(router)).filter(|_| !router.is_unspecified());
-            let reached = via.is_none_or(|via| is_router_on_link(address, &routes, via));
-            let usable = reached && routes.len() < MAX_ROUTES;
-            match parse_unicast_route_destination(destination, length).filter(|_| usable) {
+            let is_reachable = via.is_none_or(|via| is_router_on_link(address, &routes, via));
+            let is_usable = is_reachable && routes.len() < MAX_ROUTES;
+            match parse_unicast_route_destination(destination, length).filter(|_| is_usable) {
                 Some(destination) if !self.has_route_to(&routes, destination) => {
                     routes.push(RouteSpec::new(destination, via));
                 }
-                _ => refused += 1,
+                _ => ignored_count += 1,
             }
         }
-        if refused > 0 {
-            note(format!(
-                "{refused} of its {} routes are ignored: they are invalid, redundant or too many",
-                all.len()
+
+        if ignored_count > 0 {
+            warn(format!(
+                "{ignored_count} of its {} routes are ignored: they are invalid, redundant or too many",
+                offered.len()
             ));
         }
+
         let default = defaults.into_iter().find(|route| !is_direct(route));
         (routes, default.map(|route| route.2))
     }
 
-    /// Whether the target, the record or `routes` already has a route to that subnet.
+    /// Returns whether another link in the target, the record or `routes` already has a route to
+    /// `destination`.
     fn has_route_to(&self, routes: &[RouteSpec], destination: IpNetwork) -> bool {
-        let own = self.inside.link(&self.record.owner.ifname);
-        let foreign = self.inside.routes.iter().any(|route| {
+        let own_link = self.inside.link(&self.record.owner.ifname);
+        let is_on_other_link = self.inside.routes.iter().any(|route| {
             route.destination == destination
                 && route.metric == 0
-                && own.map(|link| link.index) != Some(route.link)
+                && own_link.map(|link| link.index) != Some(route.link)
         });
-        let given = |route: &RouteSpec| route.destination == destination;
-        foreign || routes.iter().any(given) || self.record.routes.iter().any(given)
+        let has_destination = |route: &RouteSpec| route.destination == destination;
+        is_on_other_link
+            || routes.iter().any(has_destination)
+            || self.record.routes.iter().any(has_destination)
     }
 
-    fn usable_mtu(&self, given: Option<u16>, note: &mut dyn FnMut(String)) -> Option<u32> {
-        let mtu = given?;
+    fn usable_mtu(&self, offered_mtu: Option<u16>, warn: &mut dyn FnMut(String)) -> Option<u32> {
+        let mtu = offered_mtu?;
         let has_ipv6 = self.record.all_addresses().any(IpNetwork::is_ipv6)
             || self.record.leasing.requests_ipv6();
-        let why = match u32::from(mtu) {
+        let reason = match u32::from(mtu) {
             _ if mtu < MIN_MTU => "too small for IPv4",
-            wanted if wanted > self.record.mtu => "larger than the link's",
-            wanted if has_ipv6 && wanted < IPV6_MIN_MTU => "too small for IPv6",
-            wanted => return Some(wanted),
+            value if value > self.record.mtu => "larger than the link's",
+            value if has_ipv6 && value < IPV6_MIN_MTU => "too small for IPv6",
+            value => return Some(value),
         };
-        note(format!("its MTU {mtu} is ignored: it is {why}"));
+        warn(format!("its MTU {mtu} is ignored: it is {reason}"));
         None
     }
 
     fn lease_from_dhcp6(
         &self,
-        given: &Dhcp6Lease,
-        left_out: &mut Vec<String>,
+        lease: &Dhcp6Lease,
+        warnings: &mut Vec<String>,
     ) -> Result<AddressLease> {
-        let who = "the DHCPv6 server";
-        let refuse = |why: &str| {
+        let source = "the DHCPv6 server";
+        let refuse = |reason: &str| {
             Err(unusable_lease_error(
-                who,
-                &format!("{}, {why}", given.address),
+                source,
+                &format!("{}, {reason}", lease.address),
             ))
         };
-        if given.address.is_unicast_link_local() {
+
+        if lease.address.is_unicast_link_local() {
             return refuse("a link-local address");
         }
-        // DHCPv6 gives no prefix length; only routers do (RFC 8415 section 18.2.10.1).
-        let address = IpNetwork::new(IpAddr::V6(given.address), 128)
-            .map_err(|error| unusable_lease_error(who, &error.to_string()))?;
+        // Use /128: DHCPv6 provides no prefix length, only router advertisements do (RFC 8415
+        // section 18.2.10.1).
+        let address = IpNetwork::new(IpAddr::V6(lease.address), 128)
+            .map_err(|error| unusable_lease_error(source, &error.to_string()))?;
         check_assignable_address(address)
-            .map_err(|error| unusable_lease_error(who, &error.to_string()))?;
-        if given.server.is_empty() || given.server.len() > 130 {
+            .map_err(|error| unusable_lease_error(source, &error.to_string()))?;
+        if lease.server.is_empty() || lease.server.len() > 130 {
             return refuse("with an invalid server id");
         }
-        let mut note = |text: String| left_out.push(format!("{who}: {text}"));
+
+        let mut warn = |text: String| warnings.push(format!("{source}: {text}"));
         let client = dhcp_client_identity(self.record);
         Ok(AddressLease {
             kind: LeaseKind::Dhcp6,
@@ -245,36 +268,36 @@ impl LeaseValidator<'_> {
             server: None,
             client: format_colon_hex(&[&[0, 4], &client.duid[..]].concat()),
             iaid: Some(client.iaid),
-            server_id: Some(format_colon_hex(&given.server)),
+            server_id: Some(format_colon_hex(&lease.server)),
             obtained: unix_now_secs(),
-            seconds: given.seconds,
-            preferred: Some(given.preferred),
-            renew: given.renew,
-            rebind: given.rebind,
+            seconds: lease.seconds,
+            preferred: Some(lease.preferred),
+            renew: lease.renew,
+            rebind: lease.rebind,
             routers: Vec::new(),
             default_via: None,
             routes: Vec::new(),
             mtu: None,
-            dns: filter_valid_nameservers(given.dns.iter().map(|ip| IpAddr::V6(*ip)), &mut note),
-            search: filter_valid_domains(&given.search, &mut note),
+            dns: filter_valid_nameservers(lease.dns.iter().map(|ip| IpAddr::V6(*ip)), &mut warn),
+            search: filter_valid_domains(&lease.search, &mut warn),
             domain: None,
         })
     }
 
-    fn lease_from_slaac(&self, made: &SlaacAddress) -> AddressLease {
-        let router = made.router.map(IpAddr::V6);
+    fn lease_from_slaac(&self, address: &SlaacAddress) -> AddressLease {
+        let router = address.router.map(IpAddr::V6);
         AddressLease {
             kind: LeaseKind::Slaac,
-            address: made.ip,
+            address: address.ip,
             server: router,
             client: self.record.mac.to_string(),
             iaid: None,
             server_id: None,
             obtained: unix_now_secs(),
-            seconds: made.left.0,
-            preferred: Some(made.left.1),
-            renew: made.left.1,
-            rebind: made.left.1,
+            seconds: address.left.0,
+            preferred: Some(address.left.1),
+            renew: address.left.1,
+            rebind: address.left.1,
             routers: router.into_iter().collect(),
             default_via: router.filter(|_| self.defaults.1),
             routes: Vec::new(),
@@ -286,35 +309,36 @@ impl LeaseValidator<'_> {
     }
 }
 
-/// The valid name servers.
+/// Returns the valid name servers, at most `MAX_OPTION_ENTRIES`, and warns about the rest.
 fn filter_valid_nameservers(
-    all: impl Iterator<Item = IpAddr>,
-    note: &mut dyn FnMut(String),
+    servers: impl Iterator<Item = IpAddr>,
+    warn: &mut dyn FnMut(String),
 ) -> Vec<IpAddr> {
-    let (mut good, bad): (Vec<_>, Vec<_>) = all.partition(|ip| {
-        let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0);
-        !ip.is_multicast() && !ip.is_unspecified() && !broadcast
+    let (mut valid, invalid): (Vec<_>, Vec<_>) = servers.partition(|ip| {
+        let is_broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0);
+        !ip.is_multicast() && !ip.is_unspecified() && !is_broadcast
     });
-    let surplus = good.len().saturating_sub(MAX_OPTION_ENTRIES) + bad.len();
-    if surplus > 0 {
-        note(format!("{surplus} of its name servers are ignored"));
+
+    let ignored_count = valid.len().saturating_sub(MAX_OPTION_ENTRIES) + invalid.len();
+    if ignored_count > 0 {
+        warn(format!("{ignored_count} of its name servers are ignored"));
     }
-    good.truncate(MAX_OPTION_ENTRIES);
-    good
+    valid.truncate(MAX_OPTION_ENTRIES);
+    valid
 }
 
-fn filter_valid_domains(all: &[String], note: &mut dyn FnMut(String)) -> Vec<String> {
-    let mut good = Vec::new();
-    for text in all {
+fn filter_valid_domains(domains: &[String], warn: &mut dyn FnMut(String)) -> Vec<String> {
+    let mut valid = Vec::new();
+    for text in domains {
         let name = text.trim_end_matches(['.', '\0']);
         match name.parse::<DhcpHostname>() {
-            Ok(name) if good.len() < MAX_OPTION_ENTRIES => good.push(name.to_string()),
+            Ok(name) if valid.len() < MAX_OPTION_ENTRIES => valid.push(name.to_string()),
             Ok(_) => {}
-            Err(_) => note(format!(
+            Err(_) => warn(format!(
                 "the domain `{}` is ignored",
                 escape_and_truncate(text)
             )),
         }
     }
-    good
+    valid
 }

@@ -1,6 +1,6 @@
-//! What the plugins after netpipe in a CNI chain may change. `tuning` sets the MAC, the MTU and
-//! sysctls, and `sbr` and `vrf` move routes to another table. None of that is a drift, and no repair
-//! undoes it.
+//! Recognises the changes that plugins after netpipe in a CNI chain may make. `tuning` sets the
+//! MAC, the MTU and sysctls, and `sbr` and `vrf` move routes to another table. Such changes are not
+//! drift, and a repair does not undo them.
 
 use std::borrow::Cow;
 
@@ -18,28 +18,28 @@ pub fn allows_chained_plugins(record: &AttachmentRecord) -> bool {
     network.is_some_and(EngineNetworkMembership::allows_cni_chaining)
 }
 
-/// Whether the link has a route to a destination in another table than the main one, and the
-/// record does not ask for it there.
+/// Returns whether the link has a route to `destination` in a table other than the main table,
+/// although the record does not request it there.
 fn is_route_in_other_table(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
-    to: IpNetwork,
+    destination: IpNetwork,
 ) -> bool {
     let link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
-    let is_asked = |table: u32, route: &Route| {
-        let mut asked = record.routes.iter();
-        asked.any(|one| one.table == Some(table) && one.destination == route.destination)
+    let is_requested = |table: u32, route: &Route| {
+        let mut requested = record.routes.iter();
+        requested.any(|entry| entry.table == Some(table) && entry.destination == route.destination)
     };
-    netns_state.policy.routes.iter().any(|one| {
-        Some(one.route.link) == link
-            && one.route.destination == to
-            && !is_asked(one.table, &one.route)
+    netns_state.policy.routes.iter().any(|entry| {
+        Some(entry.route.link) == link
+            && entry.route.destination == destination
+            && !is_requested(entry.table, &entry.route)
     })
 }
 
-/// Whether a later plugin may have made this change on purpose.
+/// Returns whether a later CNI plugin may have caused this drift on purpose.
 pub fn may_be_plugin_change(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -48,7 +48,8 @@ pub fn may_be_plugin_change(
     use Drift::{Mac, Mtu, NoRoute, Overtaken, Shape, Sysctl};
     allows_chained_plugins(record)
         && match drift {
-            // Port security lets no other MAC pass.
+            // With port security, a changed MAC is always drift, because only the recorded MAC can
+            // pass.
             Mac(_) if record.has_port_security() => false,
             Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..) => true,
             NoRoute(missing, _) => is_route_in_other_table(record, netns_state, *missing),
@@ -56,29 +57,31 @@ pub fn may_be_plugin_change(
         }
 }
 
-/// The table to which a later plugin has moved the route to the link's subnet of that family. Only
-/// there can the link's gateways be reached.
+/// Returns the table to which a later plugin has moved the link's subnet route of the given family.
+/// The link's gateways are reachable only in that table.
 fn find_subnet_route_table(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
-    v4: bool,
+    is_ipv4: bool,
 ) -> Option<u32> {
     let link = netns_state.link(&record.owner.ifname)?.index;
     let is_subnet = |route: &Route| {
-        let mut own = record.addresses.iter().filter(|ip| ip.is_ipv4() == v4);
-        let to = (route.destination.ip(), route.destination.prefix());
-        route.link == link && own.any(|ip| (ip.network(), ip.prefix()) == to)
+        let mut addresses = record.addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
+        let destination = (route.destination.ip(), route.destination.prefix());
+        route.link == link && addresses.any(|ip| (ip.network(), ip.prefix()) == destination)
     };
+
     let moved = netns_state
         .policy
         .routes
         .iter()
-        .find(|one| is_subnet(&one.route))?;
+        .find(|entry| is_subnet(&entry.route))?;
     (!netns_state.routes.iter().any(is_subnet)).then_some(moved.table)
 }
 
-/// The record as later plugins have left the link: with its present MAC, without the routes that they
-/// moved, and with the missing ones in the table that they chose.
+/// Returns the record adjusted for what later CNI plugins did to the link: with the link's current
+/// MAC, without the routes that they moved, and with missing routes placed in the table that they
+/// chose.
 pub fn copy_record_with_plugin_changes<'r>(
     record: &'r AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -86,30 +89,41 @@ pub fn copy_record_with_plugin_changes<'r>(
     if !allows_chained_plugins(record) {
         return Cow::Borrowed(record);
     }
-    let mut left = record.clone();
+
+    let mut adjusted = record.clone();
     let link = netns_state.link(&record.owner.ifname);
     let link = link.filter(|_| !record.has_port_security());
-    left.mac = link.and_then(|link| link.mac).unwrap_or(record.mac);
-    let table = |to: IpNetwork| find_subnet_route_table(record, netns_state, to.is_ipv4());
+    adjusted.mac = link.and_then(|link| link.mac).unwrap_or(record.mac);
+
+    let moved_table = |destination: IpNetwork| {
+        find_subnet_route_table(record, netns_state, destination.is_ipv4())
+    };
     for default in default_routes::list_in_attachment_record(record) {
         if let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record))
-            && (table(route.destination).is_some()
+            && (moved_table(route.destination).is_some()
                 || is_route_in_other_table(record, netns_state, route.destination))
         {
-            left.default_route = false;
-            left.gateways
+            adjusted.default_route = false;
+            adjusted
+                .gateways
                 .retain(|gateway| Some(*gateway) != route.gateway);
-            left.routes
+            adjusted
+                .routes
                 .push(RouteSpec::new(route.destination, route.gateway));
         }
     }
-    left.routes.retain(|route| {
+
+    adjusted.routes.retain(|route| {
         route.table.is_some() || !is_route_in_other_table(record, netns_state, route.destination)
     });
     let is_in_main =
         |spec: &RouteSpec| netns_state.has_route(&record.owner.ifname, &Route::from(*spec));
-    for route in left.routes.iter_mut().filter(|route| !is_in_main(route)) {
-        route.table = route.table.or(table(route.destination));
+    for route in adjusted
+        .routes
+        .iter_mut()
+        .filter(|route| !is_in_main(route))
+    {
+        route.table = route.table.or(moved_table(route.destination));
     }
-    Cow::Owned(left)
+    Cow::Owned(adjusted)
 }

@@ -11,65 +11,70 @@ use netpipe_spec::{BridgeOrPortFlag, IfName, PortVlans, Sysctl, TenantName, esca
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 
+/// One difference between an attachment's record and the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
     TargetGone(String),
-    /// The target's state is unknown, for this reason.
+    /// The target's state could not be read. Holds the reason.
     Unseen(String),
-    /// The container exists but is not running. It has no name until Docker has reported its start.
+    /// The container exists but is not running. Holds its name, or `None` until Docker has reported
+    /// its start.
     Stopped(Option<String>),
-    /// The target has another namespace than the recorded one.
+    /// The target is in a different network namespace than the recorded one.
     NewNamespace,
-    /// Its network has changed, and now gives it this.
+    /// The attachment's network has changed. Holds a description of the new settings.
     NetworkChanged(String),
-    /// Its network has moved to another bridge or VLAN.
+    /// The attachment's network has moved to another bridge or VLAN.
     LeftBehind,
     NoHostLink(IfName),
     NoLink(IfName),
     NoBridge(IfName),
     NoParent(IfName),
-    /// The interface's parent is not this link.
+    /// The interface's parent is not the named host link.
     NotOn(IfName),
     NotInBridge(IfName),
-    /// The router of this tenant is missing, or lacks the other end.
+    /// This tenant's router is missing, or lacks the router end of the veth pair.
     NoRouterPort(TenantName),
     NoFiltering(IfName),
     Unsecured(IfName),
-    /// A switch of the bridge or of the host end is off.
+    /// A flag of the bridge or of the host end is off.
     NoFlag(IfName, BridgeOrPortFlag),
-    /// The host end's VLANs differ: port, actual, wanted.
+    /// The host end's VLANs differ: port, actual, expected.
     Vlans(IfName, Box<PortVlans>, Box<PortVlans>),
     Down(IfName),
-    /// The MTU differs: interface, actual, wanted.
+    /// The MTU differs: interface, actual, expected.
     Mtu(IfName, u32, u32),
     Mac(IfName),
-    /// The mode or the source MACs differ: interface, actual, wanted.
+    /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
     Manner(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
     NoShim(IfName),
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
-    /// The interface lists the address but does not use it: duplicate address detection has failed.
+    /// The interface has the address but cannot use it, because duplicate address detection failed.
     Duplicate(ipnetwork::IpNetwork),
     /// A lease is missing or expired: its kind, and a description.
     Lease(LeaseKind, String),
-    /// The lease holder has exited.
+    /// No process renews the attachment's DHCP leases.
     NoHolder,
-    /// Docker's DNS server in the target is open although the list `out` restricts names, or the reverse.
+    /// The nftables table that blocks Docker's DNS server in the target is missing although the
+    /// outbound list needs it, or is present although it is not needed.
     DnsGuard {
         is_needed: bool,
     },
     /// A route is missing: its destination, and a description.
     NoRoute(ipnetwork::IpNetwork, String),
-    /// A policy route or its rule is missing: the command that adds it.
+    /// A policy route or its rule is missing. Holds the command that adds it.
     NoPolicy(String),
-    /// This default route takes precedence over the interface's own.
+    /// Another default route, described by the string, takes precedence over the interface's
+    /// default route.
     Overtaken(String),
-    /// The shape differs: interface, actual and wanted.
+    /// The traffic shaping differs: interface, and the actual and expected qdiscs.
     Shape(IfName, Box<(RootQdiscOwnership, ShapingQdiscs)>),
-    /// A requested sysctl differs: wanted, actual.
+    /// A requested sysctl differs: expected, actual.
     Sysctl(Sysctl, String),
     NoRule(Box<BridgeAcceptRule>),
     Switch(OvsDrift),
+    /// Drift at the peer end of a veth pair.
     Far(Box<Drift>),
 }
 
@@ -87,20 +92,20 @@ impl Drift {
                 | Self::NoParent(_)
                 | Self::NotOn(_)
                 | Self::NoRouterPort(_)
-        ) || matches!(self, Self::Manner(_, is, wanted) if !is.can_change_in_place_to(wanted))
+        ) || matches!(self, Self::Manner(_, actual, expected) if !actual.can_change_in_place_to(expected))
     }
 }
 
 impl fmt::Display for Drift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TargetGone(why) | Self::Unseen(why) => {
-                write!(f, "the target is not there: {why}")
+            Self::TargetGone(reason) | Self::Unseen(reason) => {
+                write!(f, "the target is not there: {reason}")
             }
 Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
 Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
-            Self::NetworkChanged(what) => write!(f, "its network has changed, and gives it {what}"),
+            Self::NetworkChanged(changes) => write!(f, "its network has changed, and gives it {changes}"),
             Self::LeftBehind => f.write_str("its network has moved to another bridge or VLAN"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
@@ -112,21 +117,21 @@ Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
             Self::Unsecured(name) => write!(f, "port security of `{name}` is missing or changed"),
             Self::NoFlag(name, flag) => write!(f, "`{name}` has `{flag}` off"),
-            Self::Vlans(name, is, should) => {
-                write!(f, "the VLANs of `{name}` are {is}, not {should}")
+            Self::Vlans(name, actual, expected) => {
+                write!(f, "the VLANs of `{name}` are {actual}, not {expected}")
             }
             Self::Down(name) => write!(f, "`{name}` is down"),
-            Self::Mtu(name, is, should) => {
-                write!(f, "the MTU of `{name}` is {is}, not {should}")
+            Self::Mtu(name, actual, expected) => {
+                write!(f, "the MTU of `{name}` is {actual}, not {expected}")
             }
             Self::Mac(name) => write!(f, "the MAC of `{name}` is not the recorded one"),
-            Self::Manner(name, is, wanted) if is.mode == wanted.mode => {
+            Self::Manner(name, actual, expected) if actual.mode == expected.mode => {
                 write!(f, "`{name}` accepts frames from other MACs than recorded")
             }
-            Self::Manner(name, is, wanted) => {
-                let is = is.mode;
-let wanted = wanted.mode;
-                write!(f, "the mode of `{name}` is {is}, not {wanted}")
+            Self::Manner(name, actual, expected) => {
+                let actual = actual.mode;
+let expected = expected.mode;
+                write!(f, "the mode of `{name}` is {actual}, not {expected}")
             }
             Self::NoShim(name) => {
                 write!(f, "the host shim `{name}` is missing or down")
@@ -139,12 +144,12 @@ let wanted = wanted.mode;
                     "address {ip} is unusable: duplicate address detection has failed"
                 )
             }
-            Self::Lease(kind, how) => write!(f, "{kind}: {how}"),
+            Self::Lease(kind, description) => write!(f, "{kind}: {description}"),
             Self::NoPolicy(command) => write!(f, "not applied: {command}"),
-            Self::Overtaken(first) => {
+            Self::Overtaken(overriding) => {
                 write!(
                     f,
-                    "the default route `{first}` takes precedence over its own"
+                    "the default route `{overriding}` takes precedence over its own"
                 )
             }
             Self::NoHolder => f.write_str("no process renews its leases"),
@@ -155,8 +160,8 @@ let wanted = wanted.mode;
                 f.write_str("the table `netpipe-dns-guard` is left from an earlier list `out` or exit")
             }
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
-            Self::Shape(name, differ) => match &**differ {
-                (_, wanted) if wanted.is_empty() => {
+            Self::Shape(name, mismatch) => match &**mismatch {
+                (_, expected) if expected.is_empty() => {
                     write!(f, "`{name}` has a shape that is not recorded")
                 }
                 (RootQdiscOwnership::Plain, _) => write!(f, "`{name}` has lost its shape"),
@@ -165,8 +170,8 @@ let wanted = wanted.mode;
                     write!(f, "the shape of `{name}` was replaced by `{root}`")
                 }
             },
-            Self::Sysctl(Sysctl { key, value }, is) => {
-                write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(is))
+            Self::Sysctl(Sysctl { key, value }, actual) => {
+                write!(f, "the sysctl `{key}` is {}, not {value}", escape_and_truncate(actual))
             }
             Self::NoRule(rule) => write!(f, "a firewall rule is missing: {rule}"),
             Self::Switch(drift) => drift.fmt(f),
@@ -175,10 +180,11 @@ let wanted = wanted.mode;
     }
 }
 
-/// Whether the link must be recreated. A port with VLANs is never moved back into its bridge, where
-/// it would briefly be in the default VLAN.
-pub fn needs_new_link(record: &AttachmentRecord, found: &[Drift]) -> bool {
-    let moves = |one: &Drift| matches!(one, Drift::NoBridge(_) | Drift::NotInBridge(_));
-    let leaks = record.vlan.is_some() && found.iter().any(moves);
-    leaks || found.iter().any(Drift::needs_new_link)
+/// Returns whether the link must be recreated. A port with VLANs is never moved back into its
+/// bridge, because it would briefly be in the default VLAN.
+pub fn needs_new_link(record: &AttachmentRecord, drifts: &[Drift]) -> bool {
+    let needs_bridge_move =
+        |drift: &Drift| matches!(drift, Drift::NoBridge(_) | Drift::NotInBridge(_));
+    let would_leak_vlan = record.vlan.is_some() && drifts.iter().any(needs_bridge_move);
+    would_leak_vlan || drifts.iter().any(Drift::needs_new_link)
 }

@@ -1,4 +1,4 @@
-//! The host side of many attachments, from one dump of the links.
+//! Reads the host side of many attachments from a single dump of the host's links.
 
 use std::collections::HashMap;
 
@@ -17,7 +17,7 @@ pub struct HostLinkSnapshot<'a> {
     netlink: NetlinkSocket,
     links: HashMap<String, Link>,
     names: HashMap<u32, String>,
-    /// The kernel's names by alternative name.
+    /// Maps each alternative name (altname) of a link to its primary name.
     others: HashMap<String, String>,
     /// A cache of each bridge's missing firewall rules.
     rules: HashMap<IfName, Vec<BridgeAcceptRule>>,
@@ -26,17 +26,20 @@ pub struct HostLinkSnapshot<'a> {
 impl<'a> HostLinkSnapshot<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
         let mut netlink = ctx.open_host_netlink()?;
-        let all = links::list(&mut netlink)?;
-        let names = all.iter().map(|link| (link.index, link.name.clone()));
-        let others = all.iter().flat_map(|link| {
-            let others = link.other_names.iter();
-            others.map(|other| (other.clone(), link.name.clone()))
+        let host_links = links::list(&mut netlink)?;
+        let names = host_links
+            .iter()
+            .map(|link| (link.index, link.name.clone()));
+        let altnames = host_links.iter().flat_map(|link| {
+            let altnames = link.other_names.iter();
+            altnames.map(|altname| (altname.clone(), link.name.clone()))
         });
+
         Ok(Self {
             ctx,
             names: names.collect(),
-            others: others.collect(),
-            links: all
+            others: altnames.collect(),
+            links: host_links
                 .into_iter()
                 .map(|link| (link.name.clone(), link))
                 .collect(),
@@ -46,14 +49,15 @@ impl<'a> HostLinkSnapshot<'a> {
     }
 
     fn link_by_name(&self, name: &IfName) -> Option<&Link> {
-        let other = || self.links.get(self.others.get(name.as_str())?);
-        self.links.get(name.as_str()).or_else(other)
+        let by_altname = || self.links.get(self.others.get(name.as_str())?);
+        self.links.get(name.as_str()).or_else(by_altname)
     }
 
     pub fn read_host_side(&mut self, record: &AttachmentRecord) -> Result<HostSideState> {
         if record.kind != LinkKind::Bridge {
             return inspect::read_host_side(self.ctx, &mut self.netlink, record);
         }
+
         let (name, _) = record.host_end()?;
         let port = self.link_by_name(name).cloned();
         let bridge = self.link_by_name(&record.link).cloned();
@@ -62,6 +66,7 @@ impl<'a> HostLinkSnapshot<'a> {
         } else {
             Vec::new()
         };
+
         let names = &self.names;
         let links = &self.links;
         let by_index = |_: &mut NetlinkSocket, index| {
@@ -78,15 +83,16 @@ impl<'a> HostLinkSnapshot<'a> {
         name: &IfName,
         bridge: Option<&Link>,
     ) -> Result<Vec<BridgeAcceptRule>> {
-        if let Some(known) = self.rules.get(name) {
-            return Ok(known.clone());
+        if let Some(cached) = self.rules.get(name) {
+            return Ok(cached.clone());
         }
+
         let nf_call = bridge
             .filter(|link| link.is_bridge())
             .map(|bridge| bridge.nf_call)
             .unwrap_or_default();
-        let kernels = bridge.map_or(name.as_str(), |bridge| &bridge.name);
-        let rules = firewall::missing_bridge_accept_rules(kernels, nf_call)?;
+        let kernel_name = bridge.map_or(name.as_str(), |bridge| &bridge.name);
+        let rules = firewall::missing_bridge_accept_rules(kernel_name, nf_call)?;
         self.rules.insert(name.clone(), rules.clone());
         Ok(rules)
     }

@@ -13,15 +13,15 @@ use netpipe_spec::RouteSpec;
 use netpipe_sys::link::Link;
 
 fn describe_if_expired(lease: &AddressLease) -> Option<String> {
-    let at = unix_now_secs();
-    // Router advertisements renew SLAAC addresses without netpipe.
-    (lease.is_expired(at) && lease.kind != LeaseKind::Slaac).then(|| {
-        let past = at - lease.obtained - u64::from(lease.seconds);
-        format!("the lease of {} ended {past} s ago", lease.address)
+    let now = unix_now_secs();
+    // SLAAC addresses never count as expired: router advertisements renew them without netpipe.
+    (lease.is_expired(now) && lease.kind != LeaseKind::Slaac).then(|| {
+        let overdue_secs = now - lease.obtained - u64::from(lease.seconds);
+        format!("the lease of {} ended {overdue_secs} s ago", lease.address)
     })
 }
 
-/// Describes how a lease has expired, or which part of it the link has lost.
+/// Describes how a lease has expired, or which of its address and routes the link has lost.
 fn describe_lease_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -32,11 +32,13 @@ fn describe_lease_drift(
     if let Some(expiry) = describe_if_expired(lease) {
         return Some(expiry);
     }
+
     let address = lease.address;
-    let mut held = netns_state.addresses_on_link(link.index);
-    if !held.any(|held| held.ip == address) {
+    let mut addresses = netns_state.addresses_on_link(link.index);
+    if !addresses.any(|present| present.ip == address) {
         return Some(format!("address {address} is missing"));
     }
+
     let default = lease.default_via.filter(IpAddr::is_ipv4);
     let has_default = |via| {
         is_default_route_satisfied(
@@ -50,6 +52,7 @@ fn describe_lease_drift(
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
+
     let mut routes = lease.routes.iter();
     let route = routes.find(|route| !link_has_route_with_any_metric(link, netns_state, route))?;
     Some(format!("route `{}` is missing", route.destination))
@@ -59,13 +62,18 @@ fn describe_lease_drift(
 pub fn link_has_route_with_any_metric(
     link: &Link,
     netns_state: &NetnsSnapshot,
-    wanted: &RouteSpec,
+    expected: &RouteSpec,
 ) -> bool {
-    let mut own = netns_state.routes.iter().filter(|it| it.link == link.index);
-    own.any(|it| it.destination == wanted.destination && it.gateway == wanted.via)
+    let mut link_routes = netns_state
+        .routes
+        .iter()
+        .filter(|route| route.link == link.index);
+    link_routes
+        .any(|route| route.destination == expected.destination && route.gateway == expected.via)
 }
 
-/// The drift of the leases. The clock decides whether a lease has expired, not the kernel's state.
+/// Returns the drift of the attachment's leases. Expiry is decided by the clock, not by the
+/// kernel's state.
 pub fn find_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -77,7 +85,8 @@ pub fn find_drift(
     })
 }
 
-/// The leases that the attachment lacks or that have expired, whatever the link has.
+/// Returns the leases that are missing from the record or have expired, without looking at the
+/// link.
 pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
     collect_lease_drift(record, describe_if_expired)
 }
@@ -86,20 +95,20 @@ fn collect_lease_drift(
     record: &AttachmentRecord,
     describe_loss: impl Fn(&AddressLease) -> Option<String>,
 ) -> Vec<Drift> {
-    let mut found = Vec::new();
+    let mut drifts = Vec::new();
     for kind in &record.leasing.asks {
         let mut leases = record.leasing.leases_of_kind(*kind).peekable();
         if leases.peek().is_none() {
-            found.push(Drift::Lease(*kind, "it has no lease".into()));
+            drifts.push(Drift::Lease(*kind, "it has no lease".into()));
         }
         for lease in leases {
-            found.extend(describe_loss(lease).map(|what| Drift::Lease(*kind, what)));
+            drifts.extend(describe_loss(lease).map(|description| Drift::Lease(*kind, description)));
         }
     }
-    found
+    drifts
 }
 
-/// Whether a default route exists, or another attachment of the target has displaced it.
+/// Returns whether a default route exists, or was displaced by another attachment of the target.
 pub fn is_default_route_satisfied(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -107,14 +116,15 @@ pub fn is_default_route_satisfied(
     netns_state: &NetnsSnapshot,
     default: DefaultRouteNextHop,
 ) -> bool {
-    let Ok(wanted) = default.to_route(metrics_for_attachment(record)) else {
+    let Ok(expected) = default.to_route(metrics_for_attachment(record)) else {
         return true;
     };
-    let present = netns_state.routes.iter().any(|route| {
+
+    let is_present = netns_state.routes.iter().any(|route| {
         route.link == link.index
             && route.is_default()
-            && route.gateway == wanted.gateway
-            && route.destination.is_ipv4() == wanted.destination.is_ipv4()
+            && route.gateway == expected.gateway
+            && route.destination.is_ipv4() == expected.destination.is_ipv4()
     });
-    present || !is_not_displaced_by_other_attachment(record, others, default)
+    is_present || !is_not_displaced_by_other_attachment(record, others, default)
 }

@@ -49,49 +49,59 @@ pub fn read_host_side(
     })
 }
 
-/// All else in the router is compared with the router.
+/// Checks that the tenant's router has the attachment's port. The rest of the router's state is
+/// checked together with the router.
 fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
     let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
         return Ok(None);
     };
+
     let router = RouterNetnsHandle::open(&netpipe_plan::router::names::router_netns_name(
         tenant,
         ctx.store_id()?,
     ))?;
-    let found = router.map(|mut router| links::find(&mut router.netlink, port));
-    let is_missing = found.transpose()?.flatten().is_none();
+    let lookup = router.map(|mut router| links::find(&mut router.netlink, port));
+    let is_missing = lookup.transpose()?.flatten().is_none();
     Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))
 }
 
-/// The drift of a veth pair's far end; empty for other attachments.
+/// Returns the drift of a veth pair's peer end. Empty for other kinds of attachment.
 fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-    let Some(far) = record.peer_view() else {
+    let Some(peer_record) = record.peer_view() else {
         return Ok(Vec::new());
     };
-    let state = target_state::query_for_record(ctx, &far)?;
+
+    let state = target_state::query_for_record(ctx, &peer_record)?;
     if matches!(state, target_state::TargetState::Stopped) {
-        return Ok(vec![Drift::Stopped(Some(far.owner.target.to_string()))]);
+        return Ok(vec![Drift::Stopped(Some(
+            peer_record.owner.target.to_string(),
+        ))]);
     }
-    Ok(match state.into_resolved_or_reason(&far.owner.target) {
-        Ok(place) => {
-            let (mut inside, _) = NetnsSnapshot::read(&place.netns, |_| list_sysctl_keys(&far))?;
-            let processes = place.container_processes();
-            let host = &HostSideState::Nothing;
-            self_managed::find_drift_unless_self_managed(
-                ctx,
-                processes.as_ref(),
-                &far,
-                &[],
-                host,
-                &mut inside,
-            )?
-        }
-        Err(why) => vec![Drift::TargetGone(why)],
-    })
+
+    Ok(
+        match state.into_resolved_or_reason(&peer_record.owner.target) {
+            Ok(resolved_target) => {
+                let (mut netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
+                    list_sysctl_keys(&peer_record)
+                })?;
+                let processes = resolved_target.container_processes();
+                let host = &HostSideState::Nothing;
+                self_managed::find_drift_unless_self_managed(
+                    ctx,
+                    processes.as_ref(),
+                    &peer_record,
+                    &[],
+                    host,
+                    &mut netns_state,
+                )?
+            }
+            Err(reason) => vec![Drift::TargetGone(reason)],
+        },
+    )
 }
 
-/// Compares a record with the kernel. `others` may hold the target's other records, so that what
-/// they displaced does not count as missing.
+/// Compares a record with the kernel. `others` may hold the target's other records, so that routes
+/// and sysctls which they displaced do not count as missing.
 pub fn find_attachment_drift(
     boot_id: &str,
     record: &AttachmentRecord,
@@ -102,6 +112,7 @@ pub fn find_attachment_drift(
     if !record.is_in_netns(boot_id, netns_state.cookie) {
         return vec![Drift::NewNamespace];
     }
+
     let dev = &record.owner.ifname;
     let link = if netns_state.is_self_managed {
         find_attachment_link(record, netns_state)
@@ -110,41 +121,45 @@ pub fn find_attachment_drift(
             .link(dev)
             .filter(|link| is_attachment_link(record, link))
     };
-    let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
-    let mut found = match host {
+
+    let at_peer = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
+    let mut drifts = match host {
         HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
         HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
         HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
         HostSideState::Ovs(side) => {
-            let switch = ovs_side::find_bridge_and_port_drift(record, side);
-            let mut found = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
-            found.extend(switch.into_iter().map(Drift::Switch));
-            found.extend(find_host_end_drift(record, side.link.as_ref()));
-            found
+            let ovs_drift = ovs_side::find_bridge_and_port_drift(record, side);
+            let mut drifts = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
+            drifts.extend(ovs_drift.into_iter().map(Drift::Switch));
+            drifts.extend(find_host_end_drift(record, side.link.as_ref()));
+            drifts
         }
         HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
         HostSideState::Nothing => Vec::new(),
-        HostSideState::Far(drift) => drift.iter().map(far).collect(),
+        HostSideState::Far(drift) => drift.iter().map(at_peer).collect(),
     };
+
     if netns_state.is_self_managed {
-        found.retain(|one| !matches!(one, Drift::Manner(..)));
-        // The two ends of a veth pair exist together, whatever the container has done to its end.
+        drifts.retain(|item| !matches!(item, Drift::Manner(..)));
+        // Do not report a link with a host end as missing: both ends of a veth pair exist together,
+        // whatever the container has done to its end.
         if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
-            found.push(Drift::NoLink(dev.clone()));
+            drifts.push(Drift::NoLink(dev.clone()));
         }
-        found.extend(leases::find_missing_or_expired(record));
-        return found;
+        drifts.extend(leases::find_missing_or_expired(record));
+        return drifts;
     }
+
     match link {
-        None => found.push(Drift::NoLink(dev.clone())),
-        Some(link) => found.extend(find_target_side_drift(record, others, link, netns_state)),
+        None => drifts.push(Drift::NoLink(dev.clone())),
+        Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
-    found.retain(|one| !cni_chain::may_be_plugin_change(record, netns_state, one));
-    found
+    drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
+    drifts
 }
 
-/// Whether a link in the target is the attachment's. One without a host end needs its own MAC or
-/// mark as proof.
+/// Returns whether a link in the target is the attachment's link. A link without a host end must
+/// have the recorded MAC or owner mark.
 pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
     match record.primary_link() {
         (NetnsSide::Host, ..) => true,
@@ -154,7 +169,8 @@ pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
     }
 }
 
-/// Finds an attachment's link in a target, whatever its name is there.
+/// Finds an attachment's link in a target by its MAC, or by its owner mark if it shares its
+/// parent's MAC.
 pub fn find_link_by_mac_or_alias<'i>(
     record: &AttachmentRecord,
     netns_state: &'i NetnsSnapshot,
@@ -176,15 +192,15 @@ pub fn find_attachment_link<'i>(
 ) -> Option<&'i Link> {
     let mark = Some(record.owner_mark());
     let by_name = netns_state.link(&record.owner.ifname);
-    // A bridge in the container takes the MAC of its port.
+    // Skip bridges: a bridge inside the container takes the MAC of its port.
     let by_mac = || find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
     (netns_state.links.iter().find(|link| link.alias == mark))
         .or_else(by_mac)
         .or(by_name.filter(|link| is_attachment_link(record, link)))
 }
 
-/// Finds a record's link in a target without its name: an engine chooses one, and the container may change both name
-/// and MAC.
+/// Finds a record's link in a target without using its name, because an engine may choose the name,
+/// and the container may change both name and MAC.
 pub fn find_link_ignoring_name<'i>(
     record: &AttachmentRecord,
     host: &mut NetlinkSocket,
@@ -192,7 +208,7 @@ pub fn find_link_ignoring_name<'i>(
 ) -> Result<Option<&'i Link>> {
     let mark = Some(record.owner_mark());
     let marked = netns_state.links.iter().find(|link| link.alias == mark);
-    // A bridge in the container takes the MAC of its port.
+    // Skip bridges: a bridge inside the container takes the MAC of its port.
     let by_mac = find_link_by_mac_or_alias(record, netns_state).filter(|link| !link.is_bridge());
     if let Some(link) = marked.or(by_mac) {
         return Ok(Some(link));
@@ -231,61 +247,68 @@ fn find_macvlan_or_ipvlan_drift(
     let Some(parent) = &side.parent else {
         return vec![Drift::NoParent(record.parent_link().clone())];
     };
-    let mut found = find_parent_link_drift(record, Some(parent), link);
-    // The NIC's own state is up to the administrator, but its VLANs were set up for this
-    // attachment. The outer VLAN must come up before the inner one.
+
+    let mut drifts = find_parent_link_drift(record, Some(parent), link);
+    // Whether the NIC is up is left to the administrator, but its VLAN links were set up for this
+    // attachment. Report the outer VLAN first, because it must come up before the inner VLAN.
     let outer = side.outer.as_ref().filter(|outer| !outer.up);
-    found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
+    drifts.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
     if record.parent_link() != &record.link && !parent.up {
-        found.push(Drift::Down(record.parent_link().clone()));
+        drifts.push(Drift::Down(record.parent_link().clone()));
     }
-    if let (Some(on), Some(link)) = (&record.nic, link) {
-        let wanted = MacvlanOrIpvlanMode {
-            mode: on.mode,
-            sources: on.sources.clone(),
+
+    if let (Some(subinterface), Some(link)) = (&record.nic, link) {
+        let expected = MacvlanOrIpvlanMode {
+            mode: subinterface.mode,
+            sources: subinterface.sources.clone(),
         };
-        let is = link.nic_mode.map(|mode| MacvlanOrIpvlanMode {
+        let actual = link.nic_mode.map(|mode| MacvlanOrIpvlanMode {
             mode,
             sources: link.sources.clone(),
         });
-        if let Some(is) = is.filter(|is| *is != wanted) {
-            found.push(Drift::Manner(record.owner.ifname.clone(), is, wanted));
+        if let Some(actual) = actual.filter(|actual| *actual != expected) {
+            drifts.push(Drift::Manner(record.owner.ifname.clone(), actual, expected));
         }
     }
-    if let Some(site) = &side.shim {
-        if !site.is_fully_configured() || !site.found.as_ref().is_some_and(|link| link.up) {
-            found.push(Drift::NoShim(site.shim.name.clone()));
+
+    if let Some(shim_state) = &side.shim {
+        if !shim_state.is_fully_configured()
+            || !shim_state.found.as_ref().is_some_and(|link| link.up)
+        {
+            drifts.push(Drift::NoShim(shim_state.shim.name.clone()));
         }
-        found.extend(
+        drifts.extend(
             side.addresses_without_shim_route(record)
                 .into_iter()
                 .map(Drift::NoHostRoute),
         );
     }
-    found
+    drifts
 }
 
 fn find_bridge_port_and_rule_drift(
     record: &AttachmentRecord,
     host: &BridgeSideState,
 ) -> Vec<Drift> {
-    let mut found = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
+    let mut drifts = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
     match &host.bridge {
-        None => found.push(Drift::NoBridge(record.link.clone())),
-        Some(bridge) if !bridge.up => found.push(Drift::Down(record.link.clone())),
+        None => drifts.push(Drift::NoBridge(record.link.clone())),
+        Some(bridge) if !bridge.up => drifts.push(Drift::Down(record.link.clone())),
         Some(_) => {}
     }
-    let outside = |link: &Link| {
+
+    let is_outside_bridge = |link: &Link| {
         let bridge = host.bridge.as_ref();
         bridge.is_some_and(|bridge| link.master != Some(bridge.index))
     };
-    if host.link.as_ref().is_some_and(outside) {
-        found.push(Drift::NotInBridge(record.link.clone()));
+    if host.link.as_ref().is_some_and(is_outside_bridge) {
+        drifts.push(Drift::NotInBridge(record.link.clone()));
     }
-    found.extend(find_vlan_drift(record, host));
-    found.extend(find_host_end_drift(record, host.link.as_ref()));
+    drifts.extend(find_vlan_drift(record, host));
+    drifts.extend(find_host_end_drift(record, host.link.as_ref()));
+
     let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
-        return found;
+        return drifts;
     };
     for flag in &record.bridge_flags {
         let (name, link) = if flag.is_port_flag() {
@@ -294,35 +317,37 @@ fn find_bridge_port_and_rule_drift(
             (&record.link, &host.bridge)
         };
         if !link.as_ref().is_some_and(|link| link.flags.contains(flag)) {
-            found.push(Drift::NoFlag(name.clone(), *flag));
+            drifts.push(Drift::NoFlag(name.clone(), *flag));
         }
     }
+
     let missing = host.missing_rules.iter().cloned();
-    found.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
-    found
+    drifts.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
+    drifts
 }
 
-/// The drift from the requested VLANs. If none were requested, the bridge and its administrator
-/// decide.
+/// Returns how the port's VLANs differ from the requested VLANs. If no VLANs were requested, they
+/// are left to the bridge and its administrator.
 fn find_vlan_drift(record: &AttachmentRecord, host: &BridgeSideState) -> Vec<Drift> {
-    let mut found = Vec::new();
-    let (Some(port), Some(wanted)) = (
+    let mut drifts = Vec::new();
+    let (Some(port), Some(expected)) = (
         &record.host_ifname,
         record.vlan.as_ref().map(PortVlans::from),
     ) else {
-        return found;
+        return drifts;
     };
+
     let bridge = host.bridge.as_ref();
     if bridge.is_some_and(|link| !link.vlan_filtering) {
-        found.push(Drift::NoFiltering(record.link.clone()));
+        drifts.push(Drift::NoFiltering(record.link.clone()));
     }
-    if let Some(is) = host.vlans.clone().filter(|is| *is != wanted) {
-        found.push(Drift::Vlans(port.clone(), is.into(), wanted.into()));
+    if let Some(actual) = host.vlans.clone().filter(|actual| *actual != expected) {
+        drifts.push(Drift::Vlans(port.clone(), actual.into(), expected.into()));
     }
-    found
+    drifts
 }
 
-/// The drift of a veth pair's host end.
+/// Returns the drift of a veth pair's host end.
 fn find_host_end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
     let Some(name) = &record.host_ifname else {
         return Vec::new();
@@ -330,57 +355,60 @@ fn find_host_end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Dr
     let Some(link) = link else {
         return vec![Drift::NoHostLink(name.clone())];
     };
-    let mut found = Vec::new();
+
+    let mut drifts = Vec::new();
     if !link.up {
-        found.push(Drift::Down(name.clone()));
+        drifts.push(Drift::Down(name.clone()));
     }
     if link.mtu != record.port_mtu() {
-        found.push(Drift::Mtu(name.clone(), link.mtu, record.port_mtu()));
+        drifts.push(Drift::Mtu(name.clone(), link.mtu, record.port_mtu()));
     }
-    found
+    drifts
 }
 
-/// The drift of the link's state, MTU and MAC.
+/// Returns the drift of the link's up state, MTU and MAC.
 fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
-    let mut found = Vec::new();
+    let mut drifts = Vec::new();
     let dev = &record.owner.ifname;
     if !link.up {
-        found.push(Drift::Down(dev.clone()));
+        drifts.push(Drift::Down(dev.clone()));
     }
     if link.mtu != record.target_side_mtu() {
-        found.push(Drift::Mtu(dev.clone(), link.mtu, record.target_side_mtu()));
+        drifts.push(Drift::Mtu(dev.clone(), link.mtu, record.target_side_mtu()));
     }
-    // A link that shares the NIC's MAC follows it. An InfiniBand NIC assigns its children's 20-byte
-    // addresses.
-    let own_mac = !record.shares_parent_mac() && record.kind != LinkKind::Ipoib;
-    if own_mac && link.mac != Some(record.mac) {
-        found.push(Drift::Mac(dev.clone()));
+
+    // Do not compare the MAC of a link that shares its NIC's MAC, or of an IPoIB child, whose
+    // 20-byte address the NIC assigns.
+    let has_own_mac = !record.shares_parent_mac() && record.kind != LinkKind::Ipoib;
+    if has_own_mac && link.mac != Some(record.mac) {
+        drifts.push(Drift::Mac(dev.clone()));
     }
-    found
+    drifts
 }
 
-/// The routes that the kernel made for the link's addresses, and that somebody has deleted. A later CNI
-/// plugin may have moved them to another table.
+/// Returns the connected routes that the kernel created for the link's addresses and that have
+/// since been deleted. Empty in a CNI chain, where a later plugin may have moved them to another
+/// table.
 pub fn find_missing_connected_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Route> {
-    let link = netns_state.link(&record.owner.ifname);
-    let link = link
+    let link = netns_state
+        .link(&record.owner.ifname)
         .filter(|link| link.uses_main_route_table() && !cni_chain::allows_chained_plugins(record));
-    let held = link
+    let addresses = link
         .into_iter()
-        .flat_map(|link| netns_state.addresses_on_link(link.index));
-    let own = held
-        .filter(|held| held.prefix_route)
-        .map(|held| held.ip)
+        .flat_map(|link| netns_state.addresses_on_link(link.index))
+        .filter(|address| address.prefix_route)
+        .map(|address| address.ip)
         .filter(|ip| record.addresses.contains(ip));
-    let mut lost = route::missing_connected_routes(own, &netns_state.routes);
+
+    let mut lost = route::missing_connected_routes(addresses, &netns_state.routes);
     lost.retain(|route| {
         record
             .routes
             .iter()
-            .all(|asked| asked.destination != route.destination)
+            .all(|requested| requested.destination != route.destination)
     });
     lost
 }
@@ -391,19 +419,22 @@ fn find_target_side_drift(
     link: &Link,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    let mut found = find_link_attribute_drift(record, link);
-    let held: Vec<_> = netns_state
+    let mut drifts = find_link_attribute_drift(record, link);
+
+    let present: Vec<_> = netns_state
         .addresses_on_link(link.index)
-        .map(|held| held.ip)
+        .map(|address| address.ip)
         .collect();
-    let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
-    found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    let failed = netns_state.addresses_on_link(link.index);
-    let failed = failed.filter(|held| held.duplicate && record.addresses.contains(&held.ip));
-    found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
-    found.extend(leases::find_drift(record, others, link, netns_state));
+    let missing = record.addresses.iter().filter(|ip| !present.contains(ip));
+    drifts.extend(missing.map(|ip| Drift::NoAddress(*ip)));
+    let duplicates = netns_state.addresses_on_link(link.index);
+    let duplicates =
+        duplicates.filter(|address| address.duplicate && record.addresses.contains(&address.ip));
+    drifts.extend(duplicates.map(|address| Drift::Duplicate(address.ip)));
+    drifts.extend(leases::find_drift(record, others, link, netns_state));
+
     let lost = find_missing_connected_routes(record, netns_state).into_iter();
-    found
+    drifts
         .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
     let defaults = if record.is_routed_by_docker() {
         Vec::new()
@@ -412,93 +443,105 @@ fn find_target_side_drift(
     };
     for default in defaults {
         if !leases::is_default_route_satisfied(record, others, link, netns_state, default) {
-            let wanted = default.to_route(default_routes::metrics_for_attachment(record));
-            found.extend(
-                wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
+            let expected = default.to_route(default_routes::metrics_for_attachment(record));
+            drifts.extend(
+                expected.map(|expected| Drift::NoRoute(expected.destination, expected.to_string())),
             );
         }
-        let first =
+        let overriding =
             default_routes::find_overriding_engine_route(record, others, default, netns_state);
-        found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
+        drifts.extend(overriding.map(|overriding| Drift::Overtaken(overriding.to_string())));
     }
+
     let policy =
         policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
-    found.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
-    for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
-        if !leases::link_has_route_with_any_metric(link, netns_state, wanted) {
-            found.push(Drift::NoRoute(
-                wanted.destination,
-                wanted.destination.to_string(),
+    drifts.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
+    for expected in record.routes.iter().filter(|route| route.table.is_none()) {
+        if !leases::link_has_route_with_any_metric(link, netns_state, expected) {
+            drifts.push(Drift::NoRoute(
+                expected.destination,
+                expected.destination.to_string(),
             ));
         }
     }
+
     let shape = shaping::find_qdisc_mismatch(record, link, netns_state);
-    found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
-    found.extend(find_sysctl_drift(record, others, netns_state));
-    found
+    drifts.extend(shape.map(|mismatch| Drift::Shape(record.owner.ifname.clone(), mismatch)));
+    drifts.extend(find_sysctl_drift(record, others, netns_state));
+    drifts
 }
 
-/// The requested sysctls that have another value. If a target's attachments disagree about one, any
-/// value is accepted.
+/// Returns the requested sysctls that have a different value. If the target's attachments disagree
+/// about a sysctl, any value is accepted.
 fn find_sysctl_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
-    let agreed = |setting: &&Sysctl| {
+    let is_undisputed = |setting: &&Sysctl| {
         others
             .iter()
             .filter(|other| other.owner != record.owner)
             .filter_map(|other| other.required_sysctl_value(&setting.key))
             .all(|needed| sysctl_values_equal(needed, &setting.value))
     };
-    let changed = |setting: &Sysctl| {
-        let is = netns_state.sysctls.get(&setting.key)?;
-        let differs = !sysctl_values_equal(is, &setting.value);
-        differs.then(|| Drift::Sysctl(setting.clone(), is.clone()))
+    let find_drift = |setting: &Sysctl| {
+        let actual = netns_state.sysctls.get(&setting.key)?;
+        let differs = !sysctl_values_equal(actual, &setting.value);
+        differs.then(|| Drift::Sysctl(setting.clone(), actual.clone()))
     };
-    let asked = record.sysctls.iter();
-    asked.filter(agreed).filter_map(changed).collect()
+    record
+        .sysctls
+        .iter()
+        .filter(is_undisputed)
+        .filter_map(find_drift)
+        .collect()
 }
 
-/// The [`list_sysctl_keys`] of all attachments of a target, deduplicated because each costs a read.
+/// Returns the [`list_sysctl_keys`] of all given records, deduplicated because each key costs a
+/// read.
 pub fn list_sysctl_keys_of_records(records: &[AttachmentRecord]) -> Vec<String> {
-    let all: BTreeSet<String> = records.iter().flat_map(list_sysctl_keys).collect();
-    all.into_iter().collect()
+    let keys: BTreeSet<String> = records.iter().flat_map(list_sysctl_keys).collect();
+    keys.into_iter().collect()
 }
 
-/// The settings that [`find_attachment_drift()`] must know the values of.
+/// Returns the sysctl keys whose values [`find_attachment_drift()`] needs.
 pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
-    let keys = record.sysctls.iter().map(|setting| setting.key.clone());
-    keys.collect()
+    record
+        .sysctls
+        .iter()
+        .map(|setting| setting.key.clone())
+        .collect()
 }
 
-/// The host's part of an attachment.
+/// The observed state of an attachment's host side.
 #[derive(Debug)]
 pub enum HostSideState {
     Bridge(BridgeSideState),
     OnNic(Box<NicSideState>),
-    /// The parent NIC of a link in the target, if it exists.
+    /// The parent NIC of a link in the target, or `None` if that NIC is missing.
     Nic(Option<Link>),
     Ovs(OvsSideState),
+    /// A routed attachment. Holds the drift if its port in the tenant's router is missing.
     Router(Option<Drift>),
-    /// The whole attachment is in the target.
+    /// The attachment has no host side, because it is entirely in the target.
     Nothing,
-    /// A veth pair between targets has no host side; this is the drift of its far end.
+    /// A veth pair between targets, which has no host side. Holds the drift of its peer end.
     Far(Vec<Drift>),
 }
 
-/// The host's part of an attachment to a bridge.
+/// The observed host side of an attachment to a bridge.
 #[derive(Debug, Default)]
 pub struct BridgeSideState {
     pub link: Option<Link>,
     pub bridge: Option<Link>,
-    /// The host end's master, if it is not the recorded bridge.
+    /// The host end's master, if that is not the recorded bridge.
     pub elsewhere: Option<IfName>,
-    /// The host end's VLANs, if any were requested and it is in the bridge.
+    /// The host end's VLANs, if VLANs were requested and the host end is in the bridge.
     pub vlans: Option<PortVlans>,
     pub missing_rules: Vec<BridgeAcceptRule>,
-    /// It comes before other drift, whose repair may let frames pass.
+    /// The host end's name, if its port security rules are missing or outdated. This is repaired
+    /// first, because repairing other drift may let frames pass.
     pub unsecured: Option<IfName>,
 }
 
@@ -508,20 +551,28 @@ fn read_bridge_side(
 ) -> Result<BridgeSideState> {
     let (name, _) = record.host_end()?;
     let port = links::find(netlink, name)?;
-    let found = links::find(netlink, &record.link)?;
-    let bridge = found.as_ref().filter(|link| link.is_bridge());
+    let bridge_link = links::find(netlink, &record.link)?;
+    let bridge = bridge_link.as_ref().filter(|link| link.is_bridge());
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
-    let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
-    let rules = find_missing_bridge_accept_rules(record, called, nf_call)?;
-    BridgeSideState::from_links(netlink, record, port, found, rules, |netlink, index| {
-        link::get_by_index(netlink, index)
-            .or_fail_with(|| format!("cannot look up what `{name}` is a port of"))
-    })
+    let kernel_name = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
+    let rules = find_missing_bridge_accept_rules(record, kernel_name, nf_call)?;
+
+    BridgeSideState::from_links(
+        netlink,
+        record,
+        port,
+        bridge_link,
+        rules,
+        |netlink, index| {
+            link::get_by_index(netlink, index)
+                .or_fail_with(|| format!("cannot look up what `{name}` is a port of"))
+        },
+    )
 }
 
 impl BridgeSideState {
-    /// Builds it from the links named like the host end and the bridge. `by_index` looks up another
-    /// master.
+    /// Builds the state from the links that have the names of the host end and the bridge.
+    /// `by_index` looks up the host end's master if that is another link.
     pub fn from_links(
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,
@@ -535,31 +586,34 @@ impl BridgeSideState {
         // A name alone does not prove that the link is this attachment's.
         let link = port.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
+
         let master = link.as_ref().and_then(|link| link.master);
-        let own = bridge.as_ref().map(|bridge| bridge.index);
-        let elsewhere = match master.filter(|index| Some(*index) != own) {
+        let bridge_index = bridge.as_ref().map(|bridge| bridge.index);
+        let other_master = match master.filter(|index| Some(*index) != bridge_index) {
             Some(index) => by_index(netlink, index)?.and_then(|master| master.name.parse().ok()),
             None => None,
         };
+
         let vlans = match &link {
-            Some(link) if record.vlan.is_some() && master.is_some() && elsewhere.is_none() => {
+            Some(link) if record.vlan.is_some() && master.is_some() && other_master.is_none() => {
                 let vlans = bridge_vlan::get_port_vlans(netlink, link.index);
                 Some(vlans.or_fail_with(|| format!("cannot read the VLANs of `{name}`"))?)
             }
             _ => None,
         };
+
         Ok(Self {
             unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
             link,
             bridge,
-            elsewhere,
+            elsewhere: other_master,
             vlans,
             missing_rules,
         })
     }
 }
 
-/// The firewall rules that the record's bridge needs and lacks.
+/// Returns the firewall rules that the record's bridge needs but lacks.
 pub fn find_missing_bridge_accept_rules(
     record: &AttachmentRecord,
     bridge: &str,

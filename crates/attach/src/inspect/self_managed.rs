@@ -1,7 +1,8 @@
 //! Containers that manage their own network namespace, such as VPN clients and routers.
 //!
-//! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan. netpipe configures a
-//! link in it once, and then compares and repairs only the host's side. Isolation is all on that side.
+//! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan
+//! networks. netpipe configures a link in such a container once, and afterwards compares and
+//! repairs only the host side. All isolation is enforced on the host side.
 
 use super::drift::Drift;
 use super::{HostSideState, find_attachment_drift, find_attachment_link};
@@ -13,7 +14,8 @@ use netpipe_lookup::net_admin::NetnsInodeAndMainPid;
 use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
-/// Whether netpipe has finished configuring the record's link, and must leave the rest to the container.
+/// Returns whether the container manages the record's link itself: it has `NET_ADMIN`, and netpipe
+/// has finished configuring the link.
 pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,
@@ -29,7 +31,7 @@ pub fn is_self_managed(
     Ok(processes.is_some_and(NetnsInodeAndMainPid::has_net_admin))
 }
 
-/// The same for a target that is open.
+/// Like `is_self_managed`, for an open target.
 pub fn is_target_self_managed(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -39,23 +41,25 @@ pub fn is_target_self_managed(
     is_self_managed(ctx, processes.as_ref(), record, &open_target.inside)
 }
 
-/// Whether such a container has a default route on another link, although netpipe gave it one on the record's.
+/// Returns whether a self-managed container has a default route on another link, although netpipe
+/// gave it a default route on the record's link.
 pub fn has_container_moved_default_route(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<bool> {
     let leases = &record.leasing.leases;
-    let was_given_one = !default_routes_from_record(record).is_empty()
-        || leases.iter().any(|it| it.default_via.is_some());
+    let had_default_route = !default_routes_from_record(record).is_empty()
+        || leases.iter().any(|lease| lease.default_via.is_some());
     let own_link = find_attachment_link(record, &open_target.inside).map(|link| link.index);
     let mut routes = open_target.inside.routes.iter();
-    let has_other = routes.any(|route| route.is_default() && Some(route.link) != own_link);
-    Ok(was_given_one && has_other && is_target_self_managed(ctx, open_target, record)?)
+    let has_other_default = routes.any(|route| route.is_default() && Some(route.link) != own_link);
+    Ok(had_default_route && has_other_default && is_target_self_managed(ctx, open_target, record)?)
 }
 
-/// Compares a record with the kernel, and sets [`NetnsSnapshot::is_self_managed`] if that decides the result. The
-/// container's capabilities are read only if something differs.
+/// Compares a record with the kernel. If there is drift and the container is self-managed, sets
+/// [`NetnsSnapshot::is_self_managed`] and compares only the host side. The container's capabilities
+/// are read only if there is drift.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,
@@ -65,9 +69,9 @@ pub fn find_drift_unless_self_managed(
     netns_state: &mut NetnsSnapshot,
 ) -> Result<Vec<Drift>> {
     netns_state.is_self_managed = false;
-    let found = find_attachment_drift(ctx.boot_id()?, record, others, host, netns_state);
-    if found.is_empty() || !is_self_managed(ctx, processes, record, netns_state)? {
-        return Ok(found);
+    let drifts = find_attachment_drift(ctx.boot_id()?, record, others, host, netns_state);
+    if drifts.is_empty() || !is_self_managed(ctx, processes, record, netns_state)? {
+        return Ok(drifts);
     }
 
     netns_state.is_self_managed = true;

@@ -1,5 +1,6 @@
-//! Default routes and sysctls that attachments displace in their targets. They are saved in the
-//! records, passed from one attachment to the next, and restored by the last.
+//! Tracks the default routes and sysctls that attachments displace in their targets. The original
+//! values are saved in the records, passed on when an attachment is detached, and restored by the
+//! last detach.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -12,7 +13,8 @@ use netpipe_registry::record::{
 };
 use netpipe_spec::Sysctl;
 
-/// What the steps displace, for a later detach: deleted routes, and changed namespace-wide sysctls.
+/// Returns what the steps displace, for a later detach to restore: deleted routes, and the old
+/// values of namespace-wide sysctls.
 pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRoutesAndSysctls {
     let mut saved = SavedRoutesAndSysctls::default();
     for step in steps {
@@ -33,9 +35,10 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
     saved
 }
 
-/// The namespace-wide sysctls that the steps change at the far end.
+/// Returns the old values of the namespace-wide sysctls that the steps change in a veth pair's peer
+/// target.
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
-    let changed = |step: &Step| match step {
+    let original_value = |step: &Step| match step {
         Step::Veth(VethStep::Far { step, .. }) => match &**step {
             Step::SetSysctl {
                 setting, before, ..
@@ -46,32 +49,33 @@ pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -
         },
         _ => None,
     };
-    steps.iter().filter_map(changed).collect()
+    steps.iter().filter_map(original_value).collect()
 }
 
-/// Merges earlier and new displacements. For a sysctl the oldest value wins, because netpipe found
-/// it; for a route the newest, because another program added it after netpipe removed the first.
+/// Merges newly displaced settings into the saved ones. For a sysctl the oldest value wins, because
+/// it is the original. For a route the newest wins, because another program added it after netpipe
+/// removed the earlier route.
 pub fn merge_saved_routes_and_sysctls(
-    before: &SavedRoutesAndSysctls,
-    now: SavedRoutesAndSysctls,
+    saved: &SavedRoutesAndSysctls,
+    displaced: SavedRoutesAndSysctls,
 ) -> SavedRoutesAndSysctls {
-    let mut all = before.clone();
-    for new in now.routes {
-        let same_place = |old: &&mut RouteWithIfName| {
+    let mut merged = saved.clone();
+    for new in displaced.routes {
+        let has_same_key = |old: &&mut RouteWithIfName| {
             old.route.destination == new.route.destination && old.route.metric == new.route.metric
         };
-        match all.routes.iter_mut().find(same_place) {
+        match merged.routes.iter_mut().find(has_same_key) {
             Some(old) => *old = new,
-            None => all.routes.push(new),
+            None => merged.routes.push(new),
         }
     }
-    merge_sysctls_keeping_oldest(&mut all.sysctls, now.sysctls);
-    all
+    merge_sysctls_keeping_oldest(&mut merged.sysctls, displaced.sysctls);
+    merged
 }
 
 /// Adds newly displaced sysctls, keeping the oldest value of each.
-pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
-    for new in now {
+pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, displaced: Vec<Sysctl>) {
+    for new in displaced {
         if !saved.iter().any(|old| old.key == new.key) {
             saved.push(new);
         }
@@ -79,25 +83,33 @@ pub fn merge_sysctls_keeping_oldest(saved: &mut Vec<Sysctl>, now: Vec<Sysctl>) {
 }
 
 pub fn list_saved_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
-    let saved = record.saved.sysctls.iter();
-    saved.map(|setting| setting.key.clone()).collect()
+    record
+        .saved
+        .sysctls
+        .iter()
+        .map(|setting| setting.key.clone())
+        .collect()
 }
 
-/// The sysctls that it changed and that the target's other attachments need too.
+/// Returns the keys of the sysctls that this attachment changed and that the target's other
+/// attachments also need.
 pub fn load_shared_sysctl_keys(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let registry = ctx.registry()?;
-    let mut all = registry
+    let mut records = registry
         .attachment_list_of_target(&record.owner.target)?
         .records;
-    // Other targets' veth pairs that end here need them too.
+    // Include other targets' veth pairs whose peer end is in this target.
     let veths = registry.attachments_with_peer_in(&record.owner.target)?;
-    all.extend(veths.iter().filter_map(AttachmentRecord::peer_view));
-    Ok(find_shared_sysctl_keys(&all, record))
+    records.extend(veths.iter().filter_map(AttachmentRecord::peer_view));
+    Ok(find_shared_sysctl_keys(&records, record))
 }
 
 /// Like [`load_shared_sysctl_keys`], with the target's attachments supplied by the caller.
-pub fn find_shared_sysctl_keys(all: &[AttachmentRecord], record: &AttachmentRecord) -> Vec<String> {
-    let others = all.iter().filter(|other| other.owner != record.owner);
+pub fn find_shared_sysctl_keys(
+    records: &[AttachmentRecord],
+    record: &AttachmentRecord,
+) -> Vec<String> {
+    let others = records.iter().filter(|other| other.owner != record.owner);
     let mut shared = list_saved_sysctl_keys(record);
     shared.retain(|key| {
         others
@@ -107,14 +119,15 @@ pub fn find_shared_sysctl_keys(all: &[AttachmentRecord], record: &AttachmentReco
     shared
 }
 
-/// Whether the attachment displaced something that the target needs back. IPv6 on loopback is not
-/// worth blocking a detach for.
+/// Returns whether the attachment displaced routes or sysctls that must be restored. `disable_ipv6`
+/// on loopback is ignored, because it is not worth blocking a detach for.
 pub fn has_routes_or_sysctls_to_restore(record: &AttachmentRecord) -> bool {
     let mut settings = record.saved.sysctls.iter();
     !record.saved.routes.is_empty() || settings.any(|setting| setting.key != LO_DISABLE_IPV6_SYSCTL)
 }
 
-/// Restores what an attachment displaced, if the namespace is still the same.
+/// Restores the routes and sysctls that an attachment displaced, if the target is still in the
+/// recorded namespace.
 pub fn restore_routes_and_sysctls(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -140,95 +153,105 @@ fn restore_record_routes_and_sysctls(
     if record.saved == SavedRoutesAndSysctls::default() && !has_rules {
         return Ok(FailedSteps::new());
     }
-    let (inside, mut target) =
+
+    let (netns_state, mut target) =
         NetnsSnapshot::read(&resolved_target.netns, |_| list_saved_sysctl_keys(record))?;
-    if !record.is_in_netns(ctx.boot_id()?, inside.cookie) {
+    if !record.is_in_netns(ctx.boot_id()?, netns_state.cookie) {
         return Ok(FailedSteps::new());
     }
+
     let steps = teardown::restore_routes_and_sysctls_steps(
         record,
         &load_shared_sysctl_keys(ctx, record)?,
-        &inside,
+        &netns_state,
     );
     let mut host = ctx.open_host_netlink()?;
     let target = Some((&resolved_target.netns, &mut target));
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Passes what this attachment displaced to those that displaced its own default route or sysctl,
-/// whose saved state is now obsolete. So attachments can be detached in any order, and the last one
-/// restores the original state.
+/// Passes the settings that this attachment displaced on to the attachments that later displaced
+/// its own default route or sysctl, whose saved values are now obsolete. This lets attachments be
+/// detached in any order, with the last detach restoring the original state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
     match record.peer_view() {
-        Some(far) => transfer_to_records_of_same_target(ctx, &far, &record.owner),
+        Some(peer_record) => transfer_to_records_of_same_target(ctx, &peer_record, &record.owner),
         None => Ok(()),
     }
 }
 
-/// Does so in one target. `gone` is the end that the attachment `owner` had there.
+/// Passes displaced settings on to the other attachments of one target. `detached` is the end that
+/// the attachment `owner` had in that target.
 fn transfer_to_records_of_same_target(
     ctx: &Context,
-    gone: &AttachmentRecord,
+    detached: &AttachmentRecord,
     owner: &AttachmentId,
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let target = &gone.owner.target;
-    // An unreadable record inherits nothing, and does not prevent the detach.
-    let near = registry
+    let target = &detached.owner.target;
+
+    // Skip unreadable records, so that they do not prevent the detach.
+    let own_updates = registry
         .attachment_list_of_target(target)?
         .records
         .into_iter();
-    let near = near.map(|heir| {
-        let saved = compute_inherited_routes_and_sysctls(&heir, gone);
+    let own_updates = own_updates.map(|sibling| {
+        let saved = compute_inherited_routes_and_sysctls(&sibling, detached);
         let after = AttachmentRecord {
             saved,
-            ..heir.clone()
+            ..sibling.clone()
         };
-        (heir, after)
+        (sibling, after)
     });
-    let far = registry
+
+    let peer_updates = registry
         .attachments_with_peer_in(target)?
         .into_iter()
-        .filter_map(|heir| {
-            let saved = compute_inherited_routes_and_sysctls(&heir.peer_view()?, gone);
-            let mut after = heir.clone();
+        .filter_map(|sibling| {
+            let saved = compute_inherited_routes_and_sysctls(&sibling.peer_view()?, detached);
+            let mut after = sibling.clone();
             after.peer.as_mut()?.saved = saved.sysctls;
-            Some((heir, after))
+            Some((sibling, after))
         });
-    for (heir, after) in near.chain(far) {
-        if heir.owner != *owner && after != heir {
-            registry.update_attachment(&heir, &after)?;
+
+    for (sibling, after) in own_updates.chain(peer_updates) {
+        if sibling.owner != *owner && after != sibling {
+            registry.update_attachment(&sibling, &after)?;
         }
     }
     Ok(())
 }
 
-/// The state that `heir` must restore once `gone` is detached.
+/// Returns the routes and sysctls that `sibling` must restore once `detached` has been detached.
 pub fn compute_inherited_routes_and_sysctls(
-    heir: &AttachmentRecord,
-    gone: &AttachmentRecord,
+    sibling: &AttachmentRecord,
+    detached: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
-    let mut saved = heir.saved.clone();
-    for v4 in [true, false] {
-        let of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == v4;
-        let before = saved.routes.len();
+    let mut saved = sibling.saved.clone();
+    for is_ipv4 in [true, false] {
+        let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
+        let count_before = saved.routes.len();
         saved
             .routes
-            .retain(|route| !(of_family(route) && route.dev == gone.owner.ifname));
-        if saved.routes.len() < before {
+            .retain(|route| !(is_of_family(route) && route.dev == detached.owner.ifname));
+        if saved.routes.len() < count_before {
             saved.routes.extend(
-                gone.saved
+                detached
+                    .saved
                     .routes
                     .iter()
-                    .filter(|route| of_family(route))
+                    .filter(|route| is_of_family(route))
                     .cloned(),
             );
         }
     }
-    for setting in &gone.saved.sysctls {
-        if heir.required_sysctl_value(&setting.key).is_some() {
-            saved.sysctls.retain(|held| held.key != setting.key);
+
+    for setting in &detached.saved.sysctls {
+        if sibling.required_sysctl_value(&setting.key).is_some() {
+            saved
+                .sysctls
+                .retain(|saved_setting| saved_setting.key != setting.key);
             saved.sysctls.push(setting.clone());
         }
     }

@@ -1,4 +1,5 @@
-//! The link of an attachment: its names, its steps, and the parts that depend on its kind.
+//! An attachment's link: its names, the steps that create it, and the code that is specific to each
+//! kind of link.
 
 pub mod displaced_config;
 pub mod names;

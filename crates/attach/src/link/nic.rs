@@ -1,4 +1,5 @@
-//! Macvlans and ipvlans on a NIC: resolving a request, and checking that the NIC allows it.
+//! Macvlans and ipvlans on a NIC: resolves a request's parent link, and checks that the NIC can
+//! carry the new link.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -17,12 +18,13 @@ use netpipe_spec::{
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Resolves a request's link and VLANs. `known` is the result of an earlier look-up by name.
+/// Resolves a request's link and VLANs to an attach point. `cached_link` is the result of an
+/// earlier lookup by name, if there was one.
 pub fn resolve_request_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &AttachRequest,
-    known: Option<Option<Link>>,
+    cached_link: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
         let (link, router) =
@@ -35,19 +37,19 @@ pub fn resolve_request_attach_point(
         }
         return Ok(AttachPoint::Router(router));
     }
+
     let name = &request.link.name;
     let vlan = request.port_vlan();
-    attach_point::resolve_from_link_spec(netlink, &request.link, known, &ctx.ovs_connect_options())
-        .and_then(|attach_point| {
-            load_vlan_links_into_attach_point(
-                netlink,
-                attach_point,
-                vlan.as_ref(),
-                request.svlan,
-                name,
-            )
-        })
-        .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
+    attach_point::resolve_from_link_spec(
+        netlink,
+        &request.link,
+        cached_link,
+        &ctx.ovs_connect_options(),
+    )
+    .and_then(|attach_point| {
+        load_vlan_links_into_attach_point(netlink, attach_point, vlan.as_ref(), request.svlan, name)
+    })
+    .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
 }
 
 pub fn resolve_recorded_attach_point(
@@ -58,21 +60,22 @@ pub fn resolve_recorded_attach_point(
     if record.kind == LinkKind::Routed {
         let (_, router) =
             netpipe_tenants::lookup::require_router_attach_point(ctx, record.network.as_ref())?;
-        let now =
+        let current_tenant =
             netpipe_plan::router::names::parse_tenant_from_netns(&router.netns, ctx.store_id()?);
-        if now != record.tenant {
+        if current_tenant != record.tenant {
             return Err(Error::conflict("its network belongs to another tenant now")
                 .with_hint("detach it, and attach it again"));
         }
         return Ok(AttachPoint::Router(router));
     }
+
     let spec = LinkSpec {
         kind: Some(record.kind),
         name: record.link.clone(),
     };
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
-    let access = ovs_side::build_connect_options(ctx, record);
-    let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &access)?;
+    let ovs_options = ovs_side::build_connect_options(ctx, record);
+    let attach_point = attach_point::resolve_from_link_spec(netlink, &spec, None, &ovs_options)?;
     load_vlan_links_into_attach_point(
         netlink,
         attach_point,
@@ -104,6 +107,7 @@ fn load_vlan_links_into_attach_point(
         (_, Some(PortVlanMode::Access(id))) => Some(*id),
         _ => None,
     };
+
     if let AttachPoint::OnNic(nic) = &mut attach_point {
         reject_abbreviated_auto_vlan_as_parent(netlink, &nic.link)?;
         let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
@@ -114,28 +118,31 @@ fn load_vlan_links_into_attach_point(
     Ok(attach_point)
 }
 
-/// Refuses one of netpipe's VLAN links by its shortened name, which does not show its NIC.
+/// Rejects one of netpipe's own VLAN links as the parent if its name was shortened, because that
+/// name does not show its NIC.
 fn reject_abbreviated_auto_vlan_as_parent(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
     let is_auto = |alias: &str| alias.starts_with(&auto_vlan_owner_mark(None));
-    let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
+    let (Some((id, _)), Some(lower_index)) = (link.vlan, link.peer) else {
         return Ok(());
     };
     if !link.alias.as_deref().is_some_and(is_auto) {
         return Ok(());
     }
-    let Some(below) = find_link_by_index(netlink, below)? else {
+
+    let Some(lower_link) = find_link_by_index(netlink, lower_index)? else {
         return Ok(());
     };
-    if link.name == format!("{}.{id}", below.name) {
+    if link.name == format!("{}.{id}", lower_link.name) {
         return Ok(());
     }
+
     Err(Error::usage(format!(
         "`{}` is netpipe's own name for VLAN {id} of `{}`",
-        link.name, below.name
+        link.name, lower_link.name
     ))
     .with_hint(format!(
         "specify the network interface: {} --vlan {id}",
-        below.name
+        lower_link.name
     )))
 }
 
@@ -143,7 +150,7 @@ fn find_link_by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<
     link::get_by_index(netlink, index).or_fail_with(|| format!("cannot look up link {index}"))
 }
 
-/// The record's NIC part; none for other links.
+/// Builds the macvlan or ipvlan part of the record. Returns `None` for other kinds of link.
 pub fn build_macvlan_or_ipvlan_record(
     request: &AttachRequest,
     attach_point: &AttachPoint,
@@ -152,6 +159,7 @@ pub fn build_macvlan_or_ipvlan_record(
     let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
         return Ok(None);
     };
+
     let mut sources = request.source_macs.clone();
     sources.sort_unstable();
     Ok(Some(MacvlanOrIpvlanRecord {
@@ -163,34 +171,37 @@ pub fn build_macvlan_or_ipvlan_record(
     }))
 }
 
-/// The link's MAC: the requested one, or the NIC's if the mode shares it. None means that it is to
-/// be derived.
+/// Returns the link's MAC: the requested MAC, or the NIC's MAC if the mode shares it. `None` means
+/// that the caller must derive a MAC.
 pub fn choose_requested_or_parent_mac(
     request: &AttachRequest,
     attach_point: &AttachPoint,
-    on: Option<&MacvlanOrIpvlanRecord>,
+    subinterface: Option<&MacvlanOrIpvlanRecord>,
 ) -> Result<Option<Mac>> {
-    let asked = request.mac.as_ref().map(|mac| mac.0);
-    let (Some(on), AttachPoint::OnNic(nic)) = (on, attach_point) else {
-        return Ok(asked);
+    let requested = request.mac.as_ref().map(|mac| mac.0);
+    let (Some(subinterface), AttachPoint::OnNic(nic)) = (subinterface, attach_point) else {
+        return Ok(requested);
     };
-    if !on.mode.shares_parent_mac() {
-        return Ok(asked);
+    if !subinterface.mode.shares_parent_mac() {
+        return Ok(requested);
     }
+
     let name = &nic.link.name;
-    if asked.is_some() {
-        let what = describe_macvlan_or_ipvlan(nic.kind, on.mode);
+    if requested.is_some() {
+        let description = describe_macvlan_or_ipvlan(nic.kind, subinterface.mode);
         return Err(Error::usage(format!(
-            "--mac is not for {what}: it has the MAC of `{name}`"
+            "--mac is not for {description}: it has the MAC of `{name}`"
         ))
         .with_hint("leave --mac out, or attach as `macvlan:` in another mode"));
     }
-    let own = nic.topmost_existing_link().mac;
-    own.map(Some)
+
+    let parent_mac = nic.topmost_existing_link().mac;
+    parent_mac
+        .map(Some)
         .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
 }
 
-/// Checks that the NIC allows the new link, and looks up its shim.
+/// Checks that the NIC can carry the new link, and reads the state of its host shim.
 pub fn validate_parent_and_load_shim(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -200,6 +211,7 @@ pub fn validate_parent_and_load_shim(
     let AttachPoint::OnNic(nic) = attach_point else {
         return Ok(());
     };
+
     check_nic_type_state_and_mtu(nic, record.mtu)?;
     if let Some(parent) = nic.parent_link().cloned() {
         check_usable_as_parent(ctx, netlink, &parent)?;
@@ -213,7 +225,7 @@ pub fn validate_parent_and_load_shim(
 
 pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
     let name = &nic.link.name;
-    let top = nic.topmost_existing_link();
+    let topmost = nic.topmost_existing_link();
     if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(
             "`{name}` is not an Ethernet interface, and a {} needs one",
@@ -221,67 +233,76 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
         ))
         .with_hint("see `ip link`: Ethernet interfaces have link/ether"));
     }
+
     if !nic.vlans.is_empty() && !nic.link.up {
-        // `vlan_dev_open` in net/8021q/vlan_dev.c.
+        // The kernel refuses to bring up a VLAN whose parent is down (`vlan_dev_open` in
+        // net/8021q/vlan_dev.c).
         return Err(
             Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
                 .with_hint(format!("set it up first: ip link set {name} up")),
         );
     }
-    if mtu > top.mtu {
+
+    if mtu > topmost.mtu {
         return Err(Error::usage(format!(
             "an MTU of {mtu} is larger than that of `{}`, which is {}",
-            top.name, top.mtu
+            topmost.name, topmost.mtu
         ))
         .with_hint(format!(
             "pass a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
-            top.name
+            topmost.name
         )));
     }
     Ok(())
 }
 
-/// Refuses a parent that can carry no macvlan or ipvlan at all.
+/// Rejects a parent that cannot carry any macvlan or ipvlan.
 fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
     let name = &parent.name;
     if is_macvlan_or_ipvlan(parent) {
         let kind = parent.kind.as_deref().unwrap_or_default();
-        let below = parent.peer.filter(|_| !parent.peer_elsewhere);
-        let below = below
+        let lower = parent.peer.filter(|_| !parent.peer_elsewhere);
+        let lower = lower
             .map(|index| find_link_by_index(netlink, index))
             .transpose()?;
-        let refused = Error::conflict(format!(
+        let error = Error::conflict(format!(
             "`{name}` is a link of kind {kind}, not a network interface"
         ));
-        return Err(match below.flatten() {
-            Some(nic) => refused.with_hint(format!(
+        return Err(match lower.flatten() {
+            Some(nic) => error.with_hint(format!(
                 "specify the network interface itself: {}",
                 nic.name
             )),
-            None => refused.with_hint("specify the network interface itself; see `ip link`"),
+            None => error.with_hint("specify the network interface itself; see `ip link`"),
         });
     }
+
     let Some(master) = parent.master else {
         return Ok(());
     };
     let master = find_link_by_index(netlink, master)?;
-    // A VRF takes only the host's own packets.
+    // A VRF member is allowed, because a VRF handles only the host's own packets.
     let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
     if master.as_ref().is_some_and(is_vrf) {
         return Ok(());
     }
-    let (what, hint) = match &master {
-        Some(Link { kind, name: of, .. }) => (
+
+    let (description, hint) = match &master {
+        Some(Link {
+            kind,
+            name: master_name,
+            ..
+        }) => (
             format!(
-                "a port of the {} `{of}`",
+                "a port of the {} `{master_name}`",
                 kind.as_deref().unwrap_or("device")
             ),
-            format!("attach to {of} itself, or take `{name}` out of it"),
+            format!("attach to {master_name} itself, or take `{name}` out of it"),
         ),
         None => ("a port of another device".into(), "see `ip link`".into()),
     };
     Err(Error::conflict(format!(
-        "`{name}` is {what}, and a port can have neither macvlans nor ipvlans"
+        "`{name}` is {description}, and a port can have neither macvlans nor ipvlans"
     ))
     .with_hint(format!(
         "{hint}: {}",
@@ -296,6 +317,7 @@ fn is_macvlan_or_ipvlan(link: &Link) -> bool {
         .is_some_and(|kind| kinds.contains(&kind))
 }
 
+/// Another macvlan or ipvlan on the same parent.
 struct SiblingLink {
     who: String,
     kind: LinkKind,
@@ -311,8 +333,8 @@ fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicSubinterfaceMode) -> Stri
     }
 }
 
-/// Refuses a link that cannot coexist with the NIC's others. The kernel would say only "device or
-/// resource busy" or "invalid argument", or would change the others.
+/// Rejects a link that cannot coexist with the NIC's other macvlans and ipvlans. The kernel would
+/// only report "device or resource busy" or "invalid argument", or would change the other links.
 fn check_macvlan_ipvlan_coexistence(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -322,52 +344,56 @@ fn check_macvlan_ipvlan_coexistence(
     let Some(mode) = record.nic_mode() else {
         return Ok(());
     };
+
     let name = &parent.name;
     for other in find_other_links_on_parent(ctx, netlink, parent, record)? {
-        let what = format!(
+        let description = format!(
             "{} (`{}`)",
             describe_macvlan_or_ipvlan(other.kind, other.mode),
             other.who
         );
-        let why = if other.kind != record.kind {
+        let message = if other.kind != record.kind {
             format!(
-                "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
+                "`{name}` has {description}, and a network interface can have either macvlans or ipvlans"
             )
         } else if other.mode == NicSubinterfaceMode::Passthru {
-            format!("`{name}` has {what}, which uses the network interface alone")
+            format!("`{name}` has {description}, which uses the network interface alone")
         } else if mode == NicSubinterfaceMode::Passthru {
-            format!("`{name}` has {what}, and mode `passthru` needs the network interface alone")
+            format!(
+                "`{name}` has {description}, and mode `passthru` needs the network interface alone"
+            )
         } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
             format!(
-                "`{name}` has {what} in mode `{}`, and all ipvlans on a network interface have the \
+                "`{name}` has {description} in mode `{}`, and all ipvlans on a network interface have the \
                  same mode",
                 other.mode
             )
         } else {
             continue;
         };
-        return Err(Error::conflict(why).with_hint(other.hint));
+        return Err(Error::conflict(message).with_hint(other.hint));
     }
     Ok(())
 }
 
-/// The other links on the same NIC: the host's own, and netpipe's, which come from the records
-/// because they are in containers.
+/// Returns the other macvlans and ipvlans on the same parent. The host's own links come from the
+/// kernel. netpipe's links come from the records, because they are inside containers.
 fn find_other_links_on_parent(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     parent: &Link,
     record: &AttachmentRecord,
 ) -> Result<Vec<SiblingLink>> {
-    let mut found = Vec::new();
+    let mut siblings = Vec::new();
     let may_conflict = |other: &AttachmentRecord| {
-        let is_alike = |mode: NicSubinterfaceMode| {
+        let is_compatible = |mode: NicSubinterfaceMode| {
             mode.link_kind() == record.kind
                 && Some(mode) == record.nic_mode()
                 && mode != NicSubinterfaceMode::Passthru
         };
-        other.owner != record.owner && !other.nic_mode().is_none_or(is_alike)
+        other.owner != record.owner && !other.nic_mode().is_none_or(is_compatible)
     };
+
     for other in ctx
         .registry()?
         .find_attachments_on_link(&parent.name.parse()?, may_conflict)?
@@ -375,7 +401,8 @@ fn find_other_links_on_parent(
         let Some(mode) = other.nic_mode() else {
             continue;
         };
-        // A compatible link is no obstacle, and neither is the record of a vanished target.
+
+        // Ignore the record of a target that no longer exists.
         let target_state = target_state::query_for_record(ctx, &other);
         if matches!(
             target_state,
@@ -384,15 +411,16 @@ fn find_other_links_on_parent(
             continue;
         }
         let AttachmentId { target, ifname, .. } = &other.owner;
-        found.push(SiblingLink {
+        siblings.push(SiblingLink {
             who: format!("{ifname} of {target}"),
             kind: other.kind,
             mode,
             hint: format!("detach that one first: netpipe detach {target} {ifname}"),
         });
     }
-    found.extend(find_host_sibling_links(netlink, parent, record)?);
-    Ok(found)
+
+    siblings.extend(find_host_sibling_links(netlink, parent, record)?);
+    Ok(siblings)
 }
 
 fn find_host_sibling_links(
@@ -400,12 +428,13 @@ fn find_host_sibling_links(
     parent: &Link,
     record: &AttachmentRecord,
 ) -> Result<Vec<SiblingLink>> {
-    let mut found = Vec::new();
+    let mut siblings = Vec::new();
     let links = links::list(netlink)?;
     let shim = record.host_shim()?;
+
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
-        let on_it = link.peer == Some(parent.index) && !link.peer_elsewhere;
-        let Some(mode) = link.nic_mode.filter(|_| on_it) else {
+        let is_on_parent = link.peer == Some(parent.index) && !link.peer_elsewhere;
+        let Some(mode) = link.nic_mode.filter(|_| is_on_parent) else {
             continue;
         };
         if shim
@@ -414,14 +443,15 @@ fn find_host_sibling_links(
         {
             continue;
         }
-        found.push(SiblingLink {
+
+        siblings.push(SiblingLink {
             who: format!("{} of the host", link.name),
             kind: mode.link_kind(),
             mode,
             hint: format!("delete that one first: ip link del {}", link.name),
         });
     }
-    Ok(found)
+    Ok(siblings)
 }
 
 /// Updates the parts of a record that depend on the NIC's current state: the VLAN's name and the
@@ -430,17 +460,17 @@ pub fn refresh_record_parent_and_mac(
     record: &mut AttachmentRecord,
     attach_point: &AttachPoint,
 ) -> Result<()> {
-    let (Some(on), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
+    let (Some(subinterface), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
         return Ok(());
     };
-    on.parent = nic.parent_name()?;
-    if on.mode.shares_parent_mac() {
+    subinterface.parent = nic.parent_name()?;
+    if subinterface.mode.shares_parent_mac() {
         record.mac = nic.topmost_existing_link().mac.unwrap_or(record.mac);
     }
     Ok(())
 }
 
-/// A warning if the NIC is down.
+/// Returns a warning if the NIC is down.
 pub fn link_down_warning(nic: &ParentNic) -> Option<String> {
     let link = &nic.link;
     (!link.up).then(|| {

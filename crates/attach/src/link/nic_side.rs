@@ -1,4 +1,5 @@
-//! The host side of links on a NIC: VLANs, the shim and its routes.
+//! The host side of attachments on a NIC: VLAN links, the host shim, and the routes through the
+//! shim.
 
 use std::net::IpAddr;
 
@@ -16,7 +17,8 @@ use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::other_netns;
 
-/// The steps that add the host's routes through the shim to further addresses of an attachment.
+/// Returns the steps that add the host's routes to `addresses` through the host shim. Empty if the
+/// attachment has no shim.
 pub fn plan_shim_routes(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -25,15 +27,15 @@ pub fn plan_shim_routes(
     let Some(shim) = record.host_shim()?.filter(|_| !addresses.is_empty()) else {
         return Ok(Vec::new());
     };
-    let site = HostShimKernelState::read(netlink, shim)?;
-    Ok(plan::add_host_route_steps(record, &site, addresses))
+    let shim_state = HostShimKernelState::read(netlink, shim)?;
+    Ok(plan::add_host_route_steps(record, &shim_state, addresses))
 }
 
-/// The host's part of a link on a NIC.
+/// The observed host side of an attachment on a NIC.
 #[derive(Debug)]
 pub struct NicSideState {
     pub parent: Option<Link>,
-    /// The outer VLAN, with QinQ.
+    /// The outer VLAN link, if the attachment uses QinQ.
     pub outer: Option<Link>,
     pub shim: Option<HostShimKernelState>,
 }
@@ -46,8 +48,12 @@ impl NicSideState {
             .map(|svlan| format_vlan_ifname(&record.link, svlan))
             .transpose()?;
         let parent = find(record.parent_link())?;
-        let outer = outer.and_then(|name| find(&name).transpose()).transpose()?;
+        let outer = match outer {
+            Some(name) => find(&name)?,
+            None => None,
+        };
         let shim = record.host_shim()?;
+
         Ok(Self {
             parent,
             outer,
@@ -57,98 +63,106 @@ impl NicSideState {
         })
     }
 
-    /// The steps that restore the shim and the host's routes to an attachment.
+    /// Returns the steps that restore the host shim and the host's routes to an attachment.
     pub fn shim_repair_steps(&self, record: &AttachmentRecord) -> Vec<Step> {
-        let Some(site) = &self.shim else {
+        let Some(shim_state) = &self.shim else {
             return Vec::new();
         };
-        let mut steps = plan::plan_host_shim_link_setup(site);
+        let mut steps = plan::plan_host_shim_link_setup(shim_state);
         steps.extend(plan::add_host_route_steps(
             record,
-            site,
+            shim_state,
             &record.static_and_leased_addresses(),
         ));
         steps
     }
 
-    /// The addresses to which the host has no route through the shim.
+    /// Returns the attachment's addresses to which the host has no route through the shim.
     pub fn addresses_without_shim_route(&self, record: &AttachmentRecord) -> Vec<IpAddr> {
-        let Some(site) = &self.shim else {
+        let Some(shim_state) = &self.shim else {
             return Vec::new();
         };
-        let all = record
+        record
             .static_and_leased_addresses()
             .into_iter()
-            .map(|ip| ip.ip());
-        all.filter(|ip| !site.reached.contains(ip)).collect()
+            .map(|address| address.ip())
+            .filter(|ip| !shim_state.reached.contains(ip))
+            .collect()
     }
 }
 
-/// The steps that remove the host's routes to an attachment, or the whole shim if no other
-/// attachment needs it. A removed shim is dropped from `links`.
+/// Returns the steps that remove the host's routes to an attachment, or the whole shim if no other
+/// attachment needs it. A deleted shim is also removed from `links`.
 fn plan_shim_cleanup(
     ctx: &Context,
     record: &AttachmentRecord,
-    gone: &[&AttachmentId],
+    detached: &[&AttachmentId],
     links: &mut Vec<Link>,
 ) -> Result<Vec<Step>> {
-    let there = |shim: &HostShim| links.iter().any(|link| link.name == shim.name.as_str());
-    let Some(shim) = record.host_shim()?.filter(there) else {
+    let exists = |shim: &HostShim| links.iter().any(|link| link.name == shim.name.as_str());
+    let Some(shim) = record.host_shim()?.filter(exists) else {
         return Ok(Vec::new());
     };
-    let needs_it = |other: &AttachmentRecord| {
-        let same = matches!(other.host_shim(), Ok(Some(own)) if own.name == shim.name);
-        same && !gone.contains(&&other.owner)
+
+    let needs_shim = |other: &AttachmentRecord| {
+        let has_same_shim =
+            matches!(other.host_shim(), Ok(Some(other_shim)) if other_shim.name == shim.name);
+        has_same_shim && !detached.contains(&&other.owner)
     };
     let users = ctx.registry()?.attachments_on_link(record.parent_link())?;
-    if users.iter().any(needs_it) {
+    if users.iter().any(needs_shim) {
         return teardown::delete_host_route_steps(record, &record.static_and_leased_addresses());
     }
+
     links.retain(|link| link.name != shim.name.as_str());
     Ok(vec![teardown::delete_host_shim_step(&shim)])
 }
 
-/// The steps that remove an attachment's host objects: its routes, the shim if no other attachment
-/// needs it, and netpipe's VLANs if it was their last user. `gone` lists the attachments being
-/// removed, including this one. `links` and `addresses` are the host's.
+/// Returns the steps that remove an attachment's host objects: its routes, the shim if no other
+/// attachment needs it, and netpipe's VLAN links if this was their last user. `detached` lists the
+/// attachments being removed, including this one. `links` and `addresses` are the host's.
 pub fn plan_shim_and_vlan_cleanup(
     ctx: &Context,
     record: &AttachmentRecord,
-    gone: &[&AttachmentId],
+    detached: &[&AttachmentId],
     links: &[Link],
     addresses: &[InterfaceAddress],
 ) -> Result<Vec<Step>> {
     let Some(nic) = &record.nic else {
         return Ok(Vec::new());
     };
+
     let registry = ctx.registry()?;
     let mut links = links.to_vec();
-    let mut steps = plan_shim_cleanup(ctx, record, gone, &mut links)?;
+    let mut steps = plan_shim_cleanup(ctx, record, detached, &mut links)?;
+
     let is_used_by_others = |name: &IfName| -> Result<bool> {
         let users = registry.link_users_on_machine(name)?;
-        Ok(users.iter().any(|user| !gone.contains(&user)))
+        Ok(users.iter().any(|user| !detached.contains(&user)))
     };
     let mark = auto_vlan_owner_mark(record.store);
-    let mut next = Some(match nic.svlan {
-        // The inner VLAN was never created, or is gone.
+    let mut next_vlan = Some(match nic.svlan {
+        // Start at the outer VLAN if the inner VLAN was never created or has been deleted.
         Some(svlan) if !links.iter().any(|link| link.name == nic.parent.as_str()) => {
             format_vlan_ifname(&record.link, svlan)?
         }
         _ => nic.parent.clone(),
     });
-    while let Some(name) = next.take() {
+
+    while let Some(name) = next_vlan.take() {
         let Some(link) = links.iter().find(|link| link.name == name.as_str()) else {
             break;
         };
-        let unused = teardown::is_unused_auto_vlan(link, &mark, &links, addresses);
-        if !unused
+        let is_unused = teardown::is_unused_auto_vlan(link, &mark, &links, addresses);
+        if !is_unused
             || is_used_by_others(&name)?
-            || has_foreign_uppers_in_other_netns(link, record, gone)?
+            || has_foreign_uppers_in_other_netns(link, record, detached)?
         {
             break;
         }
-        let below = links.iter().find(|below| Some(below.index) == link.peer);
-        next = below.map(|below| below.name.parse()).transpose()?;
+
+        let lower = links.iter().find(|lower| Some(lower.index) == link.peer);
+        next_vlan = lower.map(|lower| lower.name.parse()).transpose()?;
         links.retain(|link| link.name != name.as_str());
         let mark = mark.clone();
         steps.push(Step::Nic(NicSubinterfaceStep::DelUnusedVlan { name, mark }));
@@ -156,18 +170,18 @@ pub fn plan_shim_and_vlan_cleanup(
     Ok(steps)
 }
 
-/// Whether this link carries links in other namespaces that belong to another store or program, not
-/// to these attachments.
+/// Returns whether `link` has upper links in other namespaces that do not belong to the `detached`
+/// attachments, but to another store or program.
 fn has_foreign_uppers_in_other_netns(
     link: &Link,
     record: &AttachmentRecord,
-    gone: &[&AttachmentId],
+    detached: &[&AttachmentId],
 ) -> Result<bool> {
-    let marks = gone
+    let marks: Vec<String> = detached
         .iter()
-        .map(|owner| format_owner_mark(record.store, &owner.to_string()));
-    let marks: Vec<String> = marks.collect();
-    let strange = |other: &Link| {
+        .map(|owner| format_owner_mark(record.store, &owner.to_string()))
+        .collect();
+    let is_foreign = |other: &Link| {
         other
             .alias
             .as_ref()
@@ -175,5 +189,5 @@ fn has_foreign_uppers_in_other_netns(
     };
     Ok(other_netns::find_upper_links(link.index)?
         .iter()
-        .any(strange))
+        .any(is_foreign))
 }

@@ -1,4 +1,4 @@
-//! The Open vSwitch part of an attachment: its drift and its repair.
+//! Detects and repairs drift in the Open vSwitch part of an attachment.
 
 use std::fmt;
 
@@ -20,6 +20,7 @@ use netpipe_sys::ovsdb::{self, OvsPortRow, OvsdbClient};
 #[derive(Debug)]
 pub struct OvsSideState {
     pub link: Option<Link>,
+    /// The host end's name, if its port security rules are missing or outdated.
     pub unsecured: Option<netpipe_spec::IfName>,
     switch: OvsdbState,
 }
@@ -27,7 +28,8 @@ pub struct OvsSideState {
 #[derive(Debug)]
 enum OvsdbState {
     Silent(String),
-    /// The bridge, existing or to be created, and the port with the name of its actual bridge.
+    /// The bridge, which may not exist yet, and the port, if it exists, with the name of the bridge
+    /// that it is in.
     Answers(Box<OvsBridge>, Option<(String, OvsPortRow)>),
 }
 
@@ -36,7 +38,7 @@ enum OvsdbState {
 pub enum OvsDrift {
     Silent(String),
     NoBridge(IfName),
-    /// The host end is not a port of the bridge, or the port lacks its mark.
+    /// The host end is not a port of the bridge, or the port lacks the attachment's owner mark.
     NoPort(IfName),
     Vlans(IfName),
     Unusable(IfName, String),
@@ -45,17 +47,17 @@ pub enum OvsDrift {
 impl fmt::Display for OvsDrift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Silent(why) => write!(f, "cannot query Open vSwitch: {why}"),
+            Self::Silent(reason) => write!(f, "cannot query Open vSwitch: {reason}"),
             Self::NoBridge(name) => write!(f, "Open vSwitch bridge `{name}` is missing"),
             Self::NoPort(name) => {
                 write!(f, "the host's end is not in Open vSwitch bridge `{name}`")
             }
             Self::Vlans(name) => write!(f, "the VLANs of port `{name}` are not the recorded ones"),
-            Self::Unusable(name, why) => {
+            Self::Unusable(name, reason) => {
                 write!(
                     f,
                     "Open vSwitch cannot use `{name}`: {}",
-                    escape_and_truncate(why)
+                    escape_and_truncate(reason)
                 )
             }
         }
@@ -65,7 +67,8 @@ impl fmt::Display for OvsDrift {
 /// Reads an attachment's host end and its state in Open vSwitch.
 ///
 /// # Errors
-/// The kernel failed, or a signal arrived. An unreachable Open vSwitch is part of the result.
+/// A netlink request failed, or a signal arrived. An unreachable Open vSwitch is not an error, but
+/// part of the result.
 pub fn read_host_end_and_ovs_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -75,15 +78,16 @@ pub fn read_host_end_and_ovs_port(
     let mark = record.owner_mark();
     let link = links::find(netlink, name)?
         .filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
-    let switch = match query_ovs_bridge_and_port(ctx, netlink, record, name) {
-        Ok(answer) => answer,
+
+    let ovsdb_state = match query_ovs_bridge_and_port(ctx, netlink, record, name) {
+        Ok(state) => state,
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => OvsdbState::Silent(error.to_string()),
     };
     Ok(OvsSideState {
         unsecured: find_port_with_outdated_rules(record, link.as_ref())?,
         link,
-        switch,
+        switch: ovsdb_state,
     })
 }
 
@@ -93,15 +97,17 @@ fn query_ovs_bridge_and_port(
     record: &AttachmentRecord,
     name: &IfName,
 ) -> Result<OvsdbState> {
-    let access = build_connect_options(ctx, record);
+    let connect_options = build_connect_options(ctx, record);
     let spec = LinkSpec {
         kind: Some(LinkKind::Ovs),
         name: record.link.clone(),
     };
-    let local = links::find(netlink, &record.link)?;
-    let bridge = ovs::resolve_link_spec_as_bridge(netlink, &spec, local, &access)?
+
+    let host_link = links::find(netlink, &record.link)?;
+    let bridge = ovs::resolve_link_spec_as_bridge(netlink, &spec, host_link, &connect_options)?
         .map_err(|_| Error::conflict(format!("`{}` is not an Open vSwitch bridge", record.link)))?;
-    let mut client = OvsdbClient::connect(&bridge.db, access.interrupt)?;
+
+    let mut client = OvsdbClient::connect(&bridge.db, connect_options.interrupt)?;
     let port = ovsdb::find_port_and_bridge(&mut client, name.as_str())?;
     Ok(OvsdbState::Answers(Box::new(bridge), port))
 }
@@ -118,50 +124,54 @@ pub fn build_connect_options<'a>(
 
 pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState) -> Vec<OvsDrift> {
     let (bridge, port) = match &side.switch {
-        OvsdbState::Silent(why) => return vec![OvsDrift::Silent(why.clone())],
+        OvsdbState::Silent(reason) => return vec![OvsDrift::Silent(reason.clone())],
         OvsdbState::Answers(bridge, port) => (bridge, port),
     };
-    let mut found = Vec::new();
+
+    let mut drifts = Vec::new();
     if bridge.found.is_none() {
-        found.push(OvsDrift::NoBridge(record.link.clone()));
+        drifts.push(OvsDrift::NoBridge(record.link.clone()));
     }
-    let is_its = |(bridge, port): &&(String, OvsPortRow)| {
+
+    let is_recorded_port = |(bridge, port): &&(String, OvsPortRow)| {
         bridge == record.link.as_str() && port.matches_owner_mark(&record.owner_mark())
     };
-    let Some((_, port)) = port.as_ref().filter(is_its) else {
-        found.push(OvsDrift::NoPort(record.link.clone()));
-        return found;
+    let Some((_, port)) = port.as_ref().filter(is_recorded_port) else {
+        drifts.push(OvsDrift::NoPort(record.link.clone()));
+        return drifts;
     };
     let Some(name) = &record.host_ifname else {
-        return found;
+        return drifts;
     };
-    if let Err(why) = port_security::reject_userspace_ovs(record, bridge) {
-        found.push(OvsDrift::Unusable(name.clone(), why.to_string()));
+
+    if let Err(reason) = port_security::reject_userspace_ovs(record, bridge) {
+        drifts.push(OvsDrift::Unusable(name.clone(), reason.to_string()));
     }
     if !port.matches_vlan_config(record.vlan.as_ref()) {
-        found.push(OvsDrift::Vlans(name.clone()));
+        drifts.push(OvsDrift::Vlans(name.clone()));
     }
     let error = port
         .first_interface()
         .and_then(|interface| interface.error.as_ref());
     if let Some(error) = error.filter(|_| side.link.is_some()) {
-        found.push(OvsDrift::Unusable(name.clone(), error.clone()));
+        drifts.push(OvsDrift::Unusable(name.clone(), error.clone()));
     }
-    found
+    drifts
 }
 
-/// The steps that repair any drift in Open vSwitch, by recreating the port.
+/// Returns the steps that repair any drift in Open vSwitch, by recreating the port.
 pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Result<Vec<Step>> {
     let bridge = match &side.switch {
-        OvsdbState::Silent(why) => {
+        OvsdbState::Silent(reason) => {
             return Err(
-                Error::unreachable(format!("cannot query Open vSwitch: {why}"))
+                Error::unreachable(format!("cannot query Open vSwitch: {reason}"))
                     .with_hint("start it, or pass its database with --ovs-db unix:/PATH"),
             );
         }
         OvsdbState::Answers(bridge, _) => bridge,
     };
     port_security::reject_userspace_ovs(record, bridge)?;
+
     let mut steps: Vec<_> = plan::delete_port_step(record).into_iter().collect();
     if bridge.found.is_none() {
         let accept_ra = linux_bridge::read_default_accept_ra();
@@ -175,8 +185,8 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
     Ok(steps)
 }
 
-/// Removes the port of a stopped container, and returns whether there was one. Unlike a Linux bridge, Open vSwitch
-/// keeps a port whose link is gone.
+/// Removes the Open vSwitch port of a stopped container, and returns whether there was a port.
+/// Unlike a Linux bridge, Open vSwitch keeps a port after its link is deleted.
 pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(step) = plan::delete_port_step(record) else {
         return Ok(false);

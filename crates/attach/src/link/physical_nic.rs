@@ -1,4 +1,5 @@
-//! NICs that move into targets: checks before the move, their saved host state, and their return.
+//! NICs that are moved into a target: the checks before the move, saving their state on the host,
+//! and restoring it when they return.
 
 use std::time::{Duration, Instant};
 
@@ -27,38 +28,51 @@ const NIC_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 /// advertisements (RTPROT_* in linux/rtnetlink.h).
 const LEARNED_ROUTE_PROTOCOLS: [u8; 2] = [1, 9];
 
-/// Checks that a NIC may leave the host for the attachment `own`, and returns its state there.
-/// A NIC that carries the host's default route may leave only with `take_default_route`.
+/// Whether a NIC that carries the host's default route may be moved into a target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostDefaultRoutePolicy {
+    /// Reject such a NIC, because the host could lose its connection.
+    Protect,
+    /// Move the NIC anyway, as with `--take-default-route`.
+    AllowLoss,
+}
+
+/// Checks that a NIC may be moved off the host for the attachment `owner`, and returns its current
+/// state on the host.
 pub fn validate_and_snapshot_nic(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     nic: &Link,
-    own: &AttachmentId,
-    take_default_route: bool,
+    owner: &AttachmentId,
+    default_route: HostDefaultRoutePolicy,
 ) -> Result<OriginalNicState> {
     let name: IfName = nic.name.parse()?;
     let Some(mac) = nic.mac else {
         return Err(Error::usage(format!("`{name}` has no Ethernet address"))
             .with_hint("only Ethernet and similar interfaces can be moved"));
     };
-    check_nic_unused_by_other_links(ctx, netlink, nic, own)?;
-    let cannot = || format!("cannot read what `{name}` has");
-    let all = raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(cannot)?;
-    if !take_default_route {
-        check_no_default_route(nic, &all)?;
+    check_nic_unused_by_other_links(ctx, netlink, nic, owner)?;
+
+    let error_message = || format!("cannot read what `{name}` has");
+    let all_routes =
+        raw_ip_config::list_routes_of_all_links(netlink).or_fail_with(error_message)?;
+    if default_route == HostDefaultRoutePolicy::Protect {
+        check_no_default_route(nic, &all_routes)?;
     }
-    let held = raw_ip_config::list_addresses_of_all_links(netlink)
-        .or_fail_with(cannot)?
-        .into_iter();
-    let own = held.filter(|(link, _)| *link == nic.index);
-    let own = own.map(|(_, address)| address);
-    let own = own.filter(|address| !address.is_ipv6_link_local() && !address.passing);
-    let addresses: Vec<_> = own.collect();
-    let (routes, beside) = select_routes_to_restore(ctx, nic, &all, &addresses);
+
+    let addresses: Vec<_> = raw_ip_config::list_addresses_of_all_links(netlink)
+        .or_fail_with(error_message)?
+        .into_iter()
+        .filter(|(link, _)| *link == nic.index)
+        .map(|(_, address)| address)
+        .filter(|address| !address.is_ipv6_link_local() && !address.passing)
+        .collect();
+    let (routes, duplicate_routes) = select_routes_to_restore(ctx, nic, &all_routes, &addresses);
     let radio = match nic.kind {
         None => find_movable_wiphy(ctx, netlink, nic)?,
         Some(_) => None,
     };
+
     Ok(OriginalNicState {
         alias: nic.alias.clone().unwrap_or_default(),
         kind: nic.kind.clone(),
@@ -67,21 +81,22 @@ pub fn validate_and_snapshot_nic(
         up: nic.up,
         addresses,
         routes,
-        beside,
+        beside: duplicate_routes,
         settings: read_non_default_sysctls(&name),
         radio,
     })
 }
 
-/// Refuses a NIC that may carry the host's default route.
-fn check_no_default_route(nic: &Link, all: &[(u32, RawRoute)]) -> Result<()> {
+/// Rejects a NIC that carries the host's default route, or may carry it through a next-hop object.
+fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> {
     let name = &nic.name;
     let is_default = |route: &RawRoute| route.is_default() && route.is_unicast();
-    let of = |link: u32| {
-        let mut found = all.iter().filter(move |(index, _)| *index == link);
-        found.find(|(_, route)| is_default(route))
+    let default_route_of = |link: u32| {
+        let mut link_routes = routes.iter().filter(move |(index, _)| *index == link);
+        link_routes.find(|(_, route)| is_default(route))
     };
-    if let Some((_, default)) = of(nic.index) {
+
+    if let Some((_, default)) = default_route_of(nic.index) {
         return Err(Error::conflict(format!(
             "the host's default route leaves by `{name}`: {default}"
         ))
@@ -89,7 +104,8 @@ fn check_no_default_route(nic: &Link, all: &[(u32, RawRoute)]) -> Result<()> {
             "the host may lose its connection; pass --take-default-route to move it anyway",
         ));
     }
-    let Some((_, default)) = of(0) else {
+
+    let Some((_, default)) = default_route_of(0) else {
         return Ok(());
     };
     Err(Error::conflict(format!(
@@ -100,46 +116,53 @@ fn check_no_default_route(nic: &Link, all: &[(u32, RawRoute)]) -> Result<()> {
     )))
 }
 
-/// The routes to restore when a NIC returns: the unique ones, and those that share destination and
-/// metric with another. Warns about multipath routes, which are not restored.
+/// Returns the routes to restore when a NIC returns to the host, in two lists: the unique routes,
+/// and the routes that share destination and metric with another route. Warns about multipath
+/// routes, which are not restored.
 fn select_routes_to_restore(
     ctx: &Context,
     nic: &Link,
-    all: &[(u32, RawRoute)],
+    all_routes: &[(u32, RawRoute)],
     addresses: &[RawAddress],
 ) -> (Vec<RawRoute>, Vec<RawRoute>) {
-    let comes_back = |(link, route): &&(u32, RawRoute)| {
-        let made = |address: &RawAddress| address.implies_prefix_route(route.destination);
-        let by_kernel = route.is_proto_kernel() && addresses.iter().any(made);
+    let needs_restoring = |(link, route): &&(u32, RawRoute)| {
+        let implies_route = |address: &RawAddress| address.implies_prefix_route(route.destination);
+        let is_connected_route = route.is_proto_kernel() && addresses.iter().any(implies_route);
         *link == nic.index
             && !route.is_kernel_local_or_multicast()
-            && !by_kernel
+            && !is_connected_route
             && !LEARNED_ROUTE_PROTOCOLS.contains(&route.protocol)
     };
-    let own = all.iter().filter(comes_back);
-    let own = own.map(|(_, route)| route.clone());
-    let (shared, own): (Vec<_>, Vec<_>) = own.partition(|route| route.shared);
-    for route in shared {
+
+    let (multipath, restorable): (Vec<_>, Vec<_>) = all_routes
+        .iter()
+        .filter(needs_restoring)
+        .map(|(_, route)| route.clone())
+        .partition(|route| route.shared);
+    for route in multipath {
         ctx.warn(format!(
             "the route `{route} dev {}` has several next hops or a next-hop object: it does not \
              come back by itself",
             nic.name
         ));
     }
-    let place = |route: &RawRoute| (route.destination, route.metric, route.table);
-    let alone = |route: &RawRoute| {
-        let same = all.iter().filter(|(_, other)| place(other) == place(route));
-        same.count() == 1
+
+    let route_key = |route: &RawRoute| (route.destination, route.metric, route.table);
+    let is_unique = |route: &RawRoute| {
+        let same_key = all_routes
+            .iter()
+            .filter(|(_, other)| route_key(other) == route_key(route));
+        same_key.count() == 1
     };
-    own.into_iter().partition(alone)
+    restorable.into_iter().partition(is_unique)
 }
 
-/// Refuses a NIC that other links or attachments depend on.
+/// Rejects a NIC that other links or attachments depend on.
 fn check_nic_unused_by_other_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     nic: &Link,
-    own: &AttachmentId,
+    owner: &AttachmentId,
 ) -> Result<()> {
     let name = &nic.name;
     if nic.is_bridge() {
@@ -148,42 +171,46 @@ fn check_nic_unused_by_other_links(
                 .with_hint(format!("plug the target into it: `bridge:{name}`")),
         );
     }
+
     let links = links::list(netlink)?;
     if let Some(master) = nic.master {
         let master = links.iter().find(|link| link.index == master);
-        let of = master.map_or("another link", |master| master.name.as_str());
+        let master_name = master.map_or("another link", |master| master.name.as_str());
         return Err(
-            Error::conflict(format!("`{name}` is a port of `{of}`")).with_hint(format!(
+            Error::conflict(format!("`{name}` is a port of `{master_name}`")).with_hint(format!(
                 "take it out first: {}",
                 port::format_port_removal_command(ctx, name)
             )),
         );
     }
-    // Check attachments first: detaching them also removes the links that netpipe created on it.
-    check_no_other_attachments(ctx, name, own)?;
+
+    // Check attachments before other links: detaching an attachment also removes the links that
+    // netpipe created on the NIC.
+    check_no_other_attachments(ctx, name, owner)?;
+
     // The ends of a veth pair refer to each other, but that is no dependency.
-    let pair = |link: &Link| nic.peer == Some(link.index) && !nic.peer_elsewhere;
-    let on_it: Vec<_> = links
+    let is_veth_peer = |link: &Link| nic.peer == Some(link.index) && !nic.peer_elsewhere;
+    let dependents: Vec<_> = links
         .iter()
-        .filter(|link| link.is_port_or_upper_of(nic.index) && !pair(link))
+        .filter(|link| link.is_port_or_upper_of(nic.index) && !is_veth_peer(link))
         .map(|link| format!("`{}`", link.name))
         .collect();
-    if !on_it.is_empty() {
+    if !dependents.is_empty() {
         return Err(Error::conflict(format!(
             "`{name}` carries {}, which would be cut off",
-            on_it.join(", ")
+            dependents.join(", ")
         ))
         .with_hint("delete what is on it first, or move that instead"));
     }
     Ok(())
 }
 
-/// Refuses a NIC that other attachments use.
-fn check_no_other_attachments(ctx: &Context, name: &str, own: &AttachmentId) -> Result<()> {
+/// Rejects a NIC that other attachments use.
+fn check_no_other_attachments(ctx: &Context, name: &str, owner: &AttachmentId) -> Result<()> {
     let name: IfName = name.parse()?;
     let registry = ctx.registry()?;
     let mut users = registry.attachment_ids_on_link(&name)?;
-    users.retain(|user| user != own);
+    users.retain(|user| user != owner);
     match users.first() {
         None => Ok(()),
         Some(AttachmentId { target, ifname, .. }) => Err(Error::conflict(format!(
@@ -193,51 +220,59 @@ fn check_no_other_attachments(ctx: &Context, name: &str, own: &AttachmentId) -> 
     }
 }
 
-/// The radio of a wireless NIC. Its other interfaces move with it, so it is refused if one is up.
+/// Returns the radio (wiphy) of a wireless NIC, or `None` for other NICs. The radio's other
+/// interfaces move with it, so this fails if one of them is up.
 fn find_movable_wiphy(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     nic: &Link,
 ) -> Result<Option<u32>> {
-    let cannot = || "cannot list the wireless devices".to_owned();
-    let Some(mut radios) = Nl80211Socket::open().or_fail_with(cannot)? else {
+    let error_message = || "cannot list the wireless devices".to_owned();
+    let Some(mut radios) = Nl80211Socket::open().or_fail_with(error_message)? else {
         return Ok(None);
     };
-    let all = radios.list_interfaces().or_fail_with(cannot)?;
-    let Some(own) = all.iter().find(|one| one.index == nic.index) else {
+    let interfaces = radios.list_interfaces().or_fail_with(error_message)?;
+    let Some(nic_interface) = interfaces
+        .iter()
+        .find(|interface| interface.index == nic.index)
+    else {
         return Ok(None);
     };
-    let mut others = Vec::new();
-    for one in &all {
-        if one.radio != own.radio || one.index == nic.index {
+
+    let mut siblings = Vec::new();
+    for interface in &interfaces {
+        if interface.radio != nic_interface.radio || interface.index == nic.index {
             continue;
         }
-        others.extend(link::get_by_index(netlink, one.index).or_fail_with(cannot)?);
+        siblings.extend(link::get_by_index(netlink, interface.index).or_fail_with(error_message)?);
     }
-    if let Some(busy) = others.iter().find(|link| link.up) {
+
+    if let Some(active) = siblings.iter().find(|link| link.up) {
         return Err(Error::conflict(format!(
             "`{}` is on the same wireless device as `{}`, and would be cut off",
-            busy.name, nic.name
+            active.name, nic.name
         ))
         .with_hint(format!(
             "a wireless device moves with all its interfaces; to allow that: ip link set {} down",
-            busy.name
+            active.name
         )));
     }
-    if !others.is_empty() {
-        let names: Vec<_> = others.iter().map(|link| link.name.as_str()).collect();
+
+    if !siblings.is_empty() {
+        let names: Vec<_> = siblings.iter().map(|link| link.name.as_str()).collect();
         ctx.warn(format!(
             "a wireless device moves with all its interfaces: {} goes along with `{}`",
             names.join(", "),
             nic.name
         ));
     }
-    Ok(Some(own.radio))
+    Ok(Some(nic_interface.radio))
 }
 
-/// A NIC's sysctls that differ from the defaults. The kernel resets them when it moves.
+/// Reads a NIC's sysctls that differ from the defaults. The kernel resets them when the NIC changes
+/// namespace.
 fn read_non_default_sysctls(name: &IfName) -> Vec<Sysctl> {
-    let mut own = Vec::new();
+    let mut sysctls = Vec::new();
     for family in ["ipv4", "ipv6"] {
         let directory = format!("/proc/sys/net/{family}/conf/{name}");
         let Ok(entries) = std::fs::read_dir(directory) else {
@@ -247,67 +282,81 @@ fn read_non_default_sysctls(name: &IfName) -> Vec<Sysctl> {
             let Ok(setting) = entry.file_name().into_string() else {
                 continue;
             };
-            // Settings that only the kernel sets, or that follow the NIC's own MTU.
+            // Skip the settings that only the kernel sets, or that follow the NIC's MTU.
             if ["mc_forwarding", "mtu"].contains(&setting.as_str()) {
                 continue;
             }
-            let key = |of: &str| format!("net/{family}/conf/{of}/{setting}");
-            let now = sysctl::get(&key(name.as_str()));
-            if let Some(now) = now.filter(|now| sysctl::get(&key("default")).as_ref() != Some(now))
+
+            let key = |interface: &str| format!("net/{family}/conf/{interface}/{setting}");
+            let value = sysctl::get(&key(name.as_str()));
+            if let Some(value) =
+                value.filter(|value| sysctl::get(&key("default")).as_ref() != Some(value))
             {
-                own.push(Sysctl::new(key(name.as_str()), now));
+                sysctls.push(Sysctl::new(key(name.as_str()), value));
             }
         }
     }
-    own.sort_by(|one, other| one.key.cmp(&other.key));
-    own
+
+    sysctls.sort_by(|a, b| a.key.cmp(&b.key));
+    sysctls
 }
 
-/// Finds a NIC on the host, by its mark or by its original name and MAC.
+/// Finds a NIC on the host, by its owner mark or by its original name and MAC.
 fn find_nic_on_host(
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<Option<Link>> {
     let mark = record.owner_mark();
-    let all = links::list(netlink)?;
-    let mac = record.home.as_ref().map(|home| home.mac);
+    let host_links = links::list(netlink)?;
+    let mac = record.home.as_ref().map(|original_nic| original_nic.mac);
+
     let is_marked = |link: &&Link| link.alias.as_ref() == Some(&mark);
-    let as_it_was = |link: &&Link| {
+    let has_original_identity = |link: &&Link| {
         link.name == record.link.as_str() && link.mac == mac && !links::has_owner_mark(link)
     };
-    let found = all.iter().find(is_marked);
-    Ok(found.or_else(|| all.iter().find(as_it_was)).cloned())
+    let marked = host_links.iter().find(is_marked);
+    Ok(marked
+        .or_else(|| host_links.iter().find(has_original_identity))
+        .cloned())
 }
 
-/// Waits for the kernel to return a NIC from a dead namespace, and returns whether it is on the
-/// host. A virtual one never returns.
+/// Waits for the kernel to return a NIC from a destroyed namespace, and returns whether the NIC is
+/// on the host. A virtual NIC never returns.
 fn wait_for_nic_return(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<bool> {
-    let cannot = || format!("cannot wait for `{}`", record.link);
-    let end = Instant::now() + NIC_RETURN_TIMEOUT;
-    let events = LinkMonitor::subscribe().or_fail_with(cannot)?;
-    let is_virtual = record.home.as_ref().is_none_or(|home| home.kind.is_some());
+    let error_message = || format!("cannot wait for `{}`", record.link);
+    let deadline = Instant::now() + NIC_RETURN_TIMEOUT;
+    let events = LinkMonitor::subscribe().or_fail_with(error_message)?;
+    let is_virtual = record
+        .home
+        .as_ref()
+        .is_none_or(|original_nic| original_nic.kind.is_some());
+
     loop {
         if find_nic_on_host(netlink, record)?.is_some() {
             return Ok(true);
         }
-        if is_virtual || Instant::now() >= end {
+        if is_virtual || Instant::now() >= deadline {
             return Ok(false);
         }
         ctx.interrupt.fail_if_interrupted()?;
         events
-            .wait_for_change(&ctx.interrupt, Some(end))
-            .or_fail_with(cannot)?;
+            .wait_for_change(&ctx.interrupt, Some(deadline))
+            .or_fail_with(error_message)?;
     }
 }
 
 /// Explains why a NIC has not returned to the host.
 fn missing_nic_message(record: &AttachmentRecord) -> String {
     let name = &record.link;
-    match record.home.as_ref().and_then(|home| home.kind.as_ref()) {
+    match record
+        .home
+        .as_ref()
+        .and_then(|original_nic| original_nic.kind.as_ref())
+    {
         Some(kind) => format!(
             "`{name}` is virtual (a {kind}), so the kernel has destroyed it with the namespace \
              it was in"
@@ -319,12 +368,17 @@ fn missing_nic_message(record: &AttachmentRecord) -> String {
     }
 }
 
-/// Fails if a NIC whose target is gone has not returned, but still may.
+/// Waits for a physical NIC to return to the host after its target has ended. Fails if it does not
+/// return in time.
 pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let may_come = record.home.as_ref().is_some_and(|home| home.kind.is_none());
-    if record.kind != LinkKind::Phys || !may_come {
+    let can_return = record
+        .home
+        .as_ref()
+        .is_some_and(|original_nic| original_nic.kind.is_none());
+    if record.kind != LinkKind::Phys || !can_return {
         return Ok(());
     }
+
     if wait_for_nic_return(ctx, &mut ctx.open_host_netlink()?, record)? {
         Ok(())
     } else {
@@ -337,7 +391,7 @@ pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> 
     }
 }
 
-/// Restores the saved state of a NIC that the kernel returns to the host.
+/// Waits for the kernel to return a NIC to the host, and restores the NIC's saved state.
 pub fn restore_nic_on_host(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -348,8 +402,9 @@ pub fn restore_nic_on_host(
     Ok(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Selects the failed steps of a NIC's return that must be retried. Once the NIC is on the host, a
-/// missing part, such as a route whose gateway moved away, does not keep its record alive.
+/// Returns the failed steps of a NIC's return that must be retried. Once the NIC is back on the
+/// host, a setting that cannot be restored, such as a route whose gateway has moved, only causes a
+/// warning and does not keep the record alive.
 pub fn filter_failures_to_retry(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -359,32 +414,36 @@ pub fn filter_failures_to_retry(
     if record.kind != LinkKind::Phys {
         return Ok(failed);
     }
-    let is_home =
+
+    let is_on_host =
         find_nic_on_host(host, record)?.is_some_and(|link| link.name == record.link.as_str());
-    if !is_home && failed.is_empty() {
+    if !is_on_host && failed.is_empty() {
         ctx.warn(missing_nic_message(record));
     }
-    let mut kept = FailedSteps::new();
-    for (step, why) in failed {
-        let going = matches!(&step, Step::Phys(nic) if matches!(**nic, PhysicalNicStep::GoHome(_)));
-        if is_home && going && !fault_injection::is_injected_error(&why) {
-            let hints = why.hints().join("; ");
+
+    let mut to_retry = FailedSteps::new();
+    for (step, error) in failed {
+        let is_return_step =
+            matches!(&step, Step::Phys(nic) if matches!(**nic, PhysicalNicStep::GoHome(_)));
+        if is_on_host && is_return_step && !fault_injection::is_injected_error(&error) {
+            let hints = error.hints().join("; ");
             ctx.warn(format!(
-                "`{}` is back on the host, but {why} {hints}",
+                "`{}` is back on the host, but {error} {hints}",
                 record.link
             ));
         } else {
-            kept.push((step, why));
+            to_retry.push((step, error));
         }
     }
-    Ok(kept)
+    Ok(to_retry)
 }
 
-/// Restores the NIC of a stopped container on the host. Returns whether there was one.
+/// Restores a stopped container's NIC on the host. Returns whether there was a NIC to restore.
 pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.kind != LinkKind::Phys {
         return Ok(false);
     }
+
     let mut host = ctx.open_host_netlink()?;
     let mark = record.owner_mark();
     let is_marked =
@@ -392,14 +451,15 @@ pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Resul
     if !is_marked {
         return Ok(false);
     }
+
     let steps = teardown::detach_link_steps(record)?;
     let failed = Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&steps);
     let failed = filter_failures_to_retry(ctx, &mut host, record, failed)?;
     first_failed_step_error(failed).map(|()| true)
 }
 
-/// Returns a NIC to the host, from the target or wherever the kernel put it, so that it can be
-/// moved in again. Saves its host state in `pending`.
+/// Moves a NIC back to the host, from the target or from wherever the kernel put it, so that it can
+/// be moved into the target again. Saves its host state in `pending`.
 pub fn return_nic_to_host(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -409,14 +469,16 @@ pub fn return_nic_to_host(
     let mark = record.owner_mark();
     let mut links = open_target.inside.links.iter();
     if !links.any(|link| link.alias.as_ref() == Some(&mark)) {
-        // The kernel may still be returning it.
+        // The NIC is not in the target, so the kernel may still be moving it back to the host.
         wait_for_nic_return(ctx, &mut open_target.host, record)?;
     }
+
     let steps = teardown::detach_link_steps(record)?;
     first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&steps))?;
+
     let name = &record.link;
-    let found = links::find(&mut open_target.host, name)?;
-    let Some(nic) = found else {
+    let host_link = links::find(&mut open_target.host, name)?;
+    let Some(nic) = host_link else {
         return Err(
             Error::not_found(missing_nic_message(record)).with_hint(format!(
                 "create `{name}` again, or detach: netpipe detach {}",
@@ -424,16 +486,23 @@ pub fn return_nic_to_host(
             )),
         );
     };
-    // The original attach already allowed it to take the default route.
-    let home = validate_and_snapshot_nic(ctx, &mut open_target.host, &nic, &record.owner, true)?;
-    if let Some(before) = &record.home {
-        if before.mac == record.mac {
-            pending.mac = home.mac;
+
+    // Do not check the default route again: the original attach already allowed the move.
+    let original_nic = validate_and_snapshot_nic(
+        ctx,
+        &mut open_target.host,
+        &nic,
+        &record.owner,
+        HostDefaultRoutePolicy::AllowLoss,
+    )?;
+    if let Some(previous) = &record.home {
+        if previous.mac == record.mac {
+            pending.mac = original_nic.mac;
         }
-        if before.mtu == record.mtu {
-            pending.mtu = home.mtu;
+        if previous.mtu == record.mtu {
+            pending.mtu = original_nic.mtu;
         }
     }
-    pending.home = Some(Box::new(home));
+    pending.home = Some(Box::new(original_nic));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Compares a port's security with its record.
+//! Compares a port's security rules in nftables with the attachment's record.
 
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_plan::port_security::SecuredPort;
@@ -7,7 +7,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::firewall::PortIngressTable;
 use netpipe_sys::link::Link;
 
-/// The name of an existing port whose table is not as recorded.
+/// Returns the port's name if the port exists, should be secured, and its nftables table differs
+/// from the record.
 pub fn find_port_with_outdated_rules(
     record: &AttachmentRecord,
     link: Option<&Link>,
@@ -15,8 +16,8 @@ pub fn find_port_with_outdated_rules(
     let Some(port) = link.and(SecuredPort::from_record(record)) else {
         return Ok(None);
     };
-    let holds = PortIngressTable(&port.name).has_exact_rules(&port.build_nft_chains());
-    let holds =
-        holds.or_fail_with(|| format!("cannot read the port security of `{}`", port.name))?;
-    Ok((!holds).then_some(port.name))
+    let has_exact_rules = PortIngressTable(&port.name)
+        .has_exact_rules(&port.build_nft_chains())
+        .or_fail_with(|| format!("cannot read the port security of `{}`", port.name))?;
+    Ok((!has_exact_rules).then_some(port.name))
 }

@@ -1,4 +1,4 @@
-//! The steps that create an attachment, from its record and the current state.
+//! Plans the steps that create an attachment, from its record and the target's current state.
 
 use ipnetwork::IpNetwork;
 
@@ -22,7 +22,8 @@ use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
-/// The `accept_ra` of a bridge that is being created. Any other bridge keeps its own.
+/// Returns the current `accept_ra` value for a bridge that is about to be created or is half
+/// created. Returns `None` for any other bridge, whose setting is left alone.
 fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
@@ -43,44 +44,47 @@ fn read_accept_ra_if_bridge_is_new(
     }
 }
 
-/// Makes the announcement wait until the bridge port forwards; it would be lost before.
+/// Makes the address announcement wait until the bridge port is forwarding. An earlier announcement
+/// would be lost.
 fn insert_forwarding_wait_step(
     name: &IfName,
     bridge: &ExistingOrMissingBridge,
     steps: &mut Vec<Step>,
 ) {
-    let Some(at) = find_announce_step_index(steps) else {
+    let Some(announce_index) = find_announce_step_index(steps) else {
         return;
     };
-    if let Step::Announce { port, .. } = &mut steps[at] {
+    if let Step::Announce { port, .. } = &mut steps[announce_index] {
         *port = Some(name.clone());
     }
     if let ExistingOrMissingBridge::Existing(Link { stp: true, .. }) = bridge {
         let port = name.clone();
-        steps.insert(at, Step::AwaitForwarding { port });
+        steps.insert(announce_index, Step::AwaitForwarding { port });
     }
 }
 
-/// The steps that create an attachment from scratch, with these default routes.
+/// Plans the steps that create an attachment from scratch, with the default routes in `defaults`.
 pub fn plan_attachment(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
     attach_point: &AttachPoint,
     rules: &[BridgeAcceptRule],
     netns_state: &NetnsSnapshot,
-    far: Option<link_kind::veth::VethPeerTarget<'_>>,
+    peer: Option<link_kind::veth::VethPeerTarget<'_>>,
 ) -> Result<Vec<Step>> {
     let accept_ra = read_accept_ra_if_bridge_is_new(record, attach_point);
-    let wanted = link_kind::LinkPlanInput {
+    let input = link_kind::LinkPlanInput {
         record,
         attach_point,
         rules,
         accept_ra: accept_ra.as_deref(),
-        far,
+        far: peer,
     };
-    let enter = wanted.far.as_ref().map(|far| far.enter);
-    let mut steps = link_kind::create_link_steps(&wanted)?;
-    // A name that the user chose may still have the table of a stopped container.
+    let peer_nsenter = input.far.as_ref().map(|peer| peer.enter);
+
+    let mut steps = link_kind::create_link_steps(&input)?;
+    // A port name that the user chose may still have the nftables table of a stopped container's
+    // port.
     if let Some(port) = &record.host_ifname
         && (record.has_port_security()
             || !names::is_generated_host_ifname(port.as_str())
@@ -88,34 +92,37 @@ pub fn plan_attachment(
     {
         steps.insert(0, Step::DelUnusedPortTable(port.clone()));
     }
-    // Shape before the link is up, so that no packet leaves unshaped.
-    steps.extend(shaping::new_link_qdisc_steps(record, enter)?);
+
+    // Set up traffic shaping before the link is up, so that no packet leaves unshaped.
+    steps.extend(shaping::new_link_qdisc_steps(record, peer_nsenter)?);
     steps.extend(plan_addresses_and_routes(
         record,
         defaults,
         &record.addresses,
         netns_state,
     )?);
+
     // Request leases before the announcement, or last if there is none.
-    let at = find_announce_step_index(&steps).unwrap_or(steps.len());
-    let questions = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, netns_state);
-    steps.splice(at..at, questions);
+    let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
+    let lease_steps = lease::dhcp_or_slaac_request_steps(record, &record.leasing.asks, netns_state);
+    steps.splice(announce_index..announce_index, lease_steps);
+
     if let (AttachPoint::Bridge(bridge), Some(port)) = (attach_point, &record.host_ifname) {
         insert_forwarding_wait_step(port, bridge, &mut steps);
     }
     if *attach_point == AttachPoint::Veth {
-        steps.extend(link_kind::veth::peer_announce_steps(&wanted)?);
+        steps.extend(link_kind::veth::peer_announce_steps(&input)?);
     }
     Ok(steps)
 }
 
 fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
-    let tells = |step: &Step| matches!(step, Step::Announce { .. });
-    steps.iter().position(tells)
+    let is_announce = |step: &Step| matches!(step, Step::Announce { .. });
+    steps.iter().position(is_announce)
 }
 
-/// The steps that give the record's interface these addresses and default routes, and all its other
-/// routes.
+/// Plans the steps that give the record's interface `addresses`, the default routes in `defaults`,
+/// and all other routes of the record.
 pub fn plan_addresses_and_routes(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
@@ -124,7 +131,7 @@ pub fn plan_addresses_and_routes(
 ) -> Result<Vec<Step>> {
     let (routes, defaults) =
         lease_dependent_routes::routes_usable_now(record, defaults, netns_state);
-    let wanted = addressing::DesiredIpConfig {
+    let desired = addressing::DesiredIpConfig {
         dev: &record.owner.ifname,
         mac: record.mac,
         mtu: record.mtu,
@@ -139,20 +146,22 @@ pub fn plan_addresses_and_routes(
         announce: record.should_announce_addresses(),
         follows_routers: record.accepts_ra(),
     };
-    let mut steps = addressing::ip_config_steps(&wanted, netns_state)?;
+    let mut steps = addressing::ip_config_steps(&desired, netns_state)?;
+
     let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == LO_DISABLE_IPV6_SYSCTL);
     if record.is_host_target() && steps.iter().any(turns_on_ipv6) {
         return Err(Error::conflict("IPv6 is turned off on this host")
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
-    let at = find_announce_step_index(&steps).unwrap_or(steps.len());
+
+    let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
     let policy =
         policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
-    steps.splice(at..at, policy.map(Step::Policy));
+    steps.splice(announce_index..announce_index, policy.map(Step::Policy));
     Ok(steps)
 }
 
-/// Applies these steps to a target's snapshot.
+/// Simulates the effect of `steps` on a target's snapshot.
 pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step]) {
     for step in steps {
         match step {
@@ -165,16 +174,18 @@ pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step
             Step::Policy(PolicyRoutingStep::AddRoute { dev, route }) => {
                 netns_state.add_planned_table_route(route, dev);
             }
-            Step::Policy(PolicyRoutingStep::DelRoute { route: gone, .. }) => {
+            Step::Policy(PolicyRoutingStep::DelRoute { route: deleted, .. }) => {
                 let routes = &mut netns_state.policy.routes;
-                routes.retain(|it| it.table != gone.table || !it.route.is_same_as(&gone.route));
+                routes.retain(|entry| {
+                    entry.table != deleted.table || !entry.route.is_same_as(&deleted.route)
+                });
             }
-            Step::DelRoute(gone) => {
-                let link = netns_state.link(&gone.dev).map(|link| link.index);
+            Step::DelRoute(deleted) => {
+                let link = netns_state.link(&deleted.dev).map(|link| link.index);
                 netns_state.routes.retain(|route| {
                     Some(route.link) != link
-                        || route.destination != gone.route.destination
-                        || route.metric != gone.route.metric
+                        || route.destination != deleted.route.destination
+                        || route.metric != deleted.route.metric
                 });
             }
             Step::SetSysctl {

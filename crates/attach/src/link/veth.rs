@@ -1,4 +1,4 @@
-//! The far end of a veth pair between two targets.
+//! Handles the peer end of a veth pair between two targets.
 
 use std::iter;
 use std::time::Duration;
@@ -19,84 +19,89 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::{AttachRequest, IfName};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Resolves and locks a request's target, and the far target of a veth pair. If one gets a new
-/// namespace during the wait for the locks, the new one is used.
+/// Resolves and locks a request's target and, for a veth pair, the peer target. If a target gets a
+/// new namespace while this waits for the locks, it is resolved again.
 pub fn resolve_and_lock_targets(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<(ResolvedTarget, Option<ResolvedTarget>, Vec<TargetLock>)> {
     for _ in 0..2 {
-        let (near, far) = resolve_target_and_peer(ctx, request, wait)?;
-        let both = || iter::once(&near).chain(&far);
-        let locks = ctx.lock_targets(both().map(|place| &place.target))?;
-        if both().all(ResolvedTarget::still_has_same_netns) {
-            return Ok((near, far, locks));
+        let (resolved_target, peer_target) = resolve_target_and_peer(ctx, request, wait)?;
+        let targets = || iter::once(&resolved_target).chain(&peer_target);
+        let locks = ctx.lock_targets(targets().map(|target| &target.target))?;
+        if targets().all(ResolvedTarget::still_has_same_netns) {
+            return Ok((resolved_target, peer_target, locks));
         }
     }
-    let far = request.peer.as_ref();
-    let far = far.map_or_else(String::new, |peer| format!(" or `{}`", peer.target));
+
+    let peer = request.peer.as_ref();
+    let peer_suffix = peer.map_or_else(String::new, |peer| format!(" or `{}`", peer.target));
     Err(Error::failed(format!(
-        "`{}`{far} changed its network namespace twice while another netpipe worked on it",
+        "`{}`{peer_suffix} changed its network namespace twice while another netpipe worked on it",
         request.target
     ))
     .with_hint("see what restarts it, and repeat the command"))
 }
 
-/// Resolves the targets without locking them.
+/// Resolves a request's target and, for a veth pair, the peer target, without locking them.
 pub fn resolve_target_and_peer(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<(ResolvedTarget, Option<ResolvedTarget>)> {
-    let near = ctx
+    let resolved_target = ctx
         .resolve_target(&request.target, wait)
         .map_err(|error| not_found::add_missing_target_hint(ctx, request, error))
         .map_err(|error| ctx.add_owning_target_hint(&request.target, error))?;
+
     let Some(peer) = &request.peer else {
-        return Ok((near, None));
+        return Ok((resolved_target, None));
     };
-    let far = ctx
+    let peer_target = ctx
         .resolve_target(&peer.target, wait)
         .map_err(|error| error.with_prefix("the other end"))?;
-    if near.netns.is_same(&far.netns) {
+    if resolved_target.netns.is_same(&peer_target.netns) {
         return Err(Error::usage(format!(
             "`{}` and `{}` are the same network namespace",
-            near.target, far.target
+            resolved_target.target, peer_target.target
         ))
         .with_hint("specify another target behind `veth:`"));
     }
-    Ok((near, Some(far)))
+    Ok((resolved_target, Some(peer_target)))
 }
 
-/// The request with its far target under the canonical name.
+/// Returns a copy of the request that names its peer target by the canonical name.
 pub fn with_canonical_peer_name(
     request: &AttachRequest,
-    far: Option<&ResolvedTarget>,
+    peer_target: Option<&ResolvedTarget>,
 ) -> AttachRequest {
     let mut request = request.clone();
-    if let (Some(peer), Some(far)) = (&mut request.peer, far) {
-        peer.target.clone_from(&far.target);
+    if let (Some(peer), Some(peer_target)) = (&mut request.peer, peer_target) {
+        peer.target.clone_from(&peer_target.target);
     }
     request
 }
 
-/// Drafts the far end of the veth pair of `near`. Chooses names and addresses, and reserves
-/// nothing.
+/// Drafts the peer end of the veth pair that belongs to the attachment `pair_owner`. Chooses its
+/// name and addresses, but reserves nothing.
 pub fn build_peer_end_record(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
-    near: &AttachmentId,
+    pair_owner: &AttachmentId,
     request: &AttachRequest,
 ) -> Result<VethPeerRecord> {
-    let (Some(far), Some(spec)) = (&open_target.far, &request.peer) else {
+    let (Some(peer_target), Some(spec)) = (&open_target.far, &request.peer) else {
         return Err(Error::failed("the other end is not known"));
     };
-    let target = &far.place.target;
-    let reserved = list_ifnames_taken_in_peer_target(ctx, far, near)?;
+
+    let target = &peer_target.place.target;
+    let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
     let ifname = match &request.peer_ifname {
-        None => far.inside.first_free_ifname(&far.place, &reserved),
-        Some(name) if far.inside.link(name).is_some() || reserved.contains(name) => {
+        None => peer_target
+            .inside
+            .first_free_ifname(&peer_target.place, &taken_names),
+        Some(name) if peer_target.inside.link(name).is_some() || taken_names.contains(name) => {
             return Err(
                 Error::conflict(format!("`{name}` is in `{target}` already"))
                     .with_hint("specify another name with --peer-ifname"),
@@ -104,17 +109,21 @@ pub fn build_peer_end_record(
         }
         Some(name) => name.clone(),
     };
+
     let owner = ctx.attachment_id(target, &ifname);
     let addresses: Vec<_> = request
         .peer_addresses
         .iter()
         .map(|address| address.ip)
         .collect();
+    let allow_same_subnet = false;
     for address in &addresses {
-        far.inside
-            .check_address_free(*address, &ifname, false)
+        peer_target
+            .inside
+            .check_address_free(*address, &ifname, allow_same_subnet)
             .map_err(|error| error.with_prefix(&format!("in `{target}`")))?;
     }
+
     Ok(VethPeerRecord {
         target: target.clone(),
         mac: match &request.peer_mac {
@@ -122,107 +131,119 @@ pub fn build_peer_end_record(
             None => names::derive_target_mac(&owner),
         },
         ifname,
-        container: far.place.container.clone(),
-        sandbox: far.place.sandbox.clone(),
-        engine: far.place.engine.clone(),
-        described_in: far.place.described_in.clone(),
-        netns_cookie: far.inside.cookie,
+        container: peer_target.place.container.clone(),
+        sandbox: peer_target.place.sandbox.clone(),
+        engine: peer_target.place.engine.clone(),
+        described_in: peer_target.place.described_in.clone(),
+        netns_cookie: peer_target.inside.cookie,
         addresses,
         shape: spec.shape,
         saved: Vec::new(),
     })
 }
 
-/// The interface names recorded in the far target, whether their links exist or not. The existing
-/// pair of `near` is left out, since this one replaces it.
+/// Returns the interface names that are recorded in the peer target, whether or not their links
+/// exist. The existing peer end of `pair_owner` is left out, because the new pair replaces it.
 fn list_ifnames_taken_in_peer_target(
     ctx: &Context,
-    far: &OpenVethPeerTarget,
-    near: &AttachmentId,
+    peer_target: &OpenVethPeerTarget,
+    pair_owner: &AttachmentId,
 ) -> Result<Vec<IfName>> {
     let registry = ctx.registry()?;
-    let target = &far.place.target;
-    let own = registry
+    let target = &peer_target.place.target;
+    let mut names: Vec<IfName> = registry
         .attachment_list_of_target(target)?
         .records
-        .into_iter();
-    let mut names: Vec<IfName> = own.map(|record| record.owner.ifname).collect();
-    let veths = registry.veth_peers_in_target(target)?.into_iter();
-    let others = veths.filter(|(_, owner)| owner != near);
-    names.extend(others.map(|(name, _)| name));
+        .into_iter()
+        .map(|record| record.owner.ifname)
+        .collect();
+    names.extend(
+        registry
+            .veth_peers_in_target(target)?
+            .into_iter()
+            .filter(|(_, owner)| owner != pair_owner)
+            .map(|(name, _)| name),
+    );
     Ok(names)
 }
 
-/// The name of a veth pair's link and network.
-pub fn derive_network_name_for_pair(near: &AttachmentId, peer: &VethPeerRecord) -> Result<IfName> {
-    names::derive_veth_pair_name(near, &peer.attachment_id(&near.host))
+/// Returns the name that a veth pair uses as its link name and its network name.
+pub fn derive_network_name_for_pair(
+    pair_owner: &AttachmentId,
+    peer: &VethPeerRecord,
+) -> Result<IfName> {
+    names::derive_veth_pair_name(pair_owner, &peer.attachment_id(&pair_owner.host))
 }
 
-/// Whether the far end is gone for good. A namespace without a container is gone once another one
-/// takes its place.
+/// Returns whether the peer target has ended permanently. A namespace without a container counts as
+/// ended once another namespace replaces it.
 pub fn is_peer_target_gone_for_good(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let Some(far) = record.peer_view() else {
+    let Some(peer_record) = record.peer_view() else {
         return Ok(false);
     };
-    Ok(match target_state::query_for_record(ctx, &far)? {
+    Ok(match target_state::query_for_record(ctx, &peer_record)? {
         TargetState::Here(_) | TargetState::Recreated(_) | TargetState::Stopped => false,
         TargetState::Renewed(_) | TargetState::Gone(_) => true,
     })
 }
 
-/// Deletes the far end when the near one is unreachable, which deletes both.
+/// Deletes a veth pair through its peer end, for when the attachment's own end is unreachable.
+/// Deleting either end deletes both.
 pub fn delete_peer_end(
     ctx: &Context,
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
-    let Some(far) = record.peer_view() else {
+    let Some(peer_record) = record.peer_view() else {
         return Ok(FailedSteps::new());
     };
-    let TargetState::Here(place) = target_state::query_for_record(ctx, &far)? else {
+    let TargetState::Here(peer_target) = target_state::query_for_record(ctx, &peer_record)? else {
         return Ok(FailedSteps::new());
     };
-    let mut netlink = place.open_netlink()?;
-    let target = Some((&place.netns, &mut netlink));
-    let steps = [teardown::delete_link_step(&far)];
+
+    let mut netlink = peer_target.open_netlink()?;
+    let target = Some((&peer_target.netns, &mut netlink));
+    let steps = [teardown::delete_link_step(&peer_record)];
     Ok(Executor::new(host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Restores what a veth pair displaced at its far end, if that target exists.
+/// Restores the sysctls that a veth pair displaced in its peer target, if that target still exists.
 pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<FailedSteps> {
-    let Some(far) = record
+    let Some(peer_record) = record
         .peer_view()
-        .filter(|far| !far.saved.sysctls.is_empty())
+        .filter(|peer_record| !peer_record.saved.sysctls.is_empty())
     else {
         return Ok(FailedSteps::new());
     };
-    match target_state::query_for_record(ctx, &far) {
-        Ok(TargetState::Here(place)) => {
-            displaced_config::restore_routes_and_sysctls(ctx, &place, &far)
+    match target_state::query_for_record(ctx, &peer_record) {
+        Ok(TargetState::Here(peer_target)) => {
+            displaced_config::restore_routes_and_sysctls(ctx, &peer_target, &peer_record)
         }
         _ => Ok(FailedSteps::new()),
     }
 }
 
-/// The step that deletes the remains of the far end, under whatever name, before the pair is
-/// recreated. The kernel deletes a dead namespace's links only after a delay.
+/// Returns the step that deletes a leftover peer end, whatever its name, before the pair is
+/// recreated. The end may still exist because the kernel deletes a dead namespace's links only
+/// after a delay.
 pub fn plan_stale_peer_deletion(
     record: &AttachmentRecord,
-    far: &mut OpenVethPeerTarget,
+    peer_target: &mut OpenVethPeerTarget,
 ) -> Option<Step> {
-    let there = record.peer_view()?;
-    let mark = there.owner_mark();
-    let is_it = |link: &&netpipe_sys::link::Link| {
-        link.matches_mac_or_owner_mark(Some(there.mac), Some(&mark))
+    let peer_record = record.peer_view()?;
+    let mark = peer_record.owner_mark();
+    let is_peer_end = |link: &&netpipe_sys::link::Link| {
+        link.matches_mac_or_owner_mark(Some(peer_record.mac), Some(&mark))
     };
-    let found = far.inside.links.iter().find(is_it)?;
-    let name: IfName = found.name.parse().ok()?;
-    far.inside.remove_link(&name);
+    let stale_link = peer_target.inside.links.iter().find(is_peer_end)?;
+    let name: IfName = stale_link.name.parse().ok()?;
+
+    peer_target.inside.remove_link(&name);
     let step = Step::DelLink {
         side: NetnsSide::Target,
         name,
-        mac: Some(there.mac),
+        mac: Some(peer_record.mac),
         mark: Some(mark),
     };
-    Some(veth_step::step_in_peer_netns(&far.enter, step))
+    Some(veth_step::step_in_peer_netns(&peer_target.enter, step))
 }

@@ -8,7 +8,8 @@ use netpipe_spec::{BackendHealth, ServiceName};
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 use netpipe_tenants::{ConvergeScope, converge, services};
 
-/// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
+/// Makes an attachment a backend of exactly `services`, without recreating its link. Rolls back on
+/// failure. Returns the new record.
 pub fn set_services(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -22,18 +23,19 @@ pub fn set_services(
     })
 }
 
-/// Gives an attachment the services and the health of its earlier record back.
+/// Restores an attachment's services and health from its earlier record, `before`.
 pub fn roll_back_services_and_health(
     ctx: &Context,
     before: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
-    edit_record_and_sync_router(ctx, &before.owner, |now| {
-        now.backend.clone_from(&before.backend);
+    edit_record_and_sync_router(ctx, &before.owner, |record| {
+        record.backend.clone_from(&before.backend);
         Ok(())
     })
 }
 
-/// Gives the store those services of a backend that it has lost, and the backend the addresses that they have now.
+/// Recreates a backend's services that are missing from the store, and updates the backend's record
+/// with the services' current addresses.
 pub fn restore_lost_service_records(
     ctx: &Context,
     owner: &AttachmentId,
@@ -41,16 +43,17 @@ pub fn restore_lost_service_records(
     edit_record_and_sync_router(ctx, owner, |_| Ok(()))
 }
 
-/// Edits the record in one change: claims its services, admits its ports, and has the router follow.
+/// Edits the record as one atomic change: creates its services, checks its ports, and updates the
+/// router.
 pub fn edit_record_and_sync_router(
     ctx: &Context,
     owner: &AttachmentId,
     edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
 ) -> Result<AttachmentRecord> {
-    let mut claimed = CreatedServiceIds::default();
+    let mut created_services = CreatedServiceIds::default();
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         edit(after)?;
-        claimed = services::allocate::ensure_backend_services(ctx, after)?;
+        created_services = services::allocate::ensure_backend_services(ctx, after)?;
         if before.published_ports_service() == after.published_ports_service()
             && before.publish == after.publish
         {
@@ -59,18 +62,22 @@ pub fn edit_record_and_sync_router(
             publish::lock_and_check_ports(ctx, after, Some(before))
         }
     };
-    let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
+
+    let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         services::allocate::recreate_services_if_removed(ctx, after)?;
         fabric_port::update_port_claims(ctx, before, after)?;
         converge(ctx, ConvergeScope::Attachments(&[before, after])).map(drop)
     };
-    record_update::update_attachment_and_host(ctx, owner, "its services", change, follow)
-        .inspect_err(|_| claimed.remove_if_unused(ctx))
+
+    record_update::update_attachment_and_host(ctx, owner, "its services", change, apply_to_host)
+        .inspect_err(|_| created_services.remove_if_unused(ctx))
 }
 
-/// Records a backend's health, and has this host's router follow. Returns the record, or none if it is no backend.
+/// Records a backend's health, and updates this host's router. Returns the record, or `None` if the
+/// attachment is not a backend.
 ///
-/// The health is a fact and no request, so a failure of the router does not take it back.
+/// The health is an observation and not a request, so it is not rolled back if updating the router
+/// fails.
 pub fn record_health_and_sync_router(
     ctx: &Context,
     owner: &AttachmentId,

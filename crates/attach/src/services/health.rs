@@ -1,4 +1,5 @@
-//! The health with which a backend begins, before the agent follows its container.
+//! Chooses a backend's initial health, which applies until the agent starts monitoring its
+//! container.
 
 use std::path::PathBuf;
 
@@ -8,7 +9,7 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_spec::{BackendHealth, Target};
 
-/// Sets the health of a backend that gets a link in a namespace for the first time.
+/// Sets the initial health of a backend that gets its first link in a namespace.
 pub(crate) fn set_initial_status(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -19,20 +20,23 @@ pub(crate) fn set_initial_status(
     }
 }
 
-/// Outside Docker's networks, a container that no agent follows counts as healthy, because it would otherwise never get
-/// a connection.
+/// Chooses a new backend's health. Outside Docker's networks, a container that no agent monitors
+/// counts as healthy, because it would otherwise never receive a connection.
 fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
     let expected = match (
-        ctx.origin.engine_network().map(|it| &it.name),
+        ctx.origin
+            .engine_network()
+            .map(|membership| &membership.name),
         resolved_target.check,
     ) {
-        // The agent itself is Docker's driver.
+        // The agent is Docker's network driver, so it always monitors these containers.
         (Some(EngineNetworkName::Docker(_)), _) => return BackendHealth::Starting,
         (Some(EngineNetworkName::Podman(_)), _) => BackendHealth::Starting,
         _ if ctx.origin.starting_container().is_some() => BackendHealth::Starting,
         (_, Some(check)) => check,
         (_, None) => return BackendHealth::Healthy,
     };
+
     if agent_watches_engine(ctx, resolved_target.engine.as_deref()) {
         return expected;
     }
@@ -42,25 +46,27 @@ fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> Bac
     BackendHealth::Healthy
 }
 
-/// Whether an agent gets the events of the engine at this socket, or without one, those of Podman.
+/// Returns whether an agent receives the events of the engine at socket `engine`, or of Podman if
+/// `engine` is `None`.
 pub fn agent_watches_engine(ctx: &Context, engine: Option<&str>) -> bool {
     if agent::running_pid(&ctx.state_dir).is_none() {
         return false;
     }
-    let is_it = |socket: &PathBuf| match engine {
+
+    let is_engine_socket = |socket: &PathBuf| match engine {
         Some(engine) => engine_socket::is_same_socket(socket, engine),
         None => socket.to_string_lossy().contains("podman"),
     };
     match agent::query_status(&ctx.state_dir) {
-        Ok(status) => {
-            (status.engines.iter()).any(|it| is_it(it) && engine_status::is_engine_running(it))
-        }
-        // It is about to listen.
+        Ok(status) => (status.engines.iter())
+            .any(|socket| is_engine_socket(socket) && engine_status::is_engine_running(socket)),
+        // The agent is running but does not respond yet, so assume that it is about to watch the
+        // engine.
         Err(_) => true,
     }
 }
 
-/// The warning for a backend whose health check nobody follows.
+/// Returns the warning for a backend whose health check no agent monitors.
 pub fn unwatched_health_check_warning(target: &Target) -> String {
     format!(
         "`{target}` gets connections even if its health check fails, because no agent follows its \

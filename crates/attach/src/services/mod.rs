@@ -1,4 +1,4 @@
-//! An attachment as a backend of services.
+//! Manages an attachment's role as a backend of services.
 
 pub mod backend;
 pub mod health;

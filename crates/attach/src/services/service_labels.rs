@@ -1,7 +1,8 @@
-//! Chooses the links that get the services and ports in a container's labels.
+//! Chooses which of a container's links get the services and ports in its labels.
 //!
-//! Engines connect a container's networks one by one. The container is a backend once in each tenant, and one link
-//! has the ports. A backend's ports belong to its service, so both are on the same link.
+//! Engines connect a container's networks one at a time. The container must be a backend only once
+//! in each tenant, and only one link publishes the ports. A backend's ports belong to its service,
+//! so services and ports go on the same link.
 
 use std::net::IpAddr;
 
@@ -18,10 +19,10 @@ use netpipe_spec::{
 };
 use netpipe_sys::syslog;
 
-/// Another link of the same container.
+/// A summary of another link of the same container.
 #[derive(Debug, Default)]
 pub struct OtherContainerLink {
-    /// The tenant in which it is a backend.
+    /// The tenant in which the link is a backend, or `None` if it is not a backend.
     backend_in: Option<TenantName>,
     has_way_out: bool,
     ports: Vec<PortMapping>,
@@ -41,19 +42,21 @@ impl OtherContainerLink {
         self.backend_in.is_some() && self.backend_in == network.tenant
     }
 
-    pub fn from_records(ctx: &Context, all: &[AttachmentRecord]) -> Result<Vec<Self>> {
-        let each = all.iter().map(|record| {
-            Ok(Self {
-                backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
-                has_way_out: read_network_with_internal_flag(ctx, record)?.has_outbound_nat(),
-                ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
+    pub fn from_records(ctx: &Context, records: &[AttachmentRecord]) -> Result<Vec<Self>> {
+        records
+            .iter()
+            .map(|record| {
+                Ok(Self {
+                    backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
+                    has_way_out: read_network_with_internal_flag(ctx, record)?.has_outbound_nat(),
+                    ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
+                })
             })
-        });
-        each.collect()
+            .collect()
     }
 }
 
-/// The network of an attachment, which is also internal if the engine's network is.
+/// Reads an attachment's network, and marks it as internal if the engine's network is internal.
 pub fn read_network_with_internal_flag(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -62,63 +65,70 @@ pub fn read_network_with_internal_flag(
         Some(name) => ctx.registry()?.network(name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
     };
-    network.internal |= record.engine_network.as_ref().is_some_and(|it| it.internal);
+    network.internal |= record
+        .engine_network
+        .as_ref()
+        .is_some_and(|membership| membership.internal);
     Ok(network)
 }
 
-/// The part of an offer that a link in `network` gets. A link with outbound access takes the services from an
-/// internal one, which cannot have ports.
+/// Returns the labelled services and ports that a link in `network` should get. A link with
+/// outbound access takes the services over from an internal link, which cannot publish ports.
 pub fn select_for_link(
-    offer: &ServicesAndPorts,
+    labelled: &ServicesAndPorts,
     network: &NetworkSpec,
     others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
     let is_preferred = |other: &OtherContainerLink| {
         other.is_backend_in(network) && (other.has_way_out || !network.has_outbound_nat())
     };
-    let serves = network.router_bypass_reason().is_none() && !others.iter().any(is_preferred);
-    let publishes = network.has_outbound_nat() && (serves || offer.services.is_empty());
+    let gets_services =
+        network.router_bypass_reason().is_none() && !others.iter().any(is_preferred);
+    let gets_ports = network.has_outbound_nat() && (gets_services || labelled.services.is_empty());
+
     ServicesAndPorts {
-        services: Vec::from_iter(offer.services.iter().filter(|_| serves).cloned()),
-        ports: if publishes {
-            find_unassigned_services_and_ports(offer, others).ports
+        services: Vec::from_iter(labelled.services.iter().filter(|_| gets_services).cloned()),
+        ports: if gets_ports {
+            find_unassigned_services_and_ports(labelled, others).ports
         } else {
             Vec::new()
         },
     }
 }
 
-/// The part of an offer that none of these links has.
+/// Returns the labelled services and ports that none of `links` has.
 pub fn find_unassigned_services_and_ports(
-    offer: &ServicesAndPorts,
+    labelled: &ServicesAndPorts,
     links: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let mut left = offer.clone();
+    let mut unassigned = labelled.clone();
     if links.iter().any(|link| link.backend_in.is_some()) {
-        left.services.clear();
+        unassigned.services.clear();
     }
-    let held = || links.iter().flat_map(|link| &link.ports);
-    left.ports
-        .retain(|port| held().all(|other| other.conflicting_host_port(port).is_none()));
-    left
+
+    let assigned_ports = || links.iter().flat_map(|link| &link.ports);
+    unassigned
+        .ports
+        .retain(|port| assigned_ports().all(|other| other.conflicting_host_port(port).is_none()));
+    unassigned
 }
 
-/// [`select_for_link`] for a container's last link. It also gets all that no link can have, so that the checks of its
-/// network refuse the container with the cause.
+/// Like [`select_for_link`], for a container's last link. That link also gets everything that no
+/// link can take, so that its network's checks reject the container with the actual reason.
 pub fn select_remainder_for_last_link(
-    offer: &ServicesAndPorts,
+    labelled: &ServicesAndPorts,
     network: &NetworkSpec,
     others: &[OtherContainerLink],
 ) -> ServicesAndPorts {
-    let own = select_for_link(offer, network, others);
-    let mut left = find_unassigned_services_and_ports(offer, others);
-    if !own.services.is_empty() {
-        left.services = own.services;
+    let selected = select_for_link(labelled, network, others);
+    let mut unassigned = find_unassigned_services_and_ports(labelled, others);
+    if !selected.services.is_empty() {
+        unassigned.services = selected.services;
     }
-    left
+    unassigned
 }
 
-/// The attachments that engines' networks have in the network namespace with this cookie.
+/// Returns the attachments of engine networks in the network namespace with the given cookie.
 pub fn list_engine_attachments_in_netns(
     ctx: &Context,
     cookie: u64,
@@ -129,56 +139,63 @@ pub fn list_engine_attachments_in_netns(
     Ok(links)
 }
 
-/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for
-/// [`deregister_other_links_as_backends`].
+/// Adds this link's share of the labelled services and ports to a plugin's request. Returns the
+/// container's other links, for [`deregister_other_links_as_backends`].
 pub fn add_services_and_ports_to_request(
     ctx: &Context,
-    offer: &ServicesAndPorts,
+    labelled: &ServicesAndPorts,
     request: &mut AttachRequest,
     network: &NetworkSpec,
     is_last: bool,
 ) -> Result<Vec<AttachmentRecord>> {
-    if offer.is_empty() {
+    if labelled.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut links = list_engine_attachments_in_netns(
         ctx,
         ctx.resolve_target(&request.target, None)?.netns.cookie()?,
     )?;
     links.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
+
     let choose = if is_last {
         select_remainder_for_last_link
     } else {
         select_for_link
     };
-    let own = choose(
-        offer,
+    let selected = choose(
+        labelled,
         network,
         &OtherContainerLink::from_records(ctx, &links)?,
     );
-    if !own.services.is_empty() {
-        request.services = own.services;
+    if !selected.services.is_empty() {
+        request.services = selected.services;
     }
-    let bound = request.publish.len();
-    merge_published_ports(&mut request.config.publish, &own.ports);
-    // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
-    let mut labelled = request.publish[bound..].to_vec();
-    // The attach checks a port on every host, unless the service has it already.
-    labelled.retain(|port| !port.fabric);
-    publish::check_host_ip_and_port_available(&ctx.for_origin(RequestOrigin::Netpipe), &labelled)?;
+
+    let engine_port_count = request.publish.len();
+    merge_published_ports(&mut request.config.publish, &selected.ports);
+    // Check that the label's ports are free. Podman does this for the ports of `-p` by binding
+    // them, but does not know the label's ports.
+    let mut label_ports = request.publish[engine_port_count..].to_vec();
+    // Skip fabric ports: the attach checks those itself, unless the service already has them.
+    label_ports.retain(|port| !port.fabric);
+    publish::check_host_ip_and_port_available(
+        &ctx.for_origin(RequestOrigin::Netpipe),
+        &label_ports,
+    )?;
     Ok(links)
 }
 
-/// Connects a container with its offer. As on Docker's networks, one that is no backend starts without its label's
-/// ports if they cannot be published.
+/// Connects a container with its labelled services and ports. As on Docker's networks, a container
+/// that is not a backend starts without its label's ports if they cannot be published.
 pub fn connect_or_retry_without_ports<T>(
     ctx: &Context,
     target: &Target,
-    offer: &ServicesAndPorts,
+    labelled: &ServicesAndPorts,
     mut connect: impl FnMut(&ServicesAndPorts) -> Result<T>,
 ) -> Result<T> {
-    let is_optional = offer.services.is_empty() && !offer.ports.is_empty();
-    match connect(offer) {
+    let is_optional = labelled.services.is_empty() && !labelled.ports.is_empty();
+    match connect(labelled) {
         Err(error)
             if is_optional && matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) =>
         {
@@ -189,46 +206,47 @@ pub fn connect_or_retry_without_ports<T>(
                 ctx.warn(warning);
             })
         }
-        done => done,
+        result => result,
     }
 }
 
-/// Takes the services from a container's other links in the tenant of a new backend. A failure is a warning,
-/// because the container then only counts twice.
+/// Removes the services from a container's other links in the same tenant as the new backend. A
+/// failure is only a warning, because the container is then merely counted twice.
 pub fn deregister_other_links_as_backends(
     ctx: &Context,
     new: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) {
-    let is_rival = |other: &&AttachmentRecord| {
-        let is_engines = other.engine_network.is_some() || other.at_start.is_some();
-        is_engines && other.tenant == new.tenant && other.service_names() == new.service_names()
+    let is_duplicate_backend = |other: &&AttachmentRecord| {
+        let is_from_engine = other.engine_network.is_some() || other.at_start.is_some();
+        is_from_engine && other.tenant == new.tenant && other.service_names() == new.service_names()
     };
-    for other in others.iter().filter(is_rival) {
-        if let Some(own) = &other.backend
-            && let Err(error) = backend::set_services(ctx, other, &[], own.health)
+    for other in others.iter().filter(is_duplicate_backend) {
+        if let Some(other_backend) = &other.backend
+            && let Err(error) = backend::set_services(ctx, other, &[], other_backend.health)
         {
             ctx.warn(format!("{} stays a backend: {error}", other.owner));
         }
     }
 }
 
-/// The addresses of those services that exist. The others will get theirs in the network of their first backend.
+/// Returns the addresses of those `services` that already exist. A new service gets its address
+/// later, in the network of its first backend.
 pub fn list_service_addresses(
     ctx: &Context,
     network: &NetworkSpec,
     services: &[ServiceName],
 ) -> Result<Vec<IpAddr>> {
-    let mut all = Vec::new();
+    let mut addresses = Vec::new();
     for (tenant, name) in network.tenant.iter().cycle().zip(services) {
-        let found = ctx.registry()?.service(tenant, name)?;
-        all.extend(found.into_iter().flat_map(|it| it.addresses));
+        let service = ctx.registry()?.service(tenant, name)?;
+        addresses.extend(service.into_iter().flat_map(|service| service.addresses));
     }
-    Ok(all)
+    Ok(addresses)
 }
 
-/// Changes the services of an attachment. A new backend with further links gets the routes for its answers, which the
-/// repair then adds.
+/// Sets an attachment's services. If the target has other links, also adds the reply routes for the
+/// services to the record; the following repair installs them.
 pub(crate) fn set_services_and_reply_routes(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -236,24 +254,30 @@ pub(crate) fn set_services_and_reply_routes(
     services: &[ServiceName],
 ) -> Result<AttachmentRecord> {
     let network = read_network_with_internal_flag(ctx, record)?;
-    let inside = &open_target.inside;
-    let own = inside.link(&record.owner.ifname).map(|link| link.index);
-    let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
+    let netns_state = &open_target.inside;
+    let own_link = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
+    let has_other_links = netns_state
+        .routes
+        .iter()
+        .any(|route| Some(route.link) != own_link);
     let addresses = list_service_addresses(ctx, &network, services)?;
     let others = ctx
         .registry()?
         .attachments_of_target(&record.owner.target)?;
-    backend::edit_record_and_sync_router(ctx, &record.owner, |now| {
-        let is_new = now.backend.is_none();
-        now.set_services(services);
-        if is_new {
-            health::set_initial_status(ctx, open_target.place, now);
+
+    backend::edit_record_and_sync_router(ctx, &record.owner, |record_to_edit| {
+        let is_new_backend = record_to_edit.backend.is_none();
+        record_to_edit.set_services(services);
+        if is_new_backend {
+            health::set_initial_status(ctx, open_target.place, record_to_edit);
         }
-        if is_new && has_others {
-            multihomed::add_reply_routes_to_record(now, &network);
+        if is_new_backend && has_other_links {
+            multihomed::add_reply_routes_to_record(record_to_edit, &network);
         }
-        if has_others {
-            multihomed::add_service_routes_to_record(now, &network, &addresses, &others);
+        if has_other_links {
+            multihomed::add_service_routes_to_record(record_to_edit, &network, &addresses, &others);
         }
         Ok(())
     })
@@ -277,44 +301,52 @@ mod tests {
 
     #[test]
     fn a_container_is_a_backend_once_in_each_tenant() {
-        let offer = ServicesAndPorts {
+        let labelled = ServicesAndPorts {
             services: vec!["api".parse().unwrap()],
             ports: vec!["80:80".parse().unwrap()],
         };
-        let backend = |has_way_out: bool| OtherContainerLink {
+        let backend = |has_outbound_nat: bool| OtherContainerLink {
             backend_in: "a".parse().ok(),
-            has_way_out,
-            ports: offer.ports[..usize::from(has_way_out)].to_vec(),
+            has_way_out: has_outbound_nat,
+            ports: labelled.ports[..usize::from(has_outbound_nat)].to_vec(),
         };
-        let open = tenant_network("a", false, false);
-        let inner = tenant_network("a", true, false);
-        let far = tenant_network("b", false, false);
-        let flat = tenant_network("a", false, true);
-        let count = |it: ServicesAndPorts| (it.services.len(), it.ports.len());
-        for (case, network, other, own, as_last) in [
-            ("the first", &open, None, (1, 1), (1, 1)),
-            ("the second", &open, Some(backend(true)), (0, 0), (0, 0)),
-            ("another tenant", &far, Some(backend(true)), (1, 0), (1, 0)),
-            ("internal", &inner, None, (1, 0), (1, 1)),
+
+        let external = tenant_network("a", false, false);
+        let internal = tenant_network("a", true, false);
+        let other_tenant = tenant_network("b", false, false);
+        let layer2 = tenant_network("a", false, true);
+        let count = |selected: ServicesAndPorts| (selected.services.len(), selected.ports.len());
+
+        for (case, network, other, expected, expected_as_last) in [
+            ("the first", &external, None, (1, 1), (1, 1)),
+            ("the second", &external, Some(backend(true)), (0, 0), (0, 0)),
+            (
+                "another tenant",
+                &other_tenant,
+                Some(backend(true)),
+                (1, 0),
+                (1, 0),
+            ),
+            ("internal", &internal, None, (1, 0), (1, 1)),
             (
                 "after an internal one",
-                &open,
+                &external,
                 Some(backend(false)),
                 (1, 1),
                 (1, 1),
             ),
-            ("only layer 2", &flat, None, (0, 0), (1, 1)),
-            ("also layer 2", &flat, Some(backend(true)), (0, 0), (0, 0)),
+            ("only layer 2", &layer2, None, (0, 0), (1, 1)),
+            ("also layer 2", &layer2, Some(backend(true)), (0, 0), (0, 0)),
         ] {
             let others = other.as_slice();
             assert_eq!(
-                count(select_for_link(&offer, network, others)),
-                own,
+                count(select_for_link(&labelled, network, others)),
+                expected,
                 "{case}"
             );
             assert_eq!(
-                count(select_remainder_for_last_link(&offer, network, others)),
-                as_last,
+                count(select_remainder_for_last_link(&labelled, network, others)),
+                expected_as_last,
                 "{case}"
             );
         }

@@ -1,4 +1,5 @@
-//! The access lists of a starting container, on the links that earlier starts or commands have recorded.
+//! Applies a starting container's access lists to the links that earlier starts or commands have
+//! recorded.
 
 use crate::access;
 use crate::access::labels;
@@ -9,66 +10,74 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AccessLists, AttachRequest};
 
-/// Gives the records the lists of this start. A link that was attached by hand keeps a list that no label replaces.
+/// Sets each record's access lists to those of this start. A manually attached link keeps any list
+/// that no label replaces.
 pub(super) fn apply_to_attachments(
     ctx: &Context,
-    labelled: &AccessLists,
+    label_lists: &AccessLists,
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let renewed = records.into_iter().map(|record| {
-        let mut all = requests.iter();
-        let lists = match all.find(|request| request.at_start == record.at_start) {
+    let updated = records.into_iter().map(|record| {
+        let lists = match requests
+            .iter()
+            .find(|request| request.at_start == record.at_start)
+        {
             Some(request) => request.config.access_lists(),
-            None => labelled.clone().with_defaults(record.own_access_lists()),
+            None => label_lists.clone().with_defaults(record.own_access_lists()),
         };
         if lists == record.own_access_lists() {
             return Ok(record);
         }
         access::set_access_lists_and_names(ctx, &record, lists, |_| {})
     });
-    renewed.collect()
+    updated.collect()
 }
 
-/// Refuses the lists of a container that gets no link from the hook, unless another link holds them. One without
-/// any network may be attached later.
+/// Rejects the access lists of a container that gets no link from the hook, unless another link
+/// enforces them. A container without any network is allowed, because it may be attached later.
 pub(super) fn check_enforceable(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
-    labelled: &AccessLists,
+    label_lists: &AccessLists,
 ) -> Result<()> {
     let Some(starting) = ctx
         .origin
         .starting_container()
-        .filter(|_| !labelled.without_image_lists().is_empty())
+        .filter(|_| !label_lists.without_image_lists().is_empty())
     else {
         return Ok(());
     };
+
     let netns = AttachmentFilter::Netns(ctx.boot_id()?, resolved_target.netns.cookie()?);
     let links = ctx.registry()?.find_attachments(&[netns])?;
-    let is_held = |link: &AttachmentRecord| {
+    let enforces_lists = |link: &AttachmentRecord| {
         link.owner.target == resolved_target.target
-            || labels::link_matches_access_lists(link, labelled)
+            || labels::link_matches_access_lists(link, label_lists)
     };
-    if starting.shares_network || !links.iter().all(is_held) {
+    if starting.shares_network || !links.iter().all(enforces_lists) {
         return Err(Error::usage(labels::SHARED_NETNS_MESSAGE));
     }
-    // Docker connects its networks after the hook, and a user's network may be netpipe's.
+
+    // Allow a container on a user-defined Docker network: Docker connects it after the hook, and
+    // that network may be netpipe's.
     if links.is_empty() && resolved_target.has_networks && !starting.gets_dockers_server {
-        let why = "its access lists cannot be enforced, because none of its networks is netpipe's";
-        return Err(Error::usage(why)
+        let message =
+            "its access lists cannot be enforced, because none of its networks is netpipe's";
+        return Err(Error::usage(message)
             .with_hint("connect it to a network created with `netpipe network add`"));
     }
     Ok(())
 }
 
-/// Warns of a network of the engine's own beside the links of the hook.
+/// Warns if a container with access lists is also on one of the engine's own networks, where the
+/// lists do not apply.
 pub(super) fn warn_about_engine_networks(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
-    labelled: &AccessLists,
+    label_lists: &AccessLists,
 ) {
-    if resolved_target.has_networks && !labelled.is_empty() {
+    if resolved_target.has_networks && !label_lists.is_empty() {
         ctx.warn(
             "its access lists have no effect on the engine's own networks; `--network none` leaves those out"
                 .into(),

@@ -1,5 +1,5 @@
-//! Takes over records from before this start: the container's own, or those of an earlier container
-//! with its name.
+//! Takes over records from before this start: the container's own records, or those of an earlier
+//! container with the same name.
 
 use crate::check;
 use crate::link::names;
@@ -18,67 +18,79 @@ pub(super) struct InheritedRecord {
     now: AttachmentRecord,
 }
 
-/// The records under the container's name. Those of an earlier container of that name are
-/// transferred to the new one and listed in `moved`. The earlier one is gone, or was renamed and
-/// may be removed once this one runs. Its links are deleted when the new ones are created.
+/// Returns the records under the container's name. The records of an earlier container with that
+/// name are transferred to the new container and added to `inherited`. The earlier container has
+/// been deleted, or was renamed and may be removed once the new container runs. Its links are
+/// deleted when the new links are created.
 pub(super) fn take_over_same_name_attachments(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
-    asks: bool,
-    moved: &mut Vec<InheritedRecord>,
+    has_requests: bool,
+    inherited: &mut Vec<InheritedRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     move_records_after_rename(ctx, resolved_target)?;
+
     let registry = ctx.registry()?;
-    let mut own = Vec::new();
+    let mut records = Vec::new();
     for record in registry.attachments_of_target(&resolved_target.target)? {
         if record.sandbox.is_some() {
-            // Its engine manages it.
+            // Skip a link that the engine manages through a plugin.
             continue;
         }
         if record.container == resolved_target.container {
-            own.push(record);
+            records.push(record);
             continue;
         }
         if belongs_to_other_engine(&record, resolved_target) {
-            reject_container_name_in_two_engines(&record, asks)?;
+            reject_container_name_in_two_engines(&record, has_requests)?;
             continue;
         }
-        let now = AttachmentRecord {
+
+        let transferred = AttachmentRecord {
             container: resolved_target.container.clone(),
             engine: resolved_target.engine.clone(),
             described_in: resolved_target.described_in.clone(),
             ..record.clone()
         };
-        registry.update_attachment(&record, &now)?;
-        own.push(now.clone());
-        moved.push(InheritedRecord {
+        registry.update_attachment(&record, &transferred)?;
+        records.push(transferred.clone());
+        inherited.push(InheritedRecord {
             before: record,
-            now,
+            now: transferred,
         });
     }
-    Ok(own)
+    Ok(records)
 }
 
-/// Whether the recorded container belongs to another engine. Two engines may be recorded with the
-/// same socket, but each has its own directory, which describes a container as long as it exists.
+/// Returns whether the recorded container belongs to another engine. Two engines may be recorded
+/// with the same socket, but each has its own state directory, which lists a container for as long
+/// as it exists.
 fn belongs_to_other_engine(record: &AttachmentRecord, resolved_target: &ResolvedTarget) -> bool {
     match (&record.described_in, &resolved_target.described_in) {
-        (Some(made), Some(own)) => {
+        (Some(recorded_dir), Some(current_dir)) => {
             let id = record.container.as_deref().unwrap_or_default();
-            made != own && !matches!(starting::find_container_on_disk(made, id), Ok(None))
+            recorded_dir != current_dir
+                && !matches!(starting::find_container_on_disk(recorded_dir, id), Ok(None))
         }
-        _ => record.engine.as_ref().is_some_and(|made| {
-            let own = resolved_target.engine.as_ref();
-            own.is_none_or(|own| !engine_socket::is_same_socket(own, made))
+        _ => record.engine.as_ref().is_some_and(|recorded_socket| {
+            let current_socket = resolved_target.engine.as_ref();
+            current_socket.is_none_or(|current_socket| {
+                !engine_socket::is_same_socket(current_socket, recorded_socket)
+            })
         }),
     }
 }
 
-/// Refuses a name clash between two engines, since records identify containers by name.
-fn reject_container_name_in_two_engines(record: &AttachmentRecord, asks: bool) -> Result<()> {
-    if !asks {
+/// Rejects a container name that two engines both use, because records identify containers by name.
+/// Only applies if the container requests links.
+fn reject_container_name_in_two_engines(
+    record: &AttachmentRecord,
+    has_requests: bool,
+) -> Result<()> {
+    if !has_requests {
         return Ok(());
     }
+
     let target = &record.owner.target;
     let engine = match (&record.described_in, &record.engine) {
         (Some(directory), _) => format!("with its containers in {}", directory.display()),
@@ -92,7 +104,7 @@ fn reject_container_name_in_two_engines(record: &AttachmentRecord, asks: bool) -
 
 /// Moves a renamed container's records to its new name.
 fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
-    // Renaming waits until the shared store is reachable.
+    // Postpone the rename while the shared store is unreachable.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
@@ -103,8 +115,9 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
     if is_new || registry.target_has_attachments(&resolved_target.target)? {
         return Ok(());
     }
-    let is_its = |record: &AttachmentRecord| {
-        // The other end of a veth pair refers to this one by its old name.
+
+    let belongs_to_container = |record: &AttachmentRecord| {
+        // Skip veth pairs: their other end refers to this container by its old name.
         record.container == resolved_target.container && record.peer.is_none()
     };
     let id = resolved_target
@@ -114,43 +127,47 @@ fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) ->
     for record in registry
         .find_attachments(id.as_slice())?
         .into_iter()
-        .filter(is_its)
+        .filter(belongs_to_container)
     {
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
         };
-        let after = copy_record_with_target(&record, &resolved_target.target)?;
-        registry.rename_attachment(&record, &after)?;
-        converge(ctx, ConvergeScope::Renamed(&record, &after))?;
+        let renamed = copy_record_with_target(&record, &resolved_target.target)?;
+        registry.rename_attachment(&record, &renamed)?;
+        converge(ctx, ConvergeScope::Renamed(&record, &renamed))?;
     }
     Ok(())
 }
 
 fn copy_record_with_target(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord> {
-    let mut after = record.clone();
-    after.owner.target.clone_from(target);
-    // Derive MAC and host end from the new name: another container may get the old name, and with
-    // it the old ones.
+    let mut renamed = record.clone();
+    renamed.owner.target.clone_from(target);
+    // Derive the MAC and the host end's name from the new container name: another container may
+    // take the old name, and with it the old MAC and host end name.
     if record.mac == names::derive_target_mac(&record.owner) {
-        after.mac = names::derive_target_mac(&after.owner);
+        renamed.mac = names::derive_target_mac(&renamed.owner);
     }
     let cookie = record.netns_cookie;
     if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {
-        after.host_ifname = Some(names::derive_host_ifname(&after.owner, cookie)?);
+        renamed.host_ifname = Some(names::derive_host_ifname(&renamed.owner, cookie)?);
     }
-    Ok(after)
+    Ok(renamed)
 }
 
-/// Returns the records that a container took over if it fails to start. Their previous owner may
-/// still run under another name.
+/// Returns the inherited records to the previous container, after the new container failed to
+/// start. The previous container may still be running under another name.
 pub(super) fn return_records_to_old_container(
     ctx: &Context,
-    moved: &[InheritedRecord],
+    inherited: &[InheritedRecord],
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    for InheritedRecord { before, now } in moved {
+    for InheritedRecord {
+        before,
+        now: transferred,
+    } in inherited
+    {
         let current = registry.attachment(&before.owner)?;
-        let back = AttachmentRecord {
+        let restored = AttachmentRecord {
             container: before.container.clone(),
             engine: before.engine.clone(),
             described_in: before.described_in.clone(),
@@ -159,18 +176,20 @@ pub(super) fn return_records_to_old_container(
             backend: before.backend.clone(),
             ..current.as_ref().unwrap_or(before).clone()
         };
+
         match &current {
-            Some(current) => registry.update_attachment(current, &back)?,
+            Some(current) => registry.update_attachment(current, &restored)?,
             // The record was removed because the new container did not request it.
             None => {
-                let ips: Vec<_> = back.all_addresses().map(|ip| ip.ip()).collect();
-                registry.reserve_attachment(&back, None, &ips)??;
+                let ips: Vec<_> = restored.all_addresses().map(|ip| ip.ip()).collect();
+                registry.reserve_attachment(&restored, None, &ips)??;
             }
         }
-        if current.as_ref() != Some(now)
-            && let Err(error) = check::repair_attachment_and_renewer(ctx, &back, true)
+
+        if current.as_ref() != Some(transferred)
+            && let Err(error) = check::repair_attachment_and_renewer(ctx, &restored, true)
         {
-            tracing::info!(%error, owner = %back.owner, "not given back");
+            tracing::info!(%error, owner = %restored.owner, "not given back");
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Attaches a container while its engine starts it, before its first instruction.
+//! Attaches a container from an OCI hook while its engine starts it, before the container runs its
+//! first instruction.
 
 mod access_lists;
 mod inherit;
@@ -20,82 +21,90 @@ use netpipe_spec::{AddressRange, AttachRequest, Target};
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
-/// Makes all attachments that the container requests, or none. Recorded attachments that were made
-/// by hand are restored if possible, but do not block the start.
+/// Creates all attachments that the container requests, or none. Manually created attachments are
+/// restored if possible, but never block the start.
 ///
 /// # Errors
-/// A requested link could not be created. The container must not start then.
+/// A requested link could not be created. The container must not start in that case.
 pub fn attach_starting_container(
     ctx: &Context,
     target: &Target,
     mut requests: Vec<AttachRequest>,
 ) -> Result<Vec<AttachOutcome>> {
     with_error_context(&format!("cannot connect `{target}`"), || {
-        let place = ctx.resolve_target(target, None)?;
-        let _lock = ctx.lock_target(&place.target)?;
-        let labelled = labels::read_access_lists(ctx, &place)?;
+        let resolved_target = ctx.resolve_target(target, None)?;
+        let _lock = ctx.lock_target(&resolved_target.target)?;
+        let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
         for request in &mut requests {
             let lists = request
                 .config
                 .access_lists()
-                .with_defaults(labelled.clone());
+                .with_defaults(label_lists.clone());
             request.inbound = lists.inbound;
             request.outbound = lists.outbound;
         }
-        reject_new_during_outage(ctx, &place, &requests)?;
-        let mut moved = Vec::new();
-        let made =
-            inherit::take_over_same_name_attachments(ctx, &place, !requests.is_empty(), &mut moved)
-                .and_then(|records| {
-                    remove_no_longer_requested_links(ctx, &place, &requests, records)
-                })
-                .and_then(|records| {
-                    access_lists::apply_to_attachments(ctx, &labelled, &requests, records)
-                })
-                .and_then(|records| {
-                    if requests.is_empty() && records.is_empty() {
-                        access_lists::check_enforceable(ctx, &place, &labelled)?
-                    } else {
-                        access_lists::warn_about_engine_networks(ctx, &place, &labelled)
-                    }
-                    attach_all_or_roll_back(ctx, &place, requests, &records)
-                });
-        if made.is_err()
-            && let Err(error) = inherit::return_records_to_old_container(ctx, &moved)
+
+        reject_new_during_outage(ctx, &resolved_target, &requests)?;
+        let mut inherited = Vec::new();
+        let result = inherit::take_over_same_name_attachments(
+            ctx,
+            &resolved_target,
+            !requests.is_empty(),
+            &mut inherited,
+        )
+        .and_then(|records| {
+            remove_no_longer_requested_links(ctx, &resolved_target, &requests, records)
+        })
+        .and_then(|records| {
+            access_lists::apply_to_attachments(ctx, &label_lists, &requests, records)
+        })
+        .and_then(|records| {
+            if requests.is_empty() && records.is_empty() {
+                access_lists::check_enforceable(ctx, &resolved_target, &label_lists)?
+            } else {
+                access_lists::warn_about_engine_networks(ctx, &resolved_target, &label_lists)
+            }
+            attach_all_or_roll_back(ctx, &resolved_target, requests, &records)
+        });
+
+        if result.is_err()
+            && let Err(error) = inherit::return_records_to_old_container(ctx, &inherited)
         {
             ctx.warn(format!(
                 "the previous container of this name has no links: {error}"
             ));
         }
-        let outcomes = made?;
-        if let Err(error) = restore_manual_attachments(ctx, &place) {
+
+        let outcomes = result?;
+        if let Err(error) = restore_manual_attachments(ctx, &resolved_target) {
             ctx.warn(format!("cannot check the manually attached links: {error}"));
         }
         Ok(outcomes)
     })
 }
 
-/// Refuses unrecorded requests while a shared store is unreachable. This comes before any change,
-/// so that the container's records are intact at its next start.
+/// Rejects requests that have no record yet while a shared store is unreachable. This runs before
+/// any change, so that the container's records are intact at its next start.
 fn reject_new_during_outage(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     requests: &[AttachRequest],
 ) -> Result<()> {
     let registry = ctx.registry()?;
-    let Some(silent) = ctx.records.outage_error() else {
+    let Some(outage) = ctx.records.outage_error() else {
         return Ok(());
     };
+
     let records = registry.attachments_of_target(&resolved_target.target)?;
     let is_recorded = |request: &AttachRequest| {
-        let mut words = records.iter().map(|record| &record.at_start);
-        words.any(|words| *words == request.at_start)
+        let mut recorded_args = records.iter().map(|record| &record.at_start);
+        recorded_args.any(|args| *args == request.at_start)
             || find_matching_attachment(request, &records).is_some()
     };
     if requests.iter().all(is_recorded) {
         Ok(())
     } else {
-        Err(silent)
+        Err(outage)
     }
 }
 
@@ -106,22 +115,24 @@ fn remove_no_longer_requested_links(
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let is_former = |record: &AttachmentRecord| {
-        let mut asked = requests.iter().map(|request| &request.at_start);
-        // Its ports may have gone to another of the container's links.
-        let is_in_way = requests.iter().any(|request| {
-            let is_held = |port| {
+    let is_obsolete = |record: &AttachmentRecord| {
+        let mut requested_args = requests.iter().map(|request| &request.at_start);
+        // Also remove an attachment whose ports have moved to another of the container's links.
+        let has_port_conflict = requests.iter().any(|request| {
+            let is_published = |port| {
                 record
                     .publish
                     .iter()
-                    .any(|own| own.conflicting_host_port(port).is_some())
+                    .any(|published| published.conflicting_host_port(port).is_some())
             };
-            request.at_start != record.at_start && request.publish.iter().any(is_held)
+            request.at_start != record.at_start && request.publish.iter().any(is_published)
         });
-        record.at_start.is_some() && (is_in_way || !asked.any(|words| *words == record.at_start))
+        record.at_start.is_some()
+            && (has_port_conflict || !requested_args.any(|args| *args == record.at_start))
     };
-    let (former, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_former);
-    for record in former {
+
+    let (obsolete, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_obsolete);
+    for record in obsolete {
         remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &record)?;
     }
     Ok(kept)
@@ -134,21 +145,22 @@ fn attach_all_or_roll_back(
     records: &[AttachmentRecord],
 ) -> Result<Vec<AttachOutcome>> {
     let mut outcomes: Vec<AttachOutcome> = Vec::with_capacity(requests.len());
-    let mut new = CreatedServiceIds::default();
+    let mut new_services = CreatedServiceIds::default();
     for request in &requests {
-        new.merge(services::allocate::find_missing_services(
+        new_services.merge(services::allocate::find_missing_services(
             ctx,
             request.network.as_ref(),
             &request.services,
         )?);
     }
+
     for request in requests {
         match attach_or_recreate_if_changed(ctx, with_recorded_ifname(request, records), records) {
             Ok(outcome) => outcomes.push(outcome),
             Err(error) => {
                 ctx.interrupt.clear_received_signal();
                 let error = roll_back_new_attachments(ctx, resolved_target, &outcomes, error);
-                new.remove_if_unused(ctx);
+                new_services.remove_if_unused(ctx);
                 return Err(error);
             }
         }
@@ -156,8 +168,9 @@ fn attach_all_or_roll_back(
     Ok(outcomes)
 }
 
-/// Ports, aliases and services come from other labels than the words of a link, and `attach` keeps those that a
-/// request omits. So a link is made anew if they have changed, with the addresses that it had.
+/// Attaches a link, or recreates it with its previous addresses if its ports, aliases or services
+/// have changed. Those come from separate labels, and a plain `attach` would keep the settings that
+/// the request omits.
 fn attach_or_recreate_if_changed(
     ctx: &Context,
     mut request: AttachRequest,
@@ -168,70 +181,74 @@ fn attach_or_recreate_if_changed(
         let lacks_address = request.wants_auto_address() && !record.auto
             || request
                 .static_ips_of_both_ends()
-                .any(|ip| record.all_addresses().all(|own| own.ip() != ip));
+                .any(|ip| record.all_addresses().all(|address| address.ip() != ip));
         record.at_start == request.at_start
             && (lacks_address
                 || record.publish != request.publish
                 || record.aliases != request.aliases
                 || record.service_names() != request.services)
     };
-    let Some(before) = records.iter().find(has_changed) else {
+    let Some(previous) = records.iter().find(has_changed) else {
         return attach::attach_target(ctx, &request, None);
     };
-    request.ifname = Some(before.owner.ifname.clone());
+
+    request.ifname = Some(previous.owner.ifname.clone());
     request.replace = true;
-    let own = before.addresses.iter().map(IpNetwork::ip);
-    if before.auto && (request.network.is_none() || request.network == before.network) {
-        request.ranges = own.map(AddressRange::from).collect();
+    let previous_ips = previous.addresses.iter().map(IpNetwork::ip);
+    if previous.auto && (request.network.is_none() || request.network == previous.network) {
+        request.ranges = previous_ips.map(AddressRange::from).collect();
     }
+
     attach::recreate_attachment(
         ctx,
-        &with_previous_shape_and_security(&request, before),
+        &with_previous_shape_and_security(&request, previous),
         None,
     )
 }
 
-/// Pins a request to the interface that an earlier start created from the same options, even if
-/// their network has changed.
+/// Pins a request to the interface that an earlier start created from the same options, even if the
+/// network has changed since.
 fn with_recorded_ifname(mut request: AttachRequest, records: &[AttachmentRecord]) -> AttachRequest {
     if request.ifname.is_some() {
         return request;
     }
-    let before = records
+    let previous = records
         .iter()
         .find(|record| record.at_start == request.at_start);
-    if let Some(before) = before
-        && find_matching_attachment(&request, std::slice::from_ref(before)).is_none()
+    if let Some(previous) = previous
+        && find_matching_attachment(&request, std::slice::from_ref(previous)).is_none()
     {
-        request.ifname = Some(before.owner.ifname.clone());
+        request.ifname = Some(previous.owner.ifname.clone());
         request.replace = true;
     }
     request
 }
 
-/// Rolls back the attachments that this start created. Those that were already recorded stay.
+/// Removes the attachments that this start created. Attachments that already had a record are kept.
 fn roll_back_new_attachments(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
     outcomes: &[AttachOutcome],
     mut error: Error,
 ) -> Error {
-    let new = outcomes
+    let created = outcomes
         .iter()
-        .filter(|one| one.change == AttachChangeKind::Attached);
-    for outcome in new {
-        if let Err(why) =
+        .filter(|outcome| outcome.change == AttachChangeKind::Attached);
+    for outcome in created {
+        if let Err(removal_error) =
             remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &outcome.record)
         {
             let ifname = &outcome.record.owner.ifname;
-            error = error.with_hint(format!("`{ifname}` is left for `netpipe gc`: {why}"));
+            error = error.with_hint(format!(
+                "`{ifname}` is left for `netpipe gc`: {removal_error}"
+            ));
         }
     }
     error
 }
 
-/// Restores the container's other recorded attachments. A failure is a warning, and `netpipe check`
-/// shows it.
+/// Restores the container's other recorded attachments. A failure is only a warning, and
+/// `netpipe check` reports it later.
 fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     let cookie = resolved_target.netns.cookie()?;
     let registry = ctx.registry()?;
@@ -239,8 +256,9 @@ fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -
         .attachment_list_of_target(&resolved_target.target)?
         .records;
     records.retain(|record| record.container == resolved_target.container);
-    // Include other targets' veth pairs that end here.
-    let is_old = |record: &AttachmentRecord| {
+
+    // Include other targets' veth pairs whose peer end belongs in this container.
+    let has_stale_peer = |record: &AttachmentRecord| {
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.netns_cookie != cookie)
     };
@@ -248,12 +266,13 @@ fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -
         registry
             .attachments_with_peer_in(&resolved_target.target)?
             .into_iter()
-            .filter(is_old),
+            .filter(has_stale_peer),
     );
+
     for record in records {
-        let is_there = record.owner.target == resolved_target.target
+        let is_present = record.owner.target == resolved_target.target
             && record.is_in_netns(ctx.boot_id()?, cookie);
-        if is_there {
+        if is_present {
             continue;
         }
         if let Err(error) = check::repair_attachment_and_renewer(ctx, &record, true) {

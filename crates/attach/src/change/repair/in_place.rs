@@ -1,4 +1,4 @@
-//! The steps that repair an attachment whose link exists.
+//! Plans the steps that repair an attachment whose link still exists.
 
 use crate::inspect::drift::Drift;
 use crate::inspect::{HostSideState, cni_chain, find_missing_connected_routes};
@@ -14,7 +14,8 @@ use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::route::RouteWithIfName;
 
-/// The step that puts the host end back into its bridge. Its undo restores the previous master.
+/// Returns the step that puts the host end back into its bridge. Undoing the step restores the
+/// previous master.
 fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
@@ -26,7 +27,8 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
     })
 }
 
-/// The steps that repair one drift, unless configuring the link does.
+/// Returns the steps that repair one kind of drift. Empty for drift that is repaired elsewhere,
+/// such as by `plan_ip_config_steps`.
 fn drift_to_repair_steps(
     record: &AttachmentRecord,
     host: &HostSideState,
@@ -37,15 +39,15 @@ fn drift_to_repair_steps(
     match drift {
         Drift::Down(name) if name != dev => vec![Step::new_link_up(NetnsSide::Host, name)],
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
-        Drift::Mtu(name, is, should) => vec![Step::SetMtu {
+        Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
             side: if name == dev {
                 NetnsSide::Target
             } else {
                 NetnsSide::Host
             },
             name: name.clone(),
-            mtu: *should,
-            before: *is,
+            mtu: *expected,
+            before: *actual,
         }],
         Drift::Duplicate(ip) => vec![
             Step::new_delete_address(NetnsSide::Target, dev, *ip),
@@ -59,21 +61,21 @@ fn drift_to_repair_steps(
                 before: before.unwrap_or(record.mac),
             }]
         }
-        Drift::Manner(name, is, wanted) => vec![Step::Nic(NicSubinterfaceStep::SetManner {
+        Drift::Manner(name, actual, expected) => vec![Step::Nic(NicSubinterfaceStep::SetManner {
             name: name.clone(),
-            wanted: wanted.clone(),
-            before: is.clone(),
+            wanted: expected.clone(),
+            before: actual.clone(),
         })],
         Drift::NoFiltering(name) => vec![Step::Vlan(VlanStep::SetFiltering {
             bridge: name.clone(),
             on: true,
             before: false,
         })],
-        Drift::Vlans(port, is, should) => vec![Step::Vlan(VlanStep::SetPortVlans {
+        Drift::Vlans(port, actual, expected) => vec![Step::Vlan(VlanStep::SetPortVlans {
             port: port.clone(),
             own: false,
-            wanted: (**should).clone(),
-            before: (**is).clone(),
+            wanted: (**expected).clone(),
+            before: (**actual).clone(),
         })],
         Drift::NoFlag(name, flag) => vec![Step::new_enable_bridge_flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
@@ -89,11 +91,11 @@ fn drift_to_repair_steps(
             steps.extend(build_set_master_step(record, host));
             steps
         }
-        Drift::Shape(name, differ) => {
-            let (root, wanted) = &**differ;
+        Drift::Shape(name, mismatch) => {
+            let (root, expected) = &**mismatch;
             vec![shaping::set_qdiscs_step(
                 name,
-                *wanted,
+                *expected,
                 root.netpipe_shaping(),
             )]
         }
@@ -125,25 +127,26 @@ fn drift_to_repair_steps(
     }
 }
 
-/// The steps that repair an attachment whose link exists.
+/// Plans the steps that repair an attachment whose link still exists.
 pub(crate) fn plan_repair_steps(
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
-    found: &[Drift],
+    records: &[AttachmentRecord],
+    drift: &[Drift],
     host: &HostSideState,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let mend = |one| drift_to_repair_steps(record, host, netns_state, one);
-    let is_port_as_recorded = !found.iter().any(|one| matches!(one, Drift::Unsecured(_)));
+    let to_steps = |item| drift_to_repair_steps(record, host, netns_state, item);
+    let is_port_as_recorded = !drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
-    steps.extend(found.iter().flat_map(mend));
+    steps.extend(drift.iter().flat_map(to_steps));
+
     if let HostSideState::Ovs(side) = host
-        && found.iter().any(|one| matches!(one, Drift::Switch(_)))
+        && drift.iter().any(|item| matches!(item, Drift::Switch(_)))
     {
         steps.extend(ovs_side::plan_port_repair(record, side)?);
     }
     if !netns_state.is_self_managed {
-        steps.extend(plan_ip_config_steps(record, all, found, netns_state)?);
+        steps.extend(plan_ip_config_steps(record, records, drift, netns_state)?);
     }
     if let HostSideState::OnNic(side) = host {
         steps.extend(side.shim_repair_steps(record));
@@ -151,75 +154,93 @@ pub(crate) fn plan_repair_steps(
     Ok(steps)
 }
 
-/// The steps that repair the existing far end of a veth pair.
+/// Plans the steps that repair the existing peer end of a veth pair.
 pub(crate) fn plan_peer_repair_steps(
     record: &AttachmentRecord,
-    found: &[Drift],
+    drift: &[Drift],
     open_target: &OpenTarget<'_>,
 ) -> Result<Vec<Step>> {
-    let (Some(far), Some(end)) = (record.peer_view(), &open_target.far) else {
+    let (Some(peer_record), Some(peer_target)) = (record.peer_view(), &open_target.far) else {
         return Ok(Vec::new());
     };
-    let of_far = found.iter().filter_map(|one| match one {
-        Drift::Far(drift) => Some((**drift).clone()),
-        _ => None,
-    });
-    let found: Vec<Drift> = of_far.collect();
-    if found.is_empty() {
+    let peer_drift: Vec<Drift> = drift
+        .iter()
+        .filter_map(|item| match item {
+            Drift::Far(peer_item) => Some((**peer_item).clone()),
+            _ => None,
+        })
+        .collect();
+    if peer_drift.is_empty() {
         return Ok(Vec::new());
     }
-    let steps = plan_repair_steps(&far, &[], &found, &HostSideState::Nothing, &end.inside)?;
-    let steps = steps.into_iter();
+
+    let steps = plan_repair_steps(
+        &peer_record,
+        &[],
+        &peer_drift,
+        &HostSideState::Nothing,
+        &peer_target.inside,
+    )?;
     Ok(steps
-        .map(|step| veth_step::step_in_peer_netns(&end.enter, step))
+        .into_iter()
+        .map(|step| veth_step::step_in_peer_netns(&peer_target.enter, step))
         .collect())
 }
 
-/// The steps that configure the link and repair the differences.
+/// Plans the steps that restore the link's missing addresses, routes and sysctls.
 fn plan_ip_config_steps(
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
-    found: &[Drift],
+    records: &[AttachmentRecord],
+    drift: &[Drift],
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
-    let addresses = found.iter().filter_map(|one| match one {
-        Drift::NoAddress(ip) => Some(*ip),
-        _ => None,
-    });
-    let addresses: Vec<_> = addresses.collect();
+    let addresses: Vec<_> = drift
+        .iter()
+        .filter_map(|item| match item {
+            Drift::NoAddress(ip) => Some(*ip),
+            _ => None,
+        })
+        .collect();
     // A link loses its routes when it goes down.
-    let routes = found.iter().any(|one| match one {
+    let needs_routes = drift.iter().any(|item| match item {
         Drift::Down(name) => name == dev,
-        one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
+        item => matches!(item, Drift::NoRoute(..) | Drift::Overtaken(_)),
     });
+
     let index = netns_state.link(dev).map(|link| link.index);
-    let left = cni_chain::copy_record_with_plugin_changes(record, netns_state);
-    let defaults = default_routes::list_not_displaced_by_other_attachment(&left, all);
-    let configure = steps::plan_addresses_and_routes(&left, &defaults, &addresses, netns_state)?;
-    let wanted = configure.into_iter().filter(|step| match step {
-        Step::AddRoute(wanted) => routes && !netns_state.has_route(dev, &wanted.route),
-        Step::DelRoute(rival) => routes && rival.dev != *dev,
-        // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
+    let adjusted_record = cni_chain::copy_record_with_plugin_changes(record, netns_state);
+    let defaults =
+        default_routes::list_not_displaced_by_other_attachment(&adjusted_record, records);
+    let all_steps =
+        steps::plan_addresses_and_routes(&adjusted_record, &defaults, &addresses, netns_state)?;
+    let needed_steps = all_steps.into_iter().filter(|step| match step {
+        Step::AddRoute(new) => needs_routes && !netns_state.has_route(dev, &new.route),
+        Step::DelRoute(displaced) => needs_routes && displaced.dev != *dev,
+        // Leave sysctls alone, because a chained CNI plugin may have set them. The exception is
+        // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.
         Step::SetSysctl { setting, .. } if cni_chain::allows_chained_plugins(record) => {
             setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
         }
-        // Skip a sysctl for which another attachment of the target wants a different value.
-        Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => found
+        // Set a requested sysctl only if it is reported as drift: another attachment of the target
+        // may want a different value.
+        Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => drift
             .iter()
-            .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),
+            .any(|item| matches!(item, Drift::Sysctl(expected, _) if expected == setting)),
         _ => true,
     });
+
     let on_link = |route| RouteWithIfName {
         dev: dev.clone(),
         route,
     };
-    // Gateways are reached by these.
+    // Add the connected subnet routes first, because gateways are reached through them.
     let subnets = find_missing_connected_routes(record, netns_state).into_iter();
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
-    for step in wanted {
+    for step in needed_steps {
         if let Step::AddRoute(RouteWithIfName { route: new, .. }) = &step {
-            // Somebody has changed its gateway.
+            // Delete an existing route with the same destination and metric: its gateway has been
+            // changed.
             let mut changed = netns_state.routes.clone();
             changed.retain(|old| {
                 Some(old.link) == index

@@ -1,4 +1,4 @@
-//! Restores the recorded state that the kernel has lost.
+//! Repairs an attachment: restores the recorded state that the kernel has lost.
 
 mod in_place;
 mod name_clash;
@@ -38,22 +38,25 @@ use netpipe_tenants::ConvergeScope;
 
 /// If a missing firewall rule is to be restored, warns about other rules that drop the same
 /// packets.
-fn warn_if_firewall_blocks(ctx: &Context, found: &[Drift]) {
-    if let Some(Drift::NoRule(rule)) = found.iter().find(|one| matches!(one, Drift::NoRule(_))) {
+fn warn_if_firewall_blocks(ctx: &Context, drift: &[Drift]) {
+    if let Some(Drift::NoRule(rule)) = drift.iter().find(|item| matches!(item, Drift::NoRule(_))) {
         firewall_check::warn_of_blocking_rules(ctx, |survey| {
             survey.check_bridge(rule.bridge.as_str(), &[])
         });
     }
 }
 
-/// What a repair changes in a container with `NET_ADMIN`. In other targets it restores everything.
+/// How much a repair changes in a container with `NET_ADMIN`. In other targets, a repair always
+/// restores everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetAdminRepairMode {
-    /// Nothing but a missing link, because netpipe has configured the link before.
+    /// Only recreate a missing link: netpipe has already configured the link once, and the
+    /// container may have changed it since.
     Skip,
-    /// The routes and settings that the engine does not apply. The container's programs run already.
+    /// Add the routes and settings that the engine does not apply. The container's programs are
+    /// already running.
     AddMissing,
-    /// Everything, because the request itself has changed the link.
+    /// Restore everything, because the current request itself has changed the link.
     Restore,
 }
 
@@ -63,162 +66,192 @@ impl NetAdminRepairMode {
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
         record: &AttachmentRecord,
-        all: &[AttachmentRecord],
-        host: &HostSideState,
+        records: &[AttachmentRecord],
+        host_side: &HostSideState,
     ) -> Result<Vec<Drift>> {
-        let whole = |netns_state: &NetnsSnapshot| {
+        let find_all_drift = |netns_state: &NetnsSnapshot| {
             Ok(find_attachment_drift(
                 ctx.boot_id()?,
                 record,
-                all,
-                host,
+                records,
+                host_side,
                 netns_state,
             ))
         };
         if self == Self::Restore {
-            return whole(&open_target.inside);
+            return find_all_drift(&open_target.inside);
         }
 
         let processes = open_target.place.container_processes();
-        let inside = &mut open_target.inside;
-        let found = self_managed::find_drift_unless_self_managed(
+        let netns_state = &mut open_target.inside;
+        let drift = self_managed::find_drift_unless_self_managed(
             ctx,
             processes.as_ref(),
             record,
-            all,
-            host,
-            inside,
+            records,
+            host_side,
+            netns_state,
         )?;
-        if self == Self::Skip || !inside.is_self_managed {
-            return Ok(found);
+        if self == Self::Skip || !netns_state.is_self_managed {
+            return Ok(drift);
         }
 
-        inside.is_self_managed = false;
-        let mut missing = whole(inside)?;
+        netns_state.is_self_managed = false;
+        let mut missing = find_all_drift(netns_state)?;
         let dev = &record.owner.ifname;
-        let is_unusable = |one: &Drift| match one {
+        let is_unusable = |item: &Drift| match item {
             Drift::Down(name) | Drift::NoLink(name) => name == dev,
-            one => matches!(one, Drift::NoAddress(_)),
+            item => matches!(item, Drift::NoAddress(_)),
         };
         if missing.iter().any(is_unusable) {
             // Routes cannot be added to a link that the container has taken over.
-            inside.is_self_managed = true;
-            return Ok(found);
+            netns_state.is_self_managed = true;
+            return Ok(drift);
         }
-        missing.retain(|one| match one {
+
+        missing.retain(|item| match item {
             Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
-            one => !matches!(one, Drift::Overtaken(_)),
+            item => !matches!(item, Drift::Overtaken(_)),
         });
         Ok(missing)
     }
 }
 
-/// Makes the kernel match a record, one of the target's `all`. Returns the updated record, or none
-/// if there was no drift.
+/// Makes the kernel match `record`. `records` are all attachments of the target. Returns the
+/// updated record, or `None` if there was no drift.
 ///
 /// # Errors
-/// The failed step; everything was rolled back.
+/// A step failed, and everything was rolled back.
 pub fn repair_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
-    inside_repair: NetAdminRepairMode,
+    records: &[AttachmentRecord],
+    net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let labelled = labels::save_lists_of_recreated_container(ctx, open_target.place, record)?;
-    let record = labelled.as_ref().unwrap_or(record);
-    let claimed = record.backend.is_some();
-    let claimed = claimed
-        .then(|| backend::restore_lost_service_records(ctx, &record.owner))
-        .transpose()?;
-    let record = claimed.as_ref().unwrap_or(record);
+    let relabelled = labels::save_lists_of_recreated_container(ctx, open_target.place, record)?;
+    let record = relabelled.as_ref().unwrap_or(record);
+    let with_services = match record.backend {
+        Some(_) => Some(backend::restore_lost_service_records(ctx, &record.owner)?),
+        None => None,
+    };
+    let record = with_services.as_ref().unwrap_or(record);
+
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
-    let is_in_place = !record.awaits_engine_move()
+    let is_in_current_netns = !record.awaits_engine_move()
         && record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
-    if is_in_place && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.place.netns)? {
+    if is_in_current_netns
+        && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.place.netns)?
+    {
         bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
     }
+
     let repaired = loop {
-        let outcome = try_repair_once(ctx, open_target, record, all, inside_repair);
-        // What the caller goes on to do is a user's request, which applies in any container.
+        let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
+        // Reset the flag for the caller: its next steps are a user's request, which applies even in
+        // a self-managed container.
         open_target.inside.is_self_managed = false;
         match outcome {
             Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
-            done => break done?,
+            outcome => break outcome?,
         }
     };
+
     if repaired.is_some() {
         netpipe_tenants::converge(ctx, ConvergeScope::Linked(&[record]))?;
-        // Check this last, since the attachment is useful without that route.
+        // Check for a conflicting route last, because the attachment is usable without that route.
         policy_routing_step::reject_route_held_by_other_link(record, &open_target.inside)?;
     }
     Ok(repaired)
 }
 
-/// One repair attempt. It fails if probes are due, which are sent while no link is locked.
+/// Makes one repair attempt. Fails if address probes are queued, because the caller must send them
+/// while no link is locked.
 fn try_repair_once(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
-    inside_repair: NetAdminRepairMode,
+    records: &[AttachmentRecord],
+    net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    let host = read_host_side(ctx, &mut open_target.host, record)?;
-    let found = inside_repair.find_drift(ctx, open_target, record, all, &host)?;
-    if found.is_empty() {
+    let host_side = read_host_side(ctx, &mut open_target.host, record)?;
+    let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
+    if drift.is_empty() {
         return Ok(None);
     }
-    warn_if_firewall_blocks(ctx, &found);
+
+    warn_if_firewall_blocks(ctx, &drift);
     if open_target.far.is_none() {
         open_target.far = OpenVethPeerTarget::open_for_record(ctx, record)?;
     }
-    if needs_new_link(record, &found) {
-        let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, all)?;
-        return recreate_link(ctx, open_target, renamed.as_ref().unwrap_or(record), all).map(Some);
+    if needs_new_link(record, &drift) {
+        let renamed = name_clash::rename_if_ifname_taken(ctx, open_target, record, records)?;
+        return recreate_link(
+            ctx,
+            open_target,
+            renamed.as_ref().unwrap_or(record),
+            records,
+        )
+        .map(Some);
     }
-    // Compare again under the lock of the bridge, which may have to be created.
+
+    // Compare again while holding the bridge's lock, because the bridge may have to be created.
     let lock = ctx.lock_bridge(&record.link)?;
-    let host = read_host_side(ctx, &mut open_target.host, record)?;
-    let found = inside_repair.find_drift(ctx, open_target, record, all, &host)?;
-    if needs_new_link(record, &found) {
-        // The link vanished while we waited for the lock. Both ends go together.
+    let host_side = read_host_side(ctx, &mut open_target.host, record)?;
+    let drift = net_admin_mode.find_drift(ctx, open_target, record, records, &host_side)?;
+    if needs_new_link(record, &drift) {
+        // The link was deleted while this process waited for the lock. A veth pair's ends are
+        // deleted together, so recreate the whole link.
         drop(lock);
-        return recreate_link(ctx, open_target, record, all).map(Some);
+        return recreate_link(ctx, open_target, record, records).map(Some);
     }
-    if found.iter().any(|one| matches!(one, Drift::NoFiltering(_))) {
+
+    if drift
+        .iter()
+        .any(|item| matches!(item, Drift::NoFiltering(_)))
+    {
         let bridge = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
         vlan_filtering::check_can_enable(&mut open_target.host, &bridge, record.filters)?;
     }
-    check_lost_addresses_free(ctx, open_target, record, &found)?;
-    let mut steps = plan_repair_steps(record, all, &found, &host, &open_target.inside)?;
-    steps.extend(plan_peer_repair_steps(record, &found, open_target)?);
-    let mended = apply_repair_steps(ctx, open_target, record, &steps)?;
+    check_lost_addresses_free(ctx, open_target, record, &drift)?;
+
+    let mut steps = plan_repair_steps(record, records, &drift, &host_side, &open_target.inside)?;
+    steps.extend(plan_peer_repair_steps(record, &drift, open_target)?);
+    let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(lock);
-    reacquire_leases(ctx, open_target, mended, &found).map(Some)
+    reacquire_leases(ctx, open_target, repaired, &drift).map(Some)
 }
 
-/// Refuses to restore addresses that a neighbour has taken meanwhile. A moved NIC is not on the
-/// host, so it cannot probe.
+/// Fails if a neighbour has meanwhile taken an address that the repair would restore. Skipped for a
+/// moved NIC, which is not on the host and so cannot send probes.
 fn check_lost_addresses_free(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    found: &[Drift],
+    drift: &[Drift],
 ) -> Result<()> {
-    let lacks = found.iter().filter_map(|one| match one {
+    let lost_ips = drift.iter().filter_map(|item| match item {
         Drift::NoAddress(ip) | Drift::Duplicate(ip) => Some(ip.ip()),
         _ => None,
     });
-    let mut lacks = lacks.peekable();
-    let no_bridge = found.iter().any(|one| matches!(one, Drift::NoBridge(_)));
-    if lacks.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
+    let mut lost_ips = lost_ips.peekable();
+    let no_bridge = drift.iter().any(|item| matches!(item, Drift::NoBridge(_)));
+    if lost_ips.peek().is_none() || no_bridge || record.kind == LinkKind::Phys {
         return Ok(());
     }
-    let on = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
-    neighbour_probe::reject_ips_taken_before_restore(ctx, &mut open_target.host, record, &on, lacks)
+
+    let attach_point = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+    neighbour_probe::reject_ips_taken_before_restore(
+        ctx,
+        &mut open_target.host,
+        record,
+        &attach_point,
+        lost_ips,
+    )
 }
 
-/// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
+/// Repairs an attachment in place, atomically. Returns the record, updated with the routes and
+/// sysctls that the steps displaced.
 fn apply_repair_steps(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -226,33 +259,35 @@ fn apply_repair_steps(
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
     let mut displaced = displaced_config::collect_from_steps(record, steps);
-    // A changed route of the link itself is not put back.
+    // Do not save the link's own changed routes: a detach must not restore them.
     displaced
         .routes
         .retain(|route| route.dev != record.owner.ifname);
-    // Save what is displaced before running the steps. After a crash in between, a detach finds it
-    // still in place and leaves it alone.
-    let mut mended = AttachmentRecord {
+
+    // Save the displaced settings before running the steps. After a crash in between, a detach
+    // finds those settings still in place and leaves them alone.
+    let mut repaired = AttachmentRecord {
         saved: displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced),
         ..record.clone()
     };
-    if let Some(peer) = &mut mended.peer {
+    if let Some(peer) = &mut repaired.peer {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
         displaced_config::merge_sysctls_keeping_oldest(&mut peer.saved, displaced);
     }
-    if mended != *record {
-        ctx.registry()?.update_attachment(record, &mended)?;
+    if repaired != *record {
+        ctx.registry()?.update_attachment(record, &repaired)?;
     }
+
     let mut executor = open_target.executor(ctx);
     let outcome = executor.run_steps(steps);
     keep_or_roll_back_steps(executor, outcome, || {
-        if mended == *record {
+        if repaired == *record {
             Ok(())
         } else {
-            ctx.registry()?.update_attachment(&mended, record)
+            ctx.registry()?.update_attachment(&repaired, record)
         }
     })?;
-    Ok(mended)
+    Ok(repaired)
 }
 
 /// Requests missing or expired leases again, once the link is repaired.
@@ -260,9 +295,9 @@ fn reacquire_leases(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: AttachmentRecord,
-    found: &[Drift],
+    drift: &[Drift],
 ) -> Result<AttachmentRecord> {
-    let kinds = found.iter().filter_map(|one| match one {
+    let kinds = drift.iter().filter_map(|item| match item {
         Drift::Lease(kind, _) => Some(*kind),
         _ => None,
     });
@@ -271,29 +306,32 @@ fn reacquire_leases(
     if kinds.is_empty() {
         return Ok(record);
     }
-    let mut questions = lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.inside);
-    dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut questions);
-    dhcp::obtain_and_apply_leases(ctx, open_target, &record, &questions, None)
+
+    let mut request_steps =
+        lease::dhcp_or_slaac_request_steps(&record, &kinds, &open_target.inside);
+    dhcp::lease_fallback::allow_fallback_in_steps(ctx, &record, &mut request_steps);
+    dhcp::obtain_and_apply_leases(ctx, open_target, &record, &request_steps, None)
 }
 
-/// Removes a record's link from the snapshot, whatever name and MAC it has by now, because the repair deletes it.
-/// Returns the addresses that it has.
+/// Removes the record's link from the target's snapshot, even if its name or MAC has changed,
+/// because the repair deletes that link. Returns the link's current addresses.
 fn remove_link_from_snapshot(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<IpAddr>> {
     let index = find_link_ignoring_name(record, &mut open_target.host, &open_target.inside)?
         .map(|link| link.index);
-    let inside = &mut open_target.inside;
+    let netns_state = &mut open_target.inside;
     let addresses = index
         .iter()
-        .flat_map(|index| inside.addresses_on_link(*index));
-    let addresses = addresses.map(|held| held.ip.ip()).collect();
+        .flat_map(|index| netns_state.addresses_on_link(*index));
+    let addresses = addresses.map(|address| address.ip.ip()).collect();
+
     if let Some(index) = index {
-        inside.remove_link_by_index(index);
+        netns_state.remove_link_by_index(index);
     }
-    if !inside.is_self_managed {
-        inside.remove_link(&record.owner.ifname);
+    if !netns_state.is_self_managed {
+        netns_state.remove_link(&record.owner.ifname);
     }
     Ok(addresses)
 }
@@ -305,34 +343,36 @@ fn resolve_and_check_attach_point(
     record: &AttachmentRecord,
     pending: &mut AttachmentRecord,
 ) -> Result<AttachPoint> {
-    let mut found = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
-    nic::refresh_record_parent_and_mac(pending, &found)?;
-    nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut found, pending)?;
+    let mut attach_point = nic::resolve_recorded_attach_point(ctx, &mut open_target.host, record)?;
+    nic::refresh_record_parent_and_mac(pending, &attach_point)?;
+    nic::validate_parent_and_load_shim(ctx, &mut open_target.host, &mut attach_point, pending)?;
     if record.vlan.is_some() {
-        vlan_filtering::check_can_enable(&mut open_target.host, &found, record.filters)?;
+        vlan_filtering::check_can_enable(&mut open_target.host, &attach_point, record.filters)?;
     }
-    Ok(found)
+    Ok(attach_point)
 }
 
 /// Returns the missing firewall rules, and adds them to the pending record.
 fn add_missing_accept_rules_to_draft(
     record: &AttachmentRecord,
-    found: &AttachPoint,
+    attach_point: &AttachPoint,
     pending: &mut AttachmentRecord,
 ) -> Result<Vec<BridgeAcceptRule>> {
-    let rules = match found {
+    let rules = match attach_point {
         AttachPoint::Bridge(bridge) => {
             find_missing_bridge_accept_rules(record, bridge.name(), bridge.nf_call_flags())?
         }
         _ => Vec::new(),
     };
+
     pending.rules.extend(rules.iter().cloned());
     pending.rules.sort();
     pending.rules.dedup();
     Ok(rules)
 }
 
-/// The steps that remove what is left of the link. A moved NIC is returned to the host right away.
+/// Returns the steps that remove the remains of the link. A moved NIC is instead returned to the
+/// host immediately.
 fn plan_teardown_and_return_nic(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -353,27 +393,29 @@ fn recreate_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
+    records: &[AttachmentRecord],
 ) -> Result<AttachmentRecord> {
     let lock = ctx.lock_bridge(&record.link)?;
     let mut pending = build_record_for_current_netns(ctx, open_target, record)?;
     // The network may have changed while the container was stopped.
     inherited_settings::merge_network_for_link_rebuild(ctx, &mut pending)?;
     let mut steps = plan_teardown_and_return_nic(ctx, open_target, record, &mut pending)?;
-    let found = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
+    let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
+
     let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.inside.cookie);
-    let mut unheld = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
+    let mut ips_to_probe = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
     if same_netns {
-        // The old link would answer a probe itself, perhaps with another MAC.
-        let held = remove_link_from_snapshot(open_target, record)?;
-        unheld.retain(|ip| !held.contains(ip));
+        // Do not probe the addresses that the old link still has: it would answer the probe itself,
+        // possibly with another MAC.
+        let current_ips = remove_link_from_snapshot(open_target, record)?;
+        ips_to_probe.retain(|ip| !current_ips.contains(ip));
     }
     neighbour_probe::reject_ips_taken_before_restore(
         ctx,
         &mut open_target.host,
         record,
-        &found,
-        unheld.into_iter(),
+        &attach_point,
+        ips_to_probe.into_iter(),
     )?;
     for address in &pending.addresses {
         open_target.inside.check_address_free(
@@ -382,27 +424,37 @@ fn recreate_link(
             record.same_subnet,
         )?;
     }
-    let rules = add_missing_accept_rules_to_draft(record, &found, &mut pending)?;
-    // First remove what is left of the link: one end of a broken pair is useless.
+
+    let rules = add_missing_accept_rules_to_draft(record, &attach_point, &mut pending)?;
+    // Remove the remains of the veth peer first: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(open_target, record)?);
-    let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, all);
-    let inside = &open_target.inside;
-    let far = open_target
+    let defaults = default_routes::list_not_displaced_by_other_attachment(&pending, records);
+    let netns_state = &open_target.inside;
+    let peer_target = open_target
         .far
         .as_ref()
         .map(OpenVethPeerTarget::as_peer_end);
-    let anew = steps::plan_attachment(&pending, &defaults, &found, &rules, inside, far)?;
-    steps.extend(anew);
+    let attach_steps = steps::plan_attachment(
+        &pending,
+        &defaults,
+        &attach_point,
+        &rules,
+        netns_state,
+        peer_target,
+    )?;
+    steps.extend(attach_steps);
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
+
     let reservation = PendingRecordAndNewIps {
         pending: &pending,
         known: Some(record),
-        // Lost addresses are reserved again, which fails if another attachment has them by now.
+        // Reserve lost addresses again. This fails if another attachment has taken them meanwhile.
         fresh: ctx.registry()?.find_lost_addresses(&pending)?,
     };
     if !same_netns {
-        // The old link would answer for the same MAC and addresses.
+        // Delete the link in the old namespace, which would otherwise answer for the same MAC and
+        // addresses.
         old_netns::delete_stale_link(ctx, record)?;
     }
     let active = transaction::reserve_apply_and_commit_one(
@@ -411,7 +463,8 @@ fn recreate_link(
         &steps,
         reservation,
         Some(lock),
-    )??;
+    )?
+    .into_result()?;
 
     let freed = find_freed_addresses(record, &pending);
     if !freed.is_empty() {
@@ -420,28 +473,30 @@ fn recreate_link(
     Ok(active)
 }
 
-/// Frees the name and addresses of a veth pair's far end. Returns the steps that remove its
-/// remains.
+/// Removes a veth pair's peer end from the peer's snapshot, and checks that its addresses are free.
+/// Returns the steps that delete the remains of that end.
 fn plan_peer_cleanup(
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
 ) -> Result<Vec<Step>> {
-    let Some(far) = &mut open_target.far else {
+    let Some(peer_target) = &mut open_target.far else {
         return Ok(Vec::new());
     };
-    let remains = veth::plan_stale_peer_deletion(record, far);
+
+    let deletion = veth::plan_stale_peer_deletion(record, peer_target);
     if let Some(peer) = &record.peer {
-        far.inside.remove_link(&peer.ifname);
+        peer_target.inside.remove_link(&peer.ifname);
         for address in &peer.addresses {
-            far.inside
+            peer_target
+                .inside
                 .check_address_free(*address, &peer.ifname, record.same_subnet)?;
         }
     }
-    Ok(remains.into_iter().collect())
+    Ok(deletion.into_iter().collect())
 }
 
-/// Saves in a recreated link's record what the steps displace. In the same namespace, a detach
-/// still restores what was displaced first.
+/// Saves the routes and sysctls that the steps displace in a recreated link's record. In the same
+/// namespace, the originally saved values take precedence, so that a detach still restores them.
 fn add_displaced_config_to_record(
     pending: &mut AttachmentRecord,
     record: &AttachmentRecord,
@@ -450,13 +505,15 @@ fn add_displaced_config_to_record(
 ) {
     pending.saved = displaced_config::collect_from_steps(pending, steps);
     if same_netns {
-        let now = std::mem::take(&mut pending.saved);
-        pending.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, now);
+        let newly_displaced = std::mem::take(&mut pending.saved);
+        pending.saved =
+            displaced_config::merge_saved_routes_and_sysctls(&record.saved, newly_displaced);
     }
-    if let (Some(peer), Some(before)) = (&mut pending.peer, &record.peer) {
+
+    if let (Some(peer), Some(previous_peer)) = (&mut pending.peer, &record.peer) {
         let displaced = displaced_config::original_peer_sysctls_from_steps(peer, steps);
-        peer.saved = if peer.netns_cookie == before.netns_cookie {
-            before.saved.clone()
+        peer.saved = if peer.netns_cookie == previous_peer.netns_cookie {
+            previous_peer.saved.clone()
         } else {
             Vec::new()
         };
@@ -464,7 +521,7 @@ fn add_displaced_config_to_record(
     }
 }
 
-/// The pending record for the target's current namespace.
+/// Builds the pending record for recreating the link in the target's current namespace.
 fn build_record_for_current_netns(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
@@ -473,17 +530,20 @@ fn build_record_for_current_netns(
     let mut pending = record.clone();
     let cookie = open_target.inside.cookie;
     if record.kind.has_host_end() {
-        let chosen = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
-        if record.host_ifname == Some(chosen) {
+        let derived_name = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
+        if record.host_ifname == Some(derived_name) {
             pending.host_ifname = Some(names::derive_host_ifname(&record.owner, cookie)?);
         }
         pending.host_mac = Some(names::derive_host_end_mac(&record.owner, cookie));
     }
+
     pending.state = RecordState::Pending;
     pending.restoring = true;
     pending.detaching = false;
     pending.boot_id = ctx.boot_id()?.to_owned();
-    // An engine's socket does not report the container's directory, so keep the known one.
+
+    // A target resolved through the engine's socket has no `described_in` directory, so keep the
+    // recorded directory for the same container.
     if pending.container != open_target.place.container || open_target.place.described_in.is_some()
     {
         pending
@@ -497,21 +557,28 @@ fn build_record_for_current_netns(
         pending.compose.clone_from(&open_target.place.compose);
     }
     pending.netns_cookie = cookie;
-    if let (Some(peer), Some(far)) = (&mut pending.peer, &open_target.far) {
-        peer.netns_cookie = far.inside.cookie;
-        if peer.container != far.place.container || far.place.described_in.is_some() {
-            peer.described_in.clone_from(&far.place.described_in);
+
+    if let (Some(peer), Some(peer_target)) = (&mut pending.peer, &open_target.far) {
+        peer.netns_cookie = peer_target.inside.cookie;
+        if peer.container != peer_target.place.container || peer_target.place.described_in.is_some()
+        {
+            peer.described_in
+                .clone_from(&peer_target.place.described_in);
         }
-        peer.container.clone_from(&far.place.container);
-        peer.engine.clone_from(&far.place.engine);
+        peer.container.clone_from(&peer_target.place.container);
+        peer.engine.clone_from(&peer_target.place.engine);
     }
+
     pending.host_cookie = ctx.host_cookie;
     if !record.is_in_netns(ctx.boot_id()?, cookie) {
-        // In the same namespace the link may still exist with its old mark.
+        // Change the store id only in a new namespace: in the same namespace, the link may still
+        // exist with its old owner mark.
         pending.store = Some(ctx.store_id()?);
-        // That process has ended. The servers are noted again with the next one.
+        // The recorded process has exited. The DNS servers are recorded again for the container's
+        // next process.
         pending.dns.take_if(|dns| dns.process.is_some());
-        // The listing is of an earlier run, or of another container. The agent writes a new one.
+        // The listing belongs to an earlier run or to another container. The agent writes a new
+        // listing.
         pending.listing = None;
         health::set_initial_status(ctx, open_target.place, &mut pending);
     }

@@ -16,13 +16,14 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Moves the record to a free name, if its own is taken in the target's new namespace and was not
-/// requested explicitly. Removes what is left of its link in the old namespace.
+/// Renames the attachment to a free interface name if its name is taken in the target's new
+/// namespace and was not requested explicitly. Also removes the remains of its link in the old
+/// namespace. Returns the renamed record, or `None` if nothing was renamed.
 pub fn rename_if_ifname_taken(
     ctx: &Context,
     open_target: &OpenTarget<'_>,
     record: &AttachmentRecord,
-    all: &[AttachmentRecord],
+    records: &[AttachmentRecord],
 ) -> Result<Option<AttachmentRecord>> {
     let is_taken = open_target.inside.link(&record.owner.ifname).is_some();
     if !is_taken
@@ -31,52 +32,56 @@ pub fn rename_if_ifname_taken(
     {
         return Ok(None);
     }
+
     let registry = ctx.registry()?;
     let veths = registry
         .attachments_with_peer_in(&record.owner.target)?
         .into_iter();
-    let far = veths.filter_map(|veth| Some(veth.peer?.ifname));
-    let near = all.iter().map(|other| other.owner.ifname.clone());
-    let taken: Vec<IfName> = near.chain(far).collect();
-    let mut after = record.clone();
-    after.owner.ifname = open_target
+    let peer_names = veths.filter_map(|veth| Some(veth.peer?.ifname));
+    let own_names = records.iter().map(|other| other.owner.ifname.clone());
+    let taken_names: Vec<IfName> = own_names.chain(peer_names).collect();
+    let mut renamed = record.clone();
+    renamed.owner.ifname = open_target
         .inside
-        .first_free_ifname(open_target.place, &taken);
+        .first_free_ifname(open_target.place, &taken_names);
+
     if record.host_end().is_ok() {
         let cookie = record.netns_cookie;
         if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {
-            after.host_ifname = Some(names::derive_host_ifname(&after.owner, cookie)?);
+            renamed.host_ifname = Some(names::derive_host_ifname(&renamed.owner, cookie)?);
         }
-        let link = teardown::detach_link_steps(record)?;
+        let detach_steps = teardown::detach_link_steps(record)?;
         let mut host = ctx.open_host_netlink()?;
         first_failed_step_error(
-            Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&link),
+            Executor::new(&mut host, None, &ctx.interrupt).run_steps_best_effort(&detach_steps),
         )?;
     } else {
         old_netns::delete_stale_link(ctx, record)?;
     }
-    registry.rename_attachment(record, &after)?;
-    converge(ctx, ConvergeScope::Renamed(record, &after))?;
+
+    registry.rename_attachment(record, &renamed)?;
+    converge(ctx, ConvergeScope::Renamed(record, &renamed))?;
     ctx.warn(format!(
         "`{}` of `{}` is another interface by now: the attachment has `{}`",
-        record.owner.ifname, record.owner.target, after.owner.ifname
+        record.owner.ifname, record.owner.target, renamed.owner.ifname
     ));
-    Ok(Some(after))
+    Ok(Some(renamed))
 }
 
-/// Whether only the record depends on the interface's name.
+/// Returns whether the interface can be renamed because nothing but the record depends on its name.
 fn can_rename_interface(record: &AttachmentRecord) -> bool {
     let ifname = &record.owner.ifname;
     let number = ifname.as_str().strip_prefix("eth");
     let is_numbered = number.is_some_and(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
-    let is_in_settings = record
+    let is_used_in_sysctls = record
         .sysctls
         .iter()
         .any(|setting| setting.belongs_to_interface(ifname));
-    let kinds = [LinkKind::Bridge, LinkKind::Macvlan, LinkKind::Ipvlan];
+    let renamable_kinds = [LinkKind::Bridge, LinkKind::Macvlan, LinkKind::Ipvlan];
+
     is_numbered
         && record.named == Some(false)
-        && !is_in_settings
+        && !is_used_in_sysctls
         && record.leasing.asks.is_empty()
-        && kinds.contains(&record.kind)
+        && renamable_kinds.contains(&record.kind)
 }
