@@ -6,7 +6,7 @@ pub fn since_epoch() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// Seconds since 1970, as records keep a time.
+/// Returns the Unix time in seconds, which is how records store times.
 pub fn unix_now_secs() -> u64 {
     since_epoch().as_secs()
 }

@@ -1,8 +1,9 @@
-//! Durations as Go writes them (`time.ParseDuration`).
+//! Parses durations in Go's format (`time.ParseDuration`).
 
 use std::time::Duration;
 
-/// Reads `300ms`, `1h30m` or `1.5s`; none if it is no duration, or a negative one.
+/// Parses a duration such as `300ms`, `1h30m` or `1.5s`. Returns `None` for invalid or negative
+/// input.
 pub fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
@@ -11,15 +12,17 @@ pub fn parse(text: &str) -> Option<Duration> {
     if rest.is_empty() {
         return None;
     }
-    let mut total = 0.0;
+
+    let mut total_secs = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, more) = rest.split_at(digits);
-        let end = more
+        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, after_number) = rest.split_at(number_end);
+        let unit_end = after_number
             .find(|c: char| c.is_ascii_digit() || c == '.')
-            .unwrap_or(more.len());
-        let (unit, more) = more.split_at(end);
-        let seconds = match unit {
+            .unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit_end);
+
+        let unit_secs = match unit {
             "ns" => 1e-9,
             "us" | "µs" => 1e-6,
             "ms" => 1e-3,
@@ -28,10 +31,10 @@ pub fn parse(text: &str) -> Option<Duration> {
             "h" => 3600.0,
             _ => return None,
         };
-        total += number.parse::<f64>().ok()? * seconds;
-        rest = more;
+        total_secs += number.parse::<f64>().ok()? * unit_secs;
+        rest = after_unit;
     }
-    Duration::try_from_secs_f64(total).ok()
+    Duration::try_from_secs_f64(total_secs).ok()
 }
 
 #[cfg(test)]

@@ -1,23 +1,23 @@
-//! The one error type: what failed, on which object, why, and what to do next.
+//! netpipe's error type: what failed, on which object, why, and what to do next.
 
 use std::fmt;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The kind of a failure; decides the exit code.
+/// The kind of a failure, which determines the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The operation failed; nothing changed unless the message says so. Exit 1.
     Failed,
     /// The request itself is wrong. Exit 2.
     Usage,
-    /// An address, name or place is taken by somebody else. Exit 3.
+    /// An address, name or other resource is already in use. Exit 3.
     Conflict,
-    /// The object named does not exist. Exit 4.
+    /// The named object does not exist. Exit 4.
     NotFound,
-    /// A service that would know the answer, such as the engine, does not answer. Exit 1.
+    /// A required service, such as the container engine, does not respond. Exit 1.
     Unreachable,
-    /// A program could not be run. Exit with this status, the shell's for the case.
+    /// A program could not be run. Exit with this status, which follows the shell's convention.
     NotRun(i32),
     /// A signal arrived and everything was undone. Exit 128 + the signal's number.
     Interrupted(i32),
@@ -25,8 +25,8 @@ pub enum ErrorKind {
 
 /// A failure as the user sees it: a message, the cause behind it, and hints.
 ///
-/// `Display` writes the message and the cause on one line; hints are kept apart
-/// so that the command line can print each on a line of its own.
+/// `Display` writes the message and the cause on one line. Hints are kept separately, so that the
+/// command line can print each on its own line.
 #[derive(Debug)]
 pub struct Error {
     kind: ErrorKind,
@@ -65,12 +65,14 @@ impl Error {
         Self::new(ErrorKind::Unreachable, message)
     }
 
-    /// A program that could not be run; `status` is the shell's for the case, 126 or 127.
+    /// Creates the error for a program that could not be run. `status` is 126 or 127, as in the
+    /// shell.
     pub fn exec_failed(status: i32, message: impl Into<String>) -> Self {
         Self::new(ErrorKind::NotRun(status), message)
     }
 
-    /// A signal that stopped the operation; what was done has been undone.
+    /// Creates the error for a signal that stopped the operation, after all changes were rolled
+    /// back.
     pub fn interrupted(signal: i32) -> Self {
         Self::new(ErrorKind::Interrupted(signal), "interrupted")
     }
@@ -88,22 +90,22 @@ impl Error {
         self
     }
 
-    /// The same with this line in place of its hints, by who knows better what to do next.
+    /// Replaces all hints with `hint`, for a caller that knows better what to do next.
     #[must_use]
     pub fn replace_hints(mut self, hint: impl Into<String>) -> Self {
         self.hints = vec![hint.into()];
         self
     }
 
-    /// Puts what was being done in front: `cannot attach …: <this error>`.
+    /// Prepends the failed operation to the message, as in `cannot attach …: <message>`.
     #[must_use]
-    pub fn with_prefix(mut self, what: &str) -> Self {
-        self.message = format!("{what}: {}", self.message);
+    pub fn with_prefix(mut self, prefix: &str) -> Self {
+        self.message = format!("{prefix}: {}", self.message);
         self
     }
 
-    /// The same as a failure like any other, for a command line with one status for all:
-    /// exit code 1. Signals and programs that could not be run keep theirs.
+    /// Changes the kind to `Failed` (exit code 1), for commands that use one status for all
+    /// failures. Signals and programs that could not be run keep their exit codes.
     #[must_use]
     pub fn into_generic_failure(mut self) -> Self {
         if !matches!(self.kind, ErrorKind::NotRun(_) | ErrorKind::Interrupted(_)) {
@@ -116,12 +118,12 @@ impl Error {
         self.kind
     }
 
-    /// Remedies, a line each.
+    /// Returns the hints about what to do next, one line each.
     pub fn hints(&self) -> &[String] {
         &self.hints
     }
 
-    /// The process exit code this failure maps to.
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> i32 {
         match self.kind {
             ErrorKind::Failed | ErrorKind::Unreachable => 1,
@@ -152,12 +154,12 @@ impl std::error::Error for Error {
     }
 }
 
-/// Adds the message of a failed operation to any error.
+/// Converts any error into an [`Error`] with a message that names the failed operation.
 pub trait ResultExt<T>: Sized {
     /// Turns an error into a [`ErrorKind::Failed`] that says what could not be done.
     fn or_fail_with(self, message: impl FnOnce() -> String) -> Result<T>;
 
-    /// The same for an operation on a file: "cannot VERB `PATH`".
+    /// Like `or_fail_with`, for an operation on a file. The message is "cannot VERB `PATH`".
     fn or_file_error(self, verb: &str, path: &std::path::Path) -> Result<T> {
         self.or_fail_with(|| format!("cannot {verb} `{}`", path.display()))
     }

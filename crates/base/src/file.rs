@@ -1,4 +1,5 @@
-//! Files: private ones, optional ones, and the one way to replace a file so that no reader sees a part of it.
+//! File helpers: private files, optional files, and atomic replacement so that no reader sees a
+//! partial file.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write as _};
@@ -14,7 +15,7 @@ use crate::error::{Result, ResultExt as _};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
     Private,
-    /// Everybody may read the file, unless the umask forbids it.
+    /// Everyone may read the file, unless the umask forbids it.
     Public,
     Exact(u32),
 }
@@ -27,7 +28,8 @@ pub enum Durability {
     Unsynced,
 }
 
-/// The next content of a path, in a hidden file beside it. That file is removed unless it is committed.
+/// The new content of a path, written to a hidden temporary file next to it. The temporary file is
+/// removed unless it is committed.
 #[derive(Debug)]
 pub struct AtomicFile {
     pub file: File,
@@ -35,7 +37,8 @@ pub struct AtomicFile {
     path: PathBuf,
 }
 
-/// The lock tells other writers that the file is in use.
+/// Removes a temporary file when dropped. Holds a lock on the file, which shows other writers that
+/// it is in use.
 #[derive(Debug)]
 struct TempFileGuard {
     path: PathBuf,
@@ -51,8 +54,11 @@ impl Drop for TempFileGuard {
 /// Removes a temporary file whose writer was killed.
 fn remove_abandoned_temp_file(path: &Path) -> Option<()> {
     path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
-    let file = File::open(path).ok().filter(|it| it.try_lock().is_ok())?;
-    // The writer may just have committed the file, and the name be that of the next writer.
+    let file = File::open(path)
+        .ok()
+        .filter(|file| file.try_lock().is_ok())?;
+    // Check the inode again: the writer may have just committed the file, and the next writer may
+    // have reused the name.
     is_same_inode_as_path(&file, path).then(|| drop(fs::remove_file(path)))
 }
 
@@ -62,31 +68,37 @@ fn is_same_inode_as_path(file: &File, path: &Path) -> bool {
 
 impl AtomicFile {
     pub fn create(path: &Path, mode: FileMode) -> io::Result<Self> {
-        if path.metadata().is_ok_and(|it| !it.is_file()) {
+        if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
             return Err(io::Error::other("it is no regular file"));
         }
+
         let name = path.file_name().unwrap_or_default();
         let mut options = private_open_options();
         if mode == FileMode::Public {
             options.mode(0o644);
         }
-        let mut nth = 0_u64;
+
+        let mut attempt = 0_u64;
         let (file, temporary) = loop {
-            nth += 1;
-            let path = path.with_file_name(format!(".{}.{nth}.new", name.display()));
+            attempt += 1;
+            let path = path.with_file_name(format!(".{}.{attempt}.new", name.display()));
             remove_abandoned_temp_file(&path);
-            // A file that exists may belong to another writer or another user, or be a link.
+            // Never open an existing file: it may belong to another writer or user, or be a
+            // symlink.
             let file = match options.create_new(true).open(&path) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 file => file?,
             };
-            // Until the file is locked, another writer may take it for abandoned.
+            // Until the file is locked, another writer may remove it as abandoned, so check
+            // afterwards that it is still there.
             let lock = none_if_not_found(File::open(&path))?;
-            let is_busy = |it: &File| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock));
+            let is_busy =
+                |file: &File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
             if !lock.as_ref().is_none_or(is_busy) && is_same_inode_as_path(&file, &path) {
                 break (file, TempFileGuard { path, _lock: lock });
             }
         };
+
         if let FileMode::Exact(mode) = mode {
             file.set_permissions(Permissions::from_mode(mode))?;
         }
@@ -101,11 +113,15 @@ impl AtomicFile {
         if durability == Durability::Synced {
             self.file.sync_all()?;
         }
-        // A program cannot start while it is open for writing.
+
+        // Close the file before the rename: a program cannot be executed while it is open for
+        // writing.
         drop(self.file);
         fs::rename(&self.temporary.path, &self.path)?;
-        // Another writer may have that name by now.
+        // Keep the guard from deleting the temporary name, which another writer may be using by
+        // now.
         self.temporary.path.clear();
+
         match durability {
             Durability::Synced => sync_dir(&self.path.with_file_name(".")),
             Durability::Unsynced => Ok(()),
@@ -113,21 +129,26 @@ impl AtomicFile {
     }
 }
 
-/// Creates or replaces a file atomically. A symbolic link is replaced, and not followed.
+/// Creates or replaces a file atomically. A symbolic link at `path` is replaced instead of
+/// followed.
 pub fn write_atomically(
     path: &Path,
     bytes: &[u8],
     mode: FileMode,
     durability: Durability,
 ) -> Result<()> {
-    let mut new = AtomicFile::create(path, mode).or_file_error("write", path)?;
-    new.file.write_all(bytes).or_file_error("write", path)?;
-    new.commit(durability).or_file_error("write", path)
+    let mut atomic_file = AtomicFile::create(path, mode).or_file_error("write", path)?;
+    atomic_file
+        .file
+        .write_all(bytes)
+        .or_file_error("write", path)?;
+    atomic_file.commit(durability).or_file_error("write", path)
 }
 
-/// Creates or replaces a symbolic link atomically. Such a link holds a short text, and is never torn.
+/// Creates or replaces a symbolic link atomically. A link can store a short text that is never seen
+/// half written.
 pub fn replace_symlink(path: &Path, text: impl AsRef<Path>) -> Result<()> {
-    // Threads and processes that replace the same link each need a temporary name of their own.
+    // Threads and processes that replace the same link each need a distinct temporary name.
     static TEMP_NAME_COUNTER: AtomicU64 = AtomicU64::new(0);
     let count = TEMP_NAME_COUNTER.fetch_add(1, Ordering::Relaxed);
     let name = path.file_name().unwrap_or_default().display();
@@ -141,27 +162,28 @@ pub fn replace_symlink(path: &Path, text: impl AsRef<Path>) -> Result<()> {
         .or_file_error("write", path)
 }
 
-/// Makes the names in a directory survive a power cut, unless its permissions or its file system rule that out.
+/// Syncs a directory so that its entries survive a power cut. Does nothing if its permissions or
+/// file system do not allow that.
 pub fn sync_dir(path: &Path) -> io::Result<()> {
-    let ruled_out = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
-    match File::open(path).and_then(|it| it.sync_all()) {
-        Err(error) if ruled_out.contains(&error.kind()) => Ok(()),
-        synced => synced,
+    let ignored_kinds = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
+    match File::open(path).and_then(|directory| directory.sync_all()) {
+        Err(error) if ignored_kinds.contains(&error.kind()) => Ok(()),
+        result => result,
     }
 }
 
-/// Reads to the end of the input, or until it has `limit` bytes.
+/// Reads `input` to its end, but at most `limit` bytes.
 pub fn read_stream_truncated(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(limit).read_to_end(&mut bytes).map(|_| bytes)
 }
 
-/// The first `limit` bytes of a file.
+/// Reads at most the first `limit` bytes of a file.
 pub fn read_first_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
     read_stream_truncated(File::open(path)?, limit)
 }
 
-/// The result of an operation on a file that may be missing.
+/// Converts a "not found" error into `Ok(None)`.
 pub fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -175,14 +197,14 @@ pub fn remove_if_exists(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The options to read and write a file. If they create it, only its owner can open it.
+/// Returns the options for reading and writing a file that, if created, only its owner can open.
 pub fn private_open_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options
 }
 
-/// Creates a directory and its parents if they are missing, for their owner alone.
+/// Creates a directory and any missing parents, accessible only to their owner.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
@@ -198,14 +220,19 @@ mod tests {
     #[test]
     fn the_old_file_stays_until_the_commit_and_a_failure_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let [path, folder] = ["file", "folder"].map(|it| directory.path().join(it));
+        let [path, folder] = ["file", "folder"].map(|name| directory.path().join(name));
         write_atomically(&path, b"old", FileMode::Exact(0o666), Durability::Synced).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode(), 0o100666);
-        let mut new = AtomicFile::create(&path, FileMode::Private).unwrap();
-        assert_eq!(new.file.metadata().unwrap().permissions().mode(), 0o100600);
-        new.file.write_all(b"new").unwrap();
-        drop(new);
+
+        let mut uncommitted = AtomicFile::create(&path, FileMode::Private).unwrap();
+        assert_eq!(
+            uncommitted.file.metadata().unwrap().permissions().mode(),
+            0o100600
+        );
+        uncommitted.file.write_all(b"new").unwrap();
+        drop(uncommitted);
         assert_eq!(fs::read(&path).unwrap(), b"old");
+
         fs::create_dir(&folder).unwrap();
         write_atomically(&folder, b"new", FileMode::Public, Durability::Synced).unwrap_err();
         assert_eq!(count_files(directory.path()), 2);
@@ -219,11 +246,12 @@ mod tests {
             for _ in 0..100 {
                 write_atomically(path, &[byte; 9000], FileMode::Private, Durability::Unsynced)
                     .unwrap();
-                let found = fs::read(path).unwrap();
-                assert_eq!(found, [found[0]; 9000]);
+                let content = fs::read(path).unwrap();
+                assert_eq!(content, [content[0]; 9000]);
             }
         };
-        std::thread::scope(|all| (0..4).for_each(|byte| drop(all.spawn(move || write(byte)))));
+
+        std::thread::scope(|scope| (0..4).for_each(|byte| drop(scope.spawn(move || write(byte)))));
         assert_eq!(count_files(directory.path()), 1);
     }
 
@@ -232,6 +260,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("link");
         replace_symlink(&path, "0").unwrap();
+
         std::thread::scope(|threads| {
             let writer = threads.spawn(|| {
                 for number in 1..=500 {
@@ -242,6 +271,7 @@ mod tests {
                 fs::read_link(&path).unwrap();
             }
         });
+
         assert_eq!(fs::read_link(&path).unwrap(), Path::new("500"));
         assert_eq!(count_files(directory.path()), 1);
     }
@@ -249,12 +279,13 @@ mod tests {
     #[test]
     fn a_planted_link_is_not_followed_and_an_abandoned_file_is_removed() {
         let directory = tempfile::tempdir().unwrap();
-        let [path, victim, link, left] =
-            ["file", "victim", ".file.1.new", ".file.2.new"].map(|it| directory.path().join(it));
+        let [path, victim, link, abandoned] = ["file", "victim", ".file.1.new", ".file.2.new"]
+            .map(|name| directory.path().join(name));
         std::os::unix::fs::symlink(&victim, link).unwrap();
-        fs::write(&left, "half").unwrap();
+        fs::write(&abandoned, "half").unwrap();
+
         write_atomically(&path, b"new", FileMode::Private, Durability::Synced).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
-        assert!(!victim.exists() && !left.exists());
+        assert!(!victim.exists() && !abandoned.exists());
     }
 }

@@ -1,5 +1,7 @@
-//! The error type, and the few helpers that the store and the networking code both need.
-//! It must not know networks, records or the store.
+//! The error type, and the few helpers that both the store and the networking code need. This crate
+//! must not know networks, records or the store.
+//!
+//! Start reading at `error::Error`.
 
 mod clock;
 pub mod duration;

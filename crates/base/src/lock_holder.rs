@@ -1,24 +1,30 @@
-//! Finds the process that holds a file lock, for the error that ends a wait.
+//! Finds the process that holds a file lock, to name it in a timeout error.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-/// The process that has a lock of flock(2) on the file with that inode, if the kernel tells.
+/// Returns the PID that holds a flock(2) lock on the file with `inode`, if `/proc/locks` shows it.
 pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
-    // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`. A waiting process has `->` in the second place.
-    let holder = |line: String| {
-        let [_, "FLOCK", _, _, pid, place, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
+    // A line looks like `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0
+    // EOF`. A waiting process has `->` as the second field.
+    let parse_holder = |line: String| {
+        let [_, "FLOCK", _, _, pid, file_id, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        let is_that_file = place.rsplit(':').next()?.parse() == Ok(inode);
-        pid.parse().ok().filter(|_| is_that_file)
+        let is_wanted_file = file_id.rsplit(':').next()?.parse() == Ok(inode);
+        pid.parse().ok().filter(|_| is_wanted_file)
     };
-    // Each read goes on at a line's number, so a lock that ends between two reads hides another (`locks_start`
-    // in fs/locks.c). The buffer takes a whole page at a time, and a longer list gets further tries.
+
+    // Each read of `/proc/locks` resumes at a line number, so a lock that is released between two
+    // reads hides another lock (`locks_start` in fs/locks.c). The buffer reads a whole page at a
+    // time, and the retries cover longer lists.
     (0..3).find_map(|_| {
         let locks = BufReader::new(File::open("/proc/locks").ok()?);
-        locks.lines().map_while(io::Result::ok).find_map(holder)
+        locks
+            .lines()
+            .map_while(io::Result::ok)
+            .find_map(parse_holder)
     })
 }
 
@@ -31,10 +37,11 @@ mod tests {
 
     #[test]
     fn the_holder_is_found_while_other_locks_come_and_go() {
-        let [held, other] = [(); 2].map(|()| tempfile::tempfile().unwrap());
-        let inode = held.metadata().unwrap().ino();
+        let [locked, other] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        let inode = locked.metadata().unwrap().ino();
         assert_eq!(find_lock_holder_pid(inode), None);
-        held.lock().unwrap();
+
+        locked.lock().unwrap();
         thread::scope(|scope| {
             let is_found = move |_| find_lock_holder_pid(inode) == Some(std::process::id());
             let reader = scope.spawn(move || (0..3000).all(is_found));

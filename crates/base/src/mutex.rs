@@ -1,8 +1,8 @@
-//! Locks within this process.
+//! A helper for in-process mutexes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, also if a thread has panicked with it.
+/// Locks a mutex, even if a thread panicked while holding it.
 pub fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

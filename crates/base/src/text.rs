@@ -1,6 +1,7 @@
-//! Text from outside.
+//! Helpers for untrusted or user-supplied text.
 
-/// Quotes hostile text for a message: control characters escaped, at most 64 characters.
+/// Makes untrusted text safe for a message: escapes control characters, and truncates it to 64
+/// characters.
 pub fn escape_and_truncate(text: &str) -> String {
     const MAX_SHOWN_CHARS: usize = 64;
     let mut out: String = text
@@ -14,7 +15,7 @@ pub fn escape_and_truncate(text: &str) -> String {
     out
 }
 
-/// A text file's bytes without the byte-order mark that editors of some systems put first.
+/// Removes the UTF-8 byte-order mark that some editors put at the start of a text file.
 pub fn strip_bom(mut bytes: Vec<u8>) -> Vec<u8> {
     const UTF8_BOM: &[u8] = "\u{feff}".as_bytes();
     if bytes.starts_with(UTF8_BOM) {
@@ -23,7 +24,8 @@ pub fn strip_bom(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// The numbered lines of a text, without empty ones and comments. A line may end with LF, CR LF or CR.
+/// Returns the lines of a text with their line numbers, skipping empty lines and comments. A line
+/// may end with LF, CR LF or CR.
 pub fn non_comment_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.trim_start_matches('\u{feff}').lines();
     let lines = (1..).zip(lines.flat_map(|line| line.split('\r')).map(str::trim));
