@@ -1,4 +1,7 @@
-//! The global options, the output and the log, which all subcommands share. It must not know any subcommand.
+//! The global options, the output and the logging that all subcommands share. This crate must not
+//! know any subcommand.
+//!
+//! Start reading at `output::ConsolePrinter`.
 
 mod log_target;
 pub mod logging;
@@ -35,7 +38,7 @@ impl Deref for GlobalOptions {
     }
 }
 
-/// Runs `work`, and prints the warnings that it has left in the context.
+/// Runs `work`, and prints the warnings that it added to the context.
 pub fn run_and_print_warnings(
     ctx: Context,
     out: &ConsolePrinter,
@@ -44,7 +47,7 @@ pub fn run_and_print_warnings(
     ctx.run_final_operation(&|warning| out.print_warning(warning), work)
 }
 
-/// Parses a time in whole seconds: `90`, `90s` or `1m30s`.
+/// Returns a parser for a time in whole seconds within `bounds`, such as `90`, `90s` or `1m30s`.
 pub fn seconds_parser<T: From<u32>>(
     bounds: RangeInclusive<u32>,
 ) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {

@@ -1,4 +1,5 @@
-//! The targets in the log and in NETPIPE_LOG. They are an interface, so they do not follow the names of the crates.
+//! Maps module paths to the log targets that appear in the log and in `NETPIPE_LOG`. Targets are a
+//! public interface, so they do not change when a crate is renamed.
 
 use std::fmt;
 
@@ -11,8 +12,8 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::output::prefix_journal_priority;
 
-/// The start of a module's path, and that of its target. The longest match counts. A module that logs needs a row
-/// when it is renamed or moved.
+/// Pairs of a module path prefix and the log target prefix that replaces it. The longest match
+/// wins. A module that logs needs a row when it is renamed or moved.
 #[rustfmt::skip]
 const MODULE_LOG_TARGETS: &[(&str, &str)] = &[
     ("netpipe_", "netpipe::"),
@@ -94,13 +95,13 @@ fn module_to_log_target(module: &str) -> String {
     }
 }
 
-/// The filter for `TARGET=LEVEL,…`.
+/// Builds the log filter for a `TARGET=LEVEL,…` string.
 pub(super) fn build_target_filter(
     filter: &str,
 ) -> FilterFn<impl Fn(&Metadata<'_>) -> bool + use<>> {
     let filter: Targets = filter.parse().unwrap_or_default();
-    FilterFn::new(move |site| {
-        filter.would_enable(&module_to_log_target(site.target()), site.level())
+    FilterFn::new(move |metadata| {
+        filter.would_enable(&module_to_log_target(metadata.target()), metadata.level())
     })
 }
 
@@ -127,13 +128,16 @@ where
             Level::DEBUG => AnsiColor::Blue,
             Level::TRACE => AnsiColor::Magenta,
         };
+
         let has_colours = line.has_ansi_escapes();
         let styles = has_colours.then(|| [colour.on_default(), Style::new().dimmed()]);
         let [colour, dim] = styles.unwrap_or_default();
         let mut text = format!("{colour}{level:>5}{colour:#} {dim}{target}:{dim:#} ");
-        let rest = format().without_time().with_level(false).with_target(false);
-        rest.with_ansi(has_colours)
+        let message_format = format().without_time().with_level(false).with_target(false);
+        message_format
+            .with_ansi(has_colours)
             .format_event(ctx, Writer::new(&mut text), event)?;
+
         let level = level.as_str().to_ascii_lowercase();
         line.write_str(&prefix_journal_priority(std::io::stderr(), &level, text))
     }

@@ -1,4 +1,4 @@
-//! netpipe's log: tracing, to stderr.
+//! Sets up netpipe's log, which uses `tracing` and writes to stderr.
 
 use std::fmt::Debug;
 use std::io::IsTerminal as _;
@@ -11,8 +11,8 @@ use tracing_subscriber::layer::{Context, SubscriberExt as _};
 
 use crate::log_target::{LogLineFormatter, build_target_filter};
 
-/// Starts tracing if `-v` was given (once: the steps, twice: all details) or NETPIPE_LOG is
-/// set (`TARGET=LEVEL,…`). Else it costs nothing.
+/// Starts logging if `-v` was given (once for the steps, twice for all details) or `NETPIPE_LOG` is
+/// set to `TARGET=LEVEL,…`. Otherwise logging stays off and costs nothing.
 pub fn init_cli_log(verbose: u8) {
     let filter = match (std::env::var("NETPIPE_LOG"), verbose) {
         (Ok(filter), _) => filter,
@@ -23,8 +23,8 @@ pub fn init_cli_log(verbose: u8) {
     init_stderr_log(&filter);
 }
 
-/// Starts the log of a server at a level, unless [`init_cli_log`] has started it. With NETPIPE_LOG_FORMAT=json
-/// it is [`init_json_log`].
+/// Starts a server's log at `level`, unless [`init_cli_log`] has already started logging. With
+/// `NETPIPE_LOG_FORMAT=json`, uses [`init_json_log`].
 pub fn init_server_log(level: &str, write: fn(&Value)) {
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
         Ok("json") => init_json_log(level, write),
@@ -40,12 +40,12 @@ fn init_stderr_log(filter: &str) {
     let subscriber = tracing_subscriber::registry()
         .with(build_target_filter(filter))
         .with(lines);
-    // Fails only if a subscriber is set already, and then that one serves.
+    // This fails only if a subscriber is already set, in which case that subscriber stays in use.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 
-/// Hands warnings and errors on as objects with the fields of the agent's events, for programs that
-/// collect them. Serves only where the log has not been started for a person.
+/// Passes log events to `write` as JSON objects with the same fields as the agent's events, for log
+/// collectors. Has no effect if the human-readable log has already been started.
 pub fn init_json_log(level: &str, write: fn(&Value)) {
     let subscriber = tracing_subscriber::registry()
         .with(build_target_filter(&format!("netpipe={level}")))
@@ -61,6 +61,7 @@ impl<S: Subscriber> Layer<S> for JsonLogLayer {
         event.record(&mut |field: &Field, value: &dyn Debug| {
             fields.insert(field.name().into(), format!("{value:?}").into());
         });
+
         let message = fields.remove("message").unwrap_or_else(|| "".into());
         let level = event.metadata().level().as_str().to_ascii_lowercase();
         let mut line = json!({

@@ -1,5 +1,5 @@
-//! Everything netpipe prints: tables and lines for people, JSON for programs. The only
-//! writer to stdout.
+//! Prints all of netpipe's output: tables and lines for people, and JSON for programs. No other
+//! module writes to stdout.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -28,6 +28,7 @@ const DEFAULT_TERMINAL_WIDTH: usize = 80;
 pub struct ConsolePrinter {
     json: bool,
     colour: bool,
+    /// The first error from writing to stdout.
     failure: RefCell<Option<io::Error>>,
     status: Cell<u8>,
 }
@@ -54,103 +55,120 @@ impl StatusColour {
     }
 }
 
-/// Text that cannot control a terminal. Names of links, kinds, and what an engine says are
-/// others' to choose: every control character is escaped, but for line breaks, and for whole
-/// words in a colour of [`ConsolePrinter::colourize`] where there are `colours`.
-fn escape_control_chars(text: &str, colours: bool) -> Cow<'_, str> {
-    let control = |c: char| c.is_control() && c != '\n';
-    if !text.contains(control) {
+/// Escapes control characters, so that untrusted text, such as link names or an engine's messages,
+/// cannot control a terminal. Line breaks are kept. With `keep_colours`, whole words coloured by
+/// [`ConsolePrinter::colourize`] are kept too.
+fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
+    let needs_escape = |c: char| c.is_control() && c != '\n';
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
+
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find(control) {
-        let (plain, more) = rest.split_at(at);
+    while let Some(index) = rest.find(needs_escape) {
+        let (plain, remainder) = rest.split_at(index);
         out.push_str(plain);
-        let length = match leading_coloured_word_len(more).filter(|_| colours) {
+        let length = match leading_coloured_word_len(remainder).filter(|_| keep_colours) {
             Some(length) => {
-                out.extend(more.get(..length));
+                out.extend(remainder.get(..length));
                 length
             }
             None => {
-                let c = more.chars().next().unwrap_or_default();
+                let c = remainder.chars().next().unwrap_or_default();
                 out.extend(c.escape_debug());
                 c.len_utf8()
             }
         };
-        rest = more.get(length..).unwrap_or_default();
+        rest = remainder.get(length..).unwrap_or_default();
     }
     out.push_str(rest);
     Cow::Owned(out)
 }
 
-/// Gives each line the priority of a level or an event, if the stream is the journal's: see sd-daemon(3). A child
-/// process inherits the variable also when its output goes elsewhere.
+/// Prefixes each line with the syslog priority of `level`, if `stream` goes to the systemd journal
+/// (sd-daemon(3)). The stream's device and inode are compared, because a child process inherits
+/// `JOURNAL_STREAM` even if its output goes elsewhere.
 pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: String) -> String {
-    let is_it = |id| fstat(stream).is_ok_and(|it| format!("{}:{}", it.st_dev, it.st_ino) == id);
-    if !std::env::var("JOURNAL_STREAM").is_ok_and(is_it) {
+    let is_this_stream =
+        |id| fstat(stream).is_ok_and(|stat| format!("{}:{}", stat.st_dev, stat.st_ino) == id);
+    if !std::env::var("JOURNAL_STREAM").is_ok_and(is_this_stream) {
         return text;
     }
+
     let prefix = |line: &str| match level {
         "error" | "failed" => "<3>",
         "warn" | "warning" | "contested" | "host-unreachable" => "<4>",
-        // Text from elsewhere must not choose its own priority.
+        // Untrusted text must not be able to choose its own priority.
         _ if line.trim_start().starts_with('<') => "<6>",
         _ => "",
     };
     let text = escape_control_chars(&text, false);
-    String::from_iter(text.split_inclusive('\n').flat_map(|it| [prefix(it), it]))
+    String::from_iter(
+        text.split_inclusive('\n')
+            .flat_map(|line| [prefix(line), line]),
+    )
 }
 
-/// The length of the toned word that a text starts with.
+/// Returns the length in bytes of the coloured word at the start of `text`, including its escape
+/// sequences.
 fn leading_coloured_word_len(text: &str) -> Option<usize> {
-    StatusColour::ALL.into_iter().find_map(|tone| {
-        let on = tone.ansi_style().to_string();
-        let off = format!("{:#}", tone.ansi_style());
-        let word = text.strip_prefix(&on)?;
+    StatusColour::ALL.into_iter().find_map(|colour| {
+        let start_code = colour.ansi_style().to_string();
+        let reset_code = format!("{:#}", colour.ansi_style());
+        let word = text.strip_prefix(&start_code)?;
         let end = word.find(char::is_control)?;
-        let closed = word.get(end..)?.starts_with(&off);
-        closed.then_some(on.len() + end + off.len())
+        let is_closed = word.get(end..)?.starts_with(&reset_code);
+        is_closed.then_some(start_code.len() + end + reset_code.len())
     })
 }
 
-/// Chooses the column to cut: the widest, but not the first, and none that is as narrow as a number.
+/// Chooses the column to truncate: the widest one, but never the first column or a column of at
+/// most 15 characters.
 struct WidestColumnPicker;
 
 impl Peaker for WidestColumnPicker {
     fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
-        let long = (1..widths.len()).filter(|nth| widths[*nth] > 15);
-        long.max_by_key(|nth| widths[*nth])
+        let candidates = (1..widths.len()).filter(|column| widths[*column] > 15);
+        candidates.max_by_key(|column| widths[*column])
     }
 }
 
-/// The width that tables have to fit: COLUMNS, or the terminal's. A pipe has none.
+/// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. `None` for a
+/// pipe.
 fn terminal_width() -> Option<usize> {
-    let set = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
-    set.filter(|it| *it > 0).or_else(|| {
-        let own = ConsolePrinter::is_terminal().then(window_size)?;
-        let own = own.ok().map(|it| it.columns.into());
-        Some(own.filter(|it| *it > 0).unwrap_or(DEFAULT_TERMINAL_WIDTH))
+    let configured = std::env::var("COLUMNS")
+        .ok()
+        .and_then(|width| width.parse().ok());
+    configured.filter(|width| *width > 0).or_else(|| {
+        let size = ConsolePrinter::is_terminal().then(window_size)?;
+        let columns = size.ok().map(|size| size.columns.into());
+        Some(
+            columns
+                .filter(|width| *width > 0)
+                .unwrap_or(DEFAULT_TERMINAL_WIDTH),
+        )
     })
 }
 
-/// The heads of a table's columns, from one text.
-pub fn split_column_names(head: &str) -> Vec<&str> {
-    head.split(' ').collect()
+/// Splits a space-separated list of column names.
+pub fn split_column_names(header: &str) -> Vec<&str> {
+    header.split(' ').collect()
 }
 
-/// A table of harmless text: escaped before the columns are measured, so that they stay aligned.
+/// Builds a table with control characters escaped. Escaping happens before the columns are
+/// measured, so that they stay aligned.
 fn build_escaped_table(
-    head: &[&str],
+    header: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
-    colours: bool,
+    keep_colours: bool,
 ) -> Table {
     let mut builder = Builder::default();
-    builder.push_record(head.iter().copied());
+    builder.push_record(header.iter().copied());
     for row in rows {
         builder.push_record(
             row.iter()
-                .map(|cell| escape_control_chars(cell, colours).into_owned()),
+                .map(|cell| escape_control_chars(cell, keep_colours).into_owned()),
         );
     }
     builder.build()
@@ -158,8 +176,8 @@ fn build_escaped_table(
 
 impl ConsolePrinter {
     pub fn new(json: bool) -> Self {
-        let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        let colour = !plain && !json && Self::is_terminal();
+        let no_colour = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let colour = !no_colour && !json && Self::is_terminal();
         Self {
             json,
             colour,
@@ -172,13 +190,13 @@ impl ConsolePrinter {
         io::stdout().is_terminal()
     }
 
-    /// Waits until the terminal is gone; false if that cannot be told.
+    /// Waits until the terminal hangs up. Returns false if that cannot be detected.
     pub fn wait_for_hang_up() -> bool {
         let terminal = io::stdout();
-        // A hang-up is told without being asked for.
+        // Request no events: poll(2) always reports a hang-up.
         let mut watched = [PollFd::new(terminal.as_fd(), PollFlags::empty())];
         let wait = || poll(&mut watched, PollTimeout::NONE);
-        std::iter::repeat_with(wait).find(|ended| *ended != Err(Errno::EINTR)) == Some(Ok(1))
+        std::iter::repeat_with(wait).find(|result| *result != Err(Errno::EINTR)) == Some(Ok(1))
     }
 
     pub fn is_json(&self) -> bool {
@@ -192,8 +210,8 @@ impl ConsolePrinter {
         }
     }
 
-    /// Fails when the reader has closed the output, where SIGPIPE would end other programs: for
-    /// commands that run until they are stopped.
+    /// Fails if the reader has closed stdout. Commands that run until they are stopped call this to
+    /// exit where SIGPIPE would end other programs.
     pub fn check_stdout_open(&self) -> Result<()> {
         match &*self.failure.borrow() {
             None => Ok(()),
@@ -207,7 +225,8 @@ impl ConsolePrinter {
         }
     }
 
-    /// One line in either format, which has the priority of `level` in the journal.
+    /// Prints one line: `value` with `--json`, and otherwise `text`. In the journal, the line gets
+    /// the priority of `level`.
     pub fn print_event<T: Serialize>(&self, level: &str, value: &T, text: &str) {
         let line = if self.json {
             serde_json::to_string(value).unwrap_or_default()
@@ -227,26 +246,27 @@ impl ConsolePrinter {
         }
     }
 
-    /// One of many values that come over time, an object a line.
+    /// With `--json`, prints one value of a stream as a single line.
     pub fn print_json_line<T: Serialize>(&self, value: &T) {
         if self.json {
             self.print_event("info", value, "");
         }
     }
 
-    /// A line of the log, for a collector that reads everything from here.
+    /// Prints a log entry as a JSON line, for a collector that reads everything from stdout.
     pub fn print_json_log_line(line: &serde_json::Value) {
         Self::new(true).print_event(line["event"].as_str().unwrap_or_default(), line, "");
     }
 
-    /// A message to Compose, which reads a JSON object a line.
+    /// Prints a message for Docker Compose, which reads one JSON object per line.
     pub fn print_compose_message(&self, kind: &str, text: &str) {
         let [kind, text] = [kind, text].map(|text| serde_json::Value::from(text).to_string());
         let line = format!("{{\"type\":{kind},\"message\":{text}}}\n");
         self.write_raw(line.as_bytes());
     }
 
-    /// The outcome of a command in one sentence; with `--json`, as a [`Self::print_compose_message`].
+    /// Prints a command's outcome as one sentence, or with `--json` as a
+    /// [`Self::print_compose_message`].
     pub fn print_outcome(&self, kind: &str, text: &str) {
         if self.json {
             self.print_compose_message(kind, text)
@@ -255,8 +275,8 @@ impl ConsolePrinter {
         }
     }
 
-    /// The end of a command that runs until it is stopped: a signal is no error there, and only
-    /// decides the exit status.
+    /// Finishes a command that runs until it is stopped. A signal is not an error for such a
+    /// command, and only sets the exit status.
     pub fn set_status_if_interrupted(&self, outcome: Result<()>) -> Result<()> {
         match outcome {
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => {
@@ -267,110 +287,129 @@ impl ConsolePrinter {
         }
     }
 
-    /// The commands of a dry run.
+    /// Prints the commands of a dry run.
     pub fn print_dry_run_commands(&self, commands: Result<Vec<String>>) -> Result<()> {
         let commands = commands?;
         self.print_json(&commands);
-        commands.iter().for_each(|command| self.print_line(command));
+        for command in &commands {
+            self.print_line(command);
+        }
         Ok(())
     }
 
-    /// A value for programs, and the same in a line for people.
+    /// Prints `value` with `--json`, and otherwise `line`.
     pub fn print_json_or_line<T: Serialize>(&self, value: &T, line: &str) {
         self.print_json(value);
         self.print_line(line);
     }
 
-    /// Whether a thing was `made`, `added` or `removed`: in a field of that name beside its others,
-    /// and in a word before `what` it is.
-    pub fn print_change(&self, verb: &str, done: bool, mut thing: serde_json::Value, what: &str) {
-        thing[verb] = done.into();
-        let word = match (done, verb) {
-            // Scripts read the field, so it keeps its name.
+    /// Prints whether an object was `made`, `added` or `removed`. With `--json`, adds a boolean
+    /// field named `verb` to `object`. Otherwise prints a status word followed by `description`.
+    pub fn print_change(
+        &self,
+        verb: &str,
+        changed: bool,
+        mut object: serde_json::Value,
+        description: &str,
+    ) {
+        object[verb] = changed.into();
+        let word = match (changed, verb) {
+            // Scripts read the JSON field `made`, so only the printed word is "created".
             (true, "made") => "created",
             (true, _) => verb,
             (false, "removed") => "not there",
             (false, _) => "there already",
         };
-        self.print_json_or_line(&thing, &format!("{word}: {what}"));
+        self.print_json_or_line(&object, &format!("{word}: {description}"));
     }
 
-    /// [`Self::print_change`] for a thing that has only a kind and a name, such as `bridge br0`.
-    pub fn print_named_change(&self, verb: &str, done: bool, kind: &str, name: &str) {
-        let thing = serde_json::json!({ "name": name });
-        self.print_change(verb, done, thing, &format!("{kind} {name}"));
+    /// Like [`Self::print_change`], for an object that has only a kind and a name, such as
+    /// `bridge br0`.
+    pub fn print_named_change(&self, verb: &str, changed: bool, kind: &str, name: &str) {
+        let object = serde_json::json!({ "name": name });
+        self.print_change(verb, changed, object, &format!("{kind} {name}"));
     }
 
-    /// Values for programs, and the same in a table for people.
+    /// Prints `values` as JSON with `--json`, and otherwise as a table.
     pub fn print_json_or_table<T: Serialize>(
         &self,
-        head: &str,
+        header: &str,
         values: impl Iterator<Item = T>,
         row: impl Fn(&T) -> Vec<String>,
     ) {
         let values: Vec<T> = values.collect();
         self.print_json(&values);
-        self.print_table(&split_column_names(head), values.iter().map(row));
+        self.print_table(&split_column_names(header), values.iter().map(row));
     }
 
-    /// A property of the thing that was named in the line before.
+    /// Prints an indented property of the object named on an earlier line.
     pub fn print_field(&self, name: &str, value: impl Display) {
         self.print_line(&format!("  {name:<11} {value}"));
     }
 
-    pub fn print_table(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
-        self.print_table_to_fit(head, &[], rows);
+    pub fn print_table(&self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+        self.print_table_to_fit(header, &[], rows);
     }
 
-    /// A table that fits COLUMNS or the terminal, if need be without the `spare` columns. Scripts split the lines of
-    /// a pipe into fields, so a pipe gets all columns, and each row in one line.
+    /// Prints a table that fits `COLUMNS` or the terminal, dropping the `optional_columns` if
+    /// necessary. A pipe gets all columns and one line per row, because scripts split the lines
+    /// into fields.
     pub fn print_table_to_fit(
         &self,
-        head: &[&str],
-        spare: &[&str],
+        header: &[&str],
+        optional_columns: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) {
         if self.json {
             return;
         }
-        let Some(most) = terminal_width() else {
-            return self.print_built_table(&self.build_borderless_table(head, rows));
+        let Some(max_width) = terminal_width() else {
+            return self.print_built_table(&self.build_borderless_table(header, rows));
         };
+
         let escaped = |row: Vec<String>| {
             let cells = row
                 .iter()
                 .map(|cell| escape_control_chars(cell, self.colour));
             cells.map(Cow::into_owned).collect()
         };
-        let mut layout = HeaderAndRowCells::new(head, rows.into_iter().map(escaped));
-        layout.drop_columns_to_fit(spare, most);
-        self.print_line(&layout.render_lines(most).join("\n"));
+        let mut layout = HeaderAndRowCells::new(header, rows.into_iter().map(escaped));
+        layout.drop_columns_to_fit(optional_columns, max_width);
+        self.print_line(&layout.render_lines(max_width).join("\n"));
     }
 
     fn build_borderless_table(
         &self,
-        head: &[&str],
+        header: &[&str],
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Table {
-        let mut table = build_escaped_table(head, rows, self.colour);
+        let mut table = build_escaped_table(header, rows, self.colour);
         table.with(Style::empty()).with(Padding::new(0, 2, 0, 0));
         table
     }
 
-    /// Like [`Self::print_table_to_fit`], but a pipe gets 80 columns too: without the `spare` columns, and without the
-    /// ends of the longest cells. The first column stays whole, for `grep`.
-    pub fn print_truncated_table(&self, head: &str, spare: &str, rows: Vec<Vec<String>>) {
-        let head = split_column_names(head);
-        let spare = split_column_names(spare);
+    /// Like [`Self::print_table_to_fit`], but also limits a pipe to 80 characters, by dropping the
+    /// `optional_columns` and truncating the longest cells. The first column is never truncated, so
+    /// that `grep` works.
+    pub fn print_truncated_table(
+        &self,
+        header: &str,
+        optional_columns: &str,
+        rows: Vec<Vec<String>>,
+    ) {
+        let header = split_column_names(header);
+        let optional_columns = split_column_names(optional_columns);
         if terminal_width().is_some() {
-            return self.print_table_to_fit(&head, &spare, rows);
+            return self.print_table_to_fit(&header, &optional_columns, rows);
         }
-        let mut layout = HeaderAndRowCells::new(&head, rows);
-        layout.drop_columns_to_fit(&spare, DEFAULT_TERMINAL_WIDTH);
+
+        let mut layout = HeaderAndRowCells::new(&header, rows);
+        layout.drop_columns_to_fit(&optional_columns, DEFAULT_TERMINAL_WIDTH);
         let mut rows = layout.into_rows();
-        let head = rows.remove(0);
+        let header = rows.remove(0);
         let mut table =
-            self.build_borderless_table(&Vec::from_iter(head.iter().map(String::as_str)), rows);
+            self.build_borderless_table(&Vec::from_iter(header.iter().map(String::as_str)), rows);
+
         // The last column's padding is not printed.
         let cut = Width::truncate(DEFAULT_TERMINAL_WIDTH + 2).suffix("…");
         self.print_built_table(table.with(cut.priority(WidestColumnPicker)));
@@ -382,18 +421,18 @@ impl ConsolePrinter {
         self.print_line(&lines.join("\n"));
     }
 
-    /// Begins at the top again, on a terminal.
+    /// Clears the screen if stdout is a terminal.
     pub fn clear_screen(&self) {
         if !self.json && Self::is_terminal() {
             self.write_raw(b"\x1b[H\x1b[J");
         }
     }
 
-    pub fn print_boxed_table(&self, head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+    pub fn print_boxed_table(&self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
         if self.json {
             return;
         }
-        let mut table = build_escaped_table(head, rows, false);
+        let mut table = build_escaped_table(header, rows, false);
         table
             .with(Style::sharp())
             .modify(Rows::new(1..), Alignment::right())
@@ -401,7 +440,8 @@ impl ConsolePrinter {
         self.print_line(&table.to_string());
     }
 
-    /// Bytes that may be anything: as they are to a file or a program, harmless to a terminal.
+    /// Prints arbitrary bytes: unchanged to a file or pipe, and with control characters escaped to
+    /// a terminal.
     pub fn print_bytes(&self, bytes: &[u8]) {
         if Self::is_terminal() {
             self.write_raw(escape_control_chars(&String::from_utf8_lossy(bytes), false).as_bytes())
@@ -410,25 +450,26 @@ impl ConsolePrinter {
         }
     }
 
-    pub fn colourize(&self, tone: StatusColour, text: &str) -> String {
+    pub fn colourize(&self, colour: StatusColour, text: &str) -> String {
         if !self.colour {
             return text.to_owned();
         }
-        let style = tone.ansi_style();
+        let style = colour.ansi_style();
         format!("{style}{text}{style:#}")
     }
 
-    /// A bar on stderr for work that takes a while, shown only on a terminal.
-    pub fn progress_bar(&self, total: usize, what: &'static str) -> ProgressBar {
+    /// Creates a progress bar on stderr. It is hidden unless stderr is a terminal and there are at
+    /// least 8 items.
+    pub fn progress_bar(&self, total: usize, message: &'static str) -> ProgressBar {
         if total < 8 || self.json || !io::stderr().is_terminal() {
             return ProgressBar::hidden();
         }
         let style = ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len}");
-        let bar = ProgressBar::new(total as u64).with_message(what);
+        let bar = ProgressBar::new(total as u64).with_message(message);
         bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
     }
 
-    /// Writes a line for people while a command is at work, such as the process that it waits for.
+    /// Prints a progress message to stderr, such as which process a command is waiting for.
     pub fn print_notice(text: &str) {
         Self::print_to_stderr("info", text);
     }
@@ -439,11 +480,11 @@ impl ConsolePrinter {
             level,
             format!("{}\n", escape_control_chars(text, false)),
         );
-        // With stderr gone there is nowhere left to say so.
+        // Ignore errors: if stderr is closed, there is nowhere to report that.
         let _ = io::stderr().write_all(text.as_bytes());
     }
 
-    /// Whether a person reads the output and can answer.
+    /// Returns whether a person is reading the output and can answer a prompt.
     pub fn is_interactive(&self) -> bool {
         !self.is_json()
             && Self::is_terminal()
@@ -454,8 +495,8 @@ impl ConsolePrinter {
     /// Asks a question, and returns whether the answer is yes.
     pub fn prompt_yes_no(question: &str) -> bool {
         let mut answer = String::new();
-        let asked = write!(io::stderr().lock(), "{question} [y/N] ");
-        asked
+        let prompted = write!(io::stderr().lock(), "{question} [y/N] ");
+        prompted
             .and_then(|()| io::stdin().read_line(&mut answer))
             .is_ok()
             && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
@@ -466,11 +507,11 @@ impl ConsolePrinter {
     }
 
     pub fn print_error(&self, error: &Error) {
-        let hints = String::from_iter(error.hints().iter().flat_map(|it| ["\nhint: ", it]));
+        let hints = String::from_iter(error.hints().iter().flat_map(|hint| ["\nhint: ", hint]));
         Self::print_to_stderr("error", &format!("error: {error}{hints}"));
     }
 
-    /// Has the program exit with that status although nothing failed.
+    /// Sets the program's exit status for the case that no error occurs.
     pub fn set_exit_status(&self, status: u8) {
         self.status.set(status);
     }
@@ -479,7 +520,7 @@ impl ConsolePrinter {
         self.status.get()
     }
 
-    /// Tells whether everything could be written.
+    /// Returns the error from writing the output, if any. A broken pipe is not an error.
     pub fn take_write_error(&self) -> Result<()> {
         match self.failure.borrow_mut().take() {
             Some(error) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -496,23 +537,24 @@ mod tests {
 
     #[test]
     fn control_characters_are_escaped_and_the_own_colours_are_not() {
-        for (text, shown) in [
+        for (text, escaped) in [
             ("plain\nmore", "plain\nmore"),
             ("wéb …", "wéb …"),
             ("x\u{1b}[31;5mred", "x\\u{1b}[31;5mred"),
             ("a\r\tb\u{7f}\u{9b}2J", "a\\r\\tb\\u{7f}\\u{9b}2J"),
         ] {
-            assert_eq!(escape_control_chars(text, false), shown);
-            assert_eq!(escape_control_chars(text, true), shown);
+            assert_eq!(escape_control_chars(text, false), escaped);
+            assert_eq!(escape_control_chars(text, true), escaped);
         }
+
         let out = ConsolePrinter {
             json: false,
             colour: true,
             failure: None.into(),
             status: 0.into(),
         };
-        for tone in StatusColour::ALL {
-            let word = out.colourize(tone, "word");
+        for colour in StatusColour::ALL {
+            let word = out.colourize(colour, "word");
             let text = format!("a {word}\u{7} {word}");
             assert_eq!(
                 escape_control_chars(&text, true),
