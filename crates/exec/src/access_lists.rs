@@ -1,4 +1,4 @@
-//! Changes the table of a router's access lists.
+//! Updates the nftables table that holds a router's access lists.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,22 +11,25 @@ use netpipe_sys::conntrack;
 use netpipe_sys::firewall::{NftSet, NftTablePatch, NftValue, OpenNftTable, SetElement};
 use netpipe_sys::netlink::KernelResult;
 
-/// Applies a patch in the namespace of this thread.
+/// Applies a table patch in this thread's network namespace, and first deletes the state left by
+/// addresses that have changed owner.
 pub(super) fn patch_nft_table_and_purge_old_ips(
     patch: &NftTablePatch,
     stale: &VacatedAndTakenAddresses,
 ) -> Result<()> {
-    // The next holder of an address would get packets as replies. This comes first, because after the patch nothing
-    // tells that it is due.
+    // Delete conntrack entries first, or an address's next owner would receive packets as replies.
+    // After the patch, nothing would show that this is still due.
     delete_conntrack_flows_of_ips(&stale.vacated)?;
-    // The new holder of an address would be blamed for its notes. Until then, those of a container that has ended can
-    // be seen. They only inform, so a failure must not keep the lists from taking effect.
+    // Delete the logged refusals of reassigned addresses, which would be attributed to the new
+    // owner. Until reassignment they stay visible, even for a container that has ended. They are
+    // only informational, so a failure must not keep the lists from taking effect.
     let _ = delete_set_elements_for_ips(
         patch.table_name(),
         &stale.notes,
         &stale.taken,
         stale.noted_for,
     );
+
     if !patch.is_anew {
         delete_set_elements_for_ips(
             patch.table_name(),
@@ -36,36 +39,39 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         )
         .or_fail_with(|| "cannot delete the addresses that a container has resolved".into())?;
     }
+
     patch.apply().map_err(|error| {
-        let is_lack = matches!(
+        let is_unsupported = matches!(
             error.errno,
             libc::EOPNOTSUPP | libc::ENOENT | libc::EINVAL | libc::EPROTONOSUPPORT
         );
         let table = patch.table_name();
-        let failed = wrap_kernel_error(format!("cannot write the nftables table `{table}`"), error);
-        if is_lack {
-            failed.with_hint(
+        let wrapped =
+            wrap_kernel_error(format!("cannot write the nftables table `{table}`"), error);
+        if is_unsupported {
+            wrapped.with_hint(
                 "access lists need nftables with connection tracking and its marks \
                  (CONFIG_NFT_CT, CONFIG_NF_CONNTRACK_MARK)",
             )
         } else {
-            failed
+            wrapped
         }
     })
 }
 
-/// Deletes the tracked connections of these addresses in the namespace of this thread.
+/// Deletes the conntrack entries of the given addresses in this thread's network namespace.
 pub fn delete_conntrack_flows_of_ips(vacated: &BTreeSet<IpAddr>) -> Result<()> {
-    let done = conntrack::delete_flows_by_address(vacated).map(drop);
-    done.or_fail_with(|| "cannot delete stale entries of connection tracking".into())
+    conntrack::delete_flows_by_address(vacated)
+        .map(drop)
+        .or_fail_with(|| "cannot delete stale entries of connection tracking".into())
 }
 
-/// Deletes the elements of timed sets that have one of these addresses.
+/// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`.
 fn delete_set_elements_for_ips(
     table: &'static str,
     sets: &[NftSet],
     addresses: &BTreeSet<IpAddr>,
-    time: Duration,
+    timeout: Duration,
 ) -> KernelResult<()> {
     if addresses.is_empty() {
         return Ok(());
@@ -73,25 +79,28 @@ fn delete_set_elements_for_ips(
     let Some(mut table) = OpenNftTable::open(table)? else {
         return Ok(());
     };
-    let is_theirs = |it: &NftValue| matches!(it, NftValue::Address(ip) if addresses.contains(ip));
-    let mut gone = Vec::new();
+
+    let is_listed_address =
+        |value: &NftValue| matches!(value, NftValue::Address(ip) if addresses.contains(ip));
+    let mut to_delete = Vec::new();
     for set in sets {
-        let mut all = table.read_element_counters(set)?;
-        all.retain(|one| one.key.iter().any(is_theirs));
-        gone.extend(
-            all.iter()
-                .map(|one| SetElement::new(&set.name, &one.key, &[])),
+        let mut elements = table.read_element_counters(set)?;
+        elements.retain(|element| element.key.iter().any(is_listed_address));
+        to_delete.extend(
+            elements
+                .iter()
+                .map(|element| SetElement::new(&set.name, &element.key, &[])),
         );
     }
-    table.renew_and_delete_elements(&[], &gone, time)
+    table.renew_and_delete_elements(&[], &to_delete, timeout)
 }
 
-/// Adds or renews the elements `new` of timed sets, and deletes `gone`.
+/// Adds or renews the elements `to_add` of timeout sets, and deletes the elements `to_delete`.
 pub fn update_timed_set_elements(
     table: OpenNftTable,
-    new: &[SetElement],
-    gone: &[SetElement],
-    time: Duration,
+    to_add: &[SetElement],
+    to_delete: &[SetElement],
+    timeout: Duration,
 ) -> KernelResult<()> {
-    table.renew_and_delete_elements(new, gone, time)
+    table.renew_and_delete_elements(to_add, to_delete, timeout)
 }

@@ -1,4 +1,4 @@
-//! Steps whose result servers and routers decide.
+//! Runs the DHCP and SLAAC steps, whose results come from servers and routers.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,39 +22,41 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::slaac::{self, SlaacAddress};
 use netpipe_sys::{addr, arp_probe, dhcp_renewal, route, sysctl};
 
-/// The least that is left of a lease that is kept: it must outlast the question and the probe.
+/// The minimum remaining time for reusing a recorded lease. The lease must outlast the unanswered
+/// request and the address probe.
 const MIN_LEASE_TIME_LEFT: Duration =
     dhcp::SERVER_SILENCE_TIMEOUT.saturating_add(Duration::from_secs(3));
 
-/// The result of a question that may stay without an answer.
+/// The result of a DHCP request that got no reply but was allowed to continue.
 #[derive(Debug)]
 pub enum KeptLeaseOrNoReplyError {
-    /// The recorded lease is among what was given.
+    /// The recorded lease was reused, and has been added to the acquired leases.
     Kept(Box<AddressLease>),
+    /// The request ended without an address.
     Without(Error),
 }
 
 impl Executor<'_> {
     pub(super) fn apply_dhcp_step(&mut self, step: &DhcpStep) -> Result<bool> {
         match step {
-            DhcpStep::Ask(question) => self.request_lease(question),
-            DhcpStep::Forget(question) => self.release_acquired_lease(question),
-            DhcpStep::Release(held) => {
-                let (client, lease) = &**held;
-                let is_far = lease.server.is_some_and(|ip| !lease.address.contains(ip));
-                let router = match lease.routers.first().filter(|_| is_far) {
+            DhcpStep::Ask(request) => self.request_lease(request),
+            DhcpStep::Forget(request) => self.release_acquired_lease(request),
+            DhcpStep::Release(release) => {
+                let (client, lease) = &**release;
+                let is_server_off_link = lease.server.is_some_and(|ip| !lease.address.contains(ip));
+                let router = match lease.routers.first().filter(|_| is_server_off_link) {
                     Some(IpAddr::V4(router)) => Some(*router),
                     _ => None,
                 };
-                let held =
-                    lease_to_dhcp4_binding(lease).map(|held| LeaseToRelease::V4(held, router));
+                let binding = lease_to_dhcp4_binding(lease)
+                    .map(|binding| LeaseToRelease::V4(binding, router));
                 self.send_lease_release(
                     client,
-                    held.or_else(|| lease_to_dhcp6_binding(lease).map(LeaseToRelease::V6)),
+                    binding.or_else(|| lease_to_dhcp6_binding(lease).map(LeaseToRelease::V6)),
                 )
             }
-            DhcpStep::Follow(following) => self.enable_accept_ra(following),
-            DhcpStep::Ignore(following) => self.disable_ra_and_flush_slaac(&following.dev),
+            DhcpStep::Follow(ra_config) => self.enable_accept_ra(ra_config),
+            DhcpStep::Ignore(ra_config) => self.disable_ra_and_flush_slaac(&ra_config.dev),
             DhcpStep::SetAddress(address) => {
                 let dev = &address.dev;
                 let ip = address.ip;
@@ -77,9 +79,9 @@ impl Executor<'_> {
         std::mem::take(&mut self.unanswered)
     }
 
-    /// Takes something for given that a server gave by itself.
-    pub fn add_acquired_lease(&mut self, given: DhcpOrSlaacResult) {
-        self.given.push(given);
+    /// Adds a lease that was obtained outside this executor, such as by the DHCP renewer.
+    pub fn add_acquired_lease(&mut self, response: DhcpOrSlaacResult) {
+        self.given.push(response);
     }
 
     pub fn host_netlink(&mut self) -> &mut NetlinkSocket {
@@ -91,131 +93,149 @@ impl Executor<'_> {
             .or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
 
-    /// Returns whether a server gave something, which a rollback gives back.
-    fn request_lease(&mut self, question: &DhcpOrSlaacRequest) -> Result<bool> {
-        let end = self.wait_for_port_and_get_deadline(question)?;
-        self.patient_until = Some(end);
-        let lasts = |lease: &&AddressLease| {
+    /// Requests a lease. Returns whether a server granted one, which a rollback must then release.
+    fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
+        let deadline = self.wait_for_port_and_get_deadline(request)?;
+        self.patient_until = Some(deadline);
+
+        let has_time_left = |lease: &&AddressLease| {
             u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs()
         };
-        let kept = question
+        let fallback = request
             .before
             .iter()
-            .filter(|_| question.keeps)
-            .find(lasts);
-        let kept = kept.and_then(|lease| Some((lease.clone(), lease_to_server_reply(lease)?)));
-        let given = match question.kind {
-            LeaseKind::Dhcp => self.request_dhcp4_lease(question, end, kept.is_some()),
-            LeaseKind::Dhcp6 => self.request_dhcp6_lease(question, end, kept.is_some()),
+            .filter(|_| request.keeps)
+            .find(has_time_left);
+        let fallback =
+            fallback.and_then(|lease| Some((lease.clone(), lease_to_server_reply(lease)?)));
+
+        let response = match request.kind {
+            LeaseKind::Dhcp => self.request_dhcp4_lease(request, deadline, fallback.is_some()),
+            LeaseKind::Dhcp6 => self.request_dhcp6_lease(request, deadline, fallback.is_some()),
             LeaseKind::Slaac => self
-                .solicit_slaac_addresses(question, end)
+                .solicit_slaac_addresses(request, deadline)
                 .map(DhcpOrSlaacResult::Routers)
                 .map(Some),
         };
-        match (given, kept) {
-            (Ok(None), Some((lease, given))) => {
-                self.given.push(given);
+
+        match (response, fallback) {
+            (Ok(None), Some((lease, response))) => {
+                self.given.push(response);
                 self.unanswered
                     .push(KeptLeaseOrNoReplyError::Kept(Box::new(lease)));
             }
             (Err(error), _)
-                if question.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
+                if request.optional && !matches!(error.kind(), ErrorKind::Interrupted(_)) =>
             {
                 self.unanswered
                     .push(KeptLeaseOrNoReplyError::Without(error));
             }
-            (given, _) => {
-                self.given.extend(given?);
+            (response, _) => {
+                self.given.extend(response?);
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Waits until questions get through. Gives the time until which answers are waited for.
-    fn wait_for_port_and_get_deadline(&mut self, question: &DhcpOrSlaacRequest) -> Result<Instant> {
+    /// Waits until the bridge port forwards, so that requests reach the server. Returns the
+    /// deadline for a reply.
+    fn wait_for_port_and_get_deadline(&mut self, request: &DhcpOrSlaacRequest) -> Result<Instant> {
         let start = Instant::now();
-        let patience = Duration::from_secs(question.seconds.into());
-        let Some(port) = &question.port else {
-            return Ok(start + patience);
+        let timeout = Duration::from_secs(request.seconds.into());
+        let Some(port) = &request.port else {
+            return Ok(start + timeout);
         };
-        let longest = if question.limited {
-            patience
+
+        let forwarding_timeout = if request.limited {
+            timeout
         } else {
             STP_FORWARDING_TIMEOUT
         };
-        if !self.wait_for_forwarding_until(port, start + longest)? {
-            let seconds = longest.as_secs();
-            let why = format!("the bridge port `{port}` does not forward after {seconds} s");
-            return Err(Error::failed(why)
+        if !self.wait_for_forwarding_until(port, start + forwarding_timeout)? {
+            let seconds = forwarding_timeout.as_secs();
+            let message = format!("the bridge port `{port}` does not forward after {seconds} s");
+            return Err(Error::failed(message)
                 .with_hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
                 .with_hint("pass a longer --dhcp-timeout, or none"));
         }
-        let from = if question.limited {
+
+        let timeout_start = if request.limited {
             start
         } else {
             Instant::now()
         };
-        Ok(from + patience)
+        Ok(timeout_start + timeout)
     }
 
     fn request_dhcp4_lease(
         &mut self,
-        question: &DhcpOrSlaacRequest,
-        end: Instant,
-        is_brief: bool,
+        request: &DhcpOrSlaacRequest,
+        deadline: Instant,
+        has_fallback: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
-        let client = &question.client;
+        let client = &request.client;
         let interrupt = self.interrupt;
-        let known = question.before.as_ref().and_then(lease_to_dhcp4_binding);
-        let mut before = known.map(|held| held.address);
-        if let Some(held) = known.filter(|_| client.by_nic.is_none())
-            && self.client_link_has_ip(client, held.address.into())?
+        let previous_binding = request.before.as_ref().and_then(lease_to_dhcp4_binding);
+        let mut previous_address = previous_binding.map(|binding| binding.address);
+
+        if let Some(binding) = previous_binding.filter(|_| client.by_nic.is_none())
+            && self.client_link_has_ip(client, binding.address.into())?
         {
-            // A client that has the address renews it; one that had it requests it (RFC 2131
-            // section 4.3.2).
+            // A client that still has the address renews it, while a client that has lost it
+            // requests it again (RFC 2131 section 4.3.2).
             let renew = |client_config: &Dhcp4ClientConfig| {
-                dhcp_renewal::renew_lease_now(client_config, &held, interrupt)
+                dhcp_renewal::renew_lease_now(client_config, &binding, interrupt)
             };
-            if let Some(given) = self.run_in_client_netns(client, renew)? {
-                return Ok(Some(DhcpOrSlaacResult::V4(given)));
+            if let Some(lease) = self.run_in_client_netns(client, renew)? {
+                return Ok(Some(DhcpOrSlaacResult::V4(lease)));
             }
-            before = None;
+            previous_address = None;
         }
-        // A renewal that failed may have been refused, and a refused lease is not kept.
-        let is_brief = is_brief && before.is_some();
-        let given = self.run_in_client_netns(client, |asking| {
-            dhcp::request_lease(asking, before, duration_until(end), is_brief, interrupt)
+
+        // Do not fall back on the recorded lease after a failed renewal, because the server may
+        // have refused it.
+        let has_fallback = has_fallback && previous_address.is_some();
+        let lease = self.run_in_client_netns(client, |client_config| {
+            dhcp::request_lease(
+                client_config,
+                previous_address,
+                duration_until(deadline),
+                has_fallback,
+                interrupt,
+            )
         })?;
-        Ok(given.map(DhcpOrSlaacResult::V4))
+        Ok(lease.map(DhcpOrSlaacResult::V4))
     }
 
-    /// Does something where the client sends.
+    /// Runs `work` in the network namespace from which the DHCP client sends.
     fn run_in_client_netns<T: Send>(
         &mut self,
         client: &DhcpClientIdentity,
         work: impl FnOnce(&Dhcp4ClientConfig) -> Result<T> + Send,
     ) -> Result<T> {
         let (side, dev) = client.sending_link();
-        let asking = build_dhcp4_client_config(client, dev, self.require_ifindex(side, dev)?);
+        let client_config =
+            build_dhcp4_client_config(client, dev, self.require_ifindex(side, dev)?);
         match side {
-            NetnsSide::Host => work(&asking),
-            NetnsSide::Target => self.target_netns()?.run_inside(|| work(&asking))?,
+            NetnsSide::Host => work(&client_config),
+            NetnsSide::Target => self.target_netns()?.run_inside(|| work(&client_config))?,
         }
     }
 
-    /// Whether the client's link has an address.
+    /// Returns whether the DHCP client's link in the target has the address `ip`.
     fn client_link_has_ip(&mut self, client: &DhcpClientIdentity, ip: IpAddr) -> Result<bool> {
-        let cannot = || format!("cannot read the addresses of `{}`", client.dev);
-        let own = self.require_ifindex(NetnsSide::Target, &client.dev)?;
-        let held = addr::list(self.netlink_for_side(NetnsSide::Target)?).or_fail_with(cannot)?;
-        Ok(held
+        let error_message = || format!("cannot read the addresses of `{}`", client.dev);
+        let link_index = self.require_ifindex(NetnsSide::Target, &client.dev)?;
+        let addresses =
+            addr::list(self.netlink_for_side(NetnsSide::Target)?).or_fail_with(error_message)?;
+        Ok(addresses
             .iter()
-            .any(|held| held.link == own && held.ip.ip() == ip))
+            .any(|address| address.link == link_index && address.ip.ip() == ip))
     }
 
-    /// Another host that answers for an address from a server. An address that the link already has
-    /// was checked before.
+    /// Probes a leased address, and returns the MAC of another host that answers for it. An address
+    /// that the link already has is not probed again.
     pub fn probe_for_ip_conflict(
         &mut self,
         client: &DhcpClientIdentity,
@@ -224,59 +244,71 @@ impl Executor<'_> {
         if self.client_link_has_ip(client, ip)? {
             return Ok(None);
         }
+
         let interrupt = self.interrupt;
-        let answers = self.run_in_client_netns(client, |asking| {
-            arp_probe::probe_addresses_in_use(asking.probe_source_interface(), &[ip], interrupt)
+        let answers = self.run_in_client_netns(client, |client_config| {
+            arp_probe::probe_addresses_in_use(
+                client_config.probe_source_interface(),
+                &[ip],
+                interrupt,
+            )
         })?;
         self.spent.extend(answers.spent);
-        // The previous link has the same MAC, and still answers until its namespace is deleted.
+
+        // Ignore the client's own MAC: the previous link has the same MAC, and still answers until
+        // its namespace is deleted.
         let mut others = answers.macs.into_iter().filter(|mac| *mac != client.mac);
         Ok(others.next())
     }
 
-    /// Refuses what a DHCPv4 server gave, and asks for something else after a pause, for as long
-    /// as there was to ask for the first.
+    /// Declines a DHCPv4 lease, and requests another after `pause`. The deadline of the first
+    /// request still applies.
     ///
     /// # Errors
-    /// If nothing else is given in time; what was refused need not be given back then.
+    /// Fails if no other lease arrives in time. The declined lease need not be released then.
     pub fn decline_and_request_another(
         &mut self,
-        question: &DhcpOrSlaacRequest,
-        refused: &Dhcp4Lease,
+        request: &DhcpOrSlaacRequest,
+        declined: &Dhcp4Lease,
         pause: Duration,
     ) -> Result<()> {
-        let is_refused = |given: &DhcpOrSlaacResult| matches!(given, DhcpOrSlaacResult::V4(given) if given == refused);
-        self.given.retain(|given| !is_refused(given));
-        self.run_in_client_netns(&question.client, |asking| {
-            dhcp::send_decline(asking, refused)
+        let is_declined = |response: &DhcpOrSlaacResult| matches!(response, DhcpOrSlaacResult::V4(response) if response == declined);
+        self.given.retain(|response| !is_declined(response));
+        self.run_in_client_netns(&request.client, |client_config| {
+            dhcp::send_decline(client_config, declined)
         })?;
-        let patience = Duration::from_secs(question.seconds.into());
-        let end = *self
+
+        let timeout = Duration::from_secs(request.seconds.into());
+        let deadline = *self
             .patient_until
-            .get_or_insert_with(|| Instant::now() + patience);
-        self.interrupt.sleep_for(pause.min(duration_until(end)))?;
-        let given = self.request_dhcp4_lease(question, end, false)?;
-        self.given.extend(given);
+            .get_or_insert_with(|| Instant::now() + timeout);
+        self.interrupt
+            .sleep_for(pause.min(duration_until(deadline)))?;
+        let response = self.request_dhcp4_lease(request, deadline, false)?;
+        self.given.extend(response);
         Ok(())
     }
 
     fn request_dhcp6_lease(
         &mut self,
-        question: &DhcpOrSlaacRequest,
-        end: Instant,
-        is_brief: bool,
+        request: &DhcpOrSlaacRequest,
+        deadline: Instant,
+        has_fallback: bool,
     ) -> Result<Option<DhcpOrSlaacResult>> {
-        let client = &question.client;
+        let client = &request.client;
         let interrupt = self.interrupt;
         let link = self.require_ifindex(NetnsSide::Target, &client.dev)?;
+
         self.target_netns()?.run_inside(|| {
-            let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
-            // A DHCPv6 server names neither the subnet of the link nor its routers.
+            let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
+            // Solicit a router advertisement too: a DHCPv6 server provides neither the link's
+            // subnet nor its routers.
             slaac::solicit_routers_best_effort(link, source);
-            let asking = build_dhcp6_client_config(client, link, source);
-            let left = duration_until(end).max(Duration::from_secs(1));
+
+            let client_config = build_dhcp6_client_config(client, link, source);
+            let timeout = duration_until(deadline).max(Duration::from_secs(1));
             Ok(
-                dhcp6::request_lease(&asking, left, is_brief, interrupt)?
+                dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
                     .map(DhcpOrSlaacResult::V6),
             )
         })?
@@ -284,109 +316,117 @@ impl Executor<'_> {
 
     fn solicit_slaac_addresses(
         &mut self,
-        question: &DhcpOrSlaacRequest,
-        end: Instant,
+        request: &DhcpOrSlaacRequest,
+        deadline: Instant,
     ) -> Result<Vec<SlaacAddress>> {
-        let dev = &question.client.dev;
+        let dev = &request.client.dev;
         let interrupt = self.interrupt;
         let link = self.require_ifindex(NetnsSide::Target, dev)?;
-        let made = self.target_netns()?.run_inside(|| {
-            let source = slaac::wait_for_link_local_address(link, end, interrupt)?;
-            slaac::solicit_and_await_addresses(link, source, end, interrupt)
+
+        let addresses = self.target_netns()?.run_inside(|| {
+            let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
+            slaac::solicit_and_await_addresses(link, source, deadline, interrupt)
         })??;
-        if !made.is_empty() {
-            return Ok(made);
+        if !addresses.is_empty() {
+            return Ok(addresses);
         }
-        let seconds = question.seconds;
-        let silent =
+
+        let seconds = request.seconds;
+        let message =
             format!("no router advertised a prefix for addresses on `{dev}` in {seconds} s");
-        Err(Error::failed(silent).with_hint(
+        Err(Error::failed(message).with_hint(
             "check that a router serves that link, or pass --dhcp-timeout to wait longer",
         ))
     }
 
-    fn release_acquired_lease(&mut self, question: &DhcpOrSlaacRequest) -> Result<bool> {
-        let held = |given: &DhcpOrSlaacResult| match (given, question.kind) {
-            (DhcpOrSlaacResult::V4(given), LeaseKind::Dhcp) => {
-                let apart = u32::from(given.address) ^ u32::from(given.server);
-                let is_far = apart & u32::from(given.mask) != 0;
-                let router = given.routers.first().filter(|_| is_far);
+    fn release_acquired_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
+        let to_release = |response: &DhcpOrSlaacResult| match (response, request.kind) {
+            (DhcpOrSlaacResult::V4(lease), LeaseKind::Dhcp) => {
+                let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
+                let is_server_off_link = differing_bits & u32::from(lease.mask) != 0;
+                let router = lease.routers.first().filter(|_| is_server_off_link);
                 Some(LeaseToRelease::V4(
-                    Dhcp4Binding::from(given),
+                    Dhcp4Binding::from(lease),
                     router.copied(),
                 ))
             }
-            (DhcpOrSlaacResult::V6(given), LeaseKind::Dhcp6) => {
+            (DhcpOrSlaacResult::V6(lease), LeaseKind::Dhcp6) => {
                 Some(LeaseToRelease::V6(Dhcp6Binding {
-                    address: given.address,
-                    server: given.server.clone(),
+                    address: lease.address,
+                    server: lease.server.clone(),
                     left: (1, 2, 3),
                 }))
             }
             _ => None,
         };
-        let found = self.given.iter().find_map(held);
-        self.send_lease_release(&question.client, found)
+
+        let lease = self.given.iter().find_map(to_release);
+        self.send_lease_release(&request.client, lease)
     }
 
     fn send_lease_release(
         &mut self,
         client: &DhcpClientIdentity,
-        held: Option<LeaseToRelease>,
+        lease: Option<LeaseToRelease>,
     ) -> Result<bool> {
-        let Some(held) = held else { return Ok(false) };
+        let Some(lease) = lease else { return Ok(false) };
         let Ok(link) = self.cached_ifindex(NetnsSide::Target, &client.dev)? else {
-            // Nobody can be told by a link that is gone; the server takes it back in time.
+            // The link no longer exists, so no release can be sent. The lease will expire on the
+            // server.
             return Ok(false);
         };
-        let next = match &held {
-            LeaseToRelease::V4(held, router) => {
-                self.find_next_hop_to_server(link, held.server, *router)?
+
+        let next_hop = match &lease {
+            LeaseToRelease::V4(binding, router) => {
+                self.find_next_hop_to_server(link, binding.server, *router)?
             }
             LeaseToRelease::V6(_) => Ipv4Addr::UNSPECIFIED,
         };
-        self.target_netns()?.run_inside(|| match &held {
-            LeaseToRelease::V4(held, _) => dhcp::send_release(
+
+        self.target_netns()?.run_inside(|| match &lease {
+            LeaseToRelease::V4(binding, _) => dhcp::send_release(
                 &build_dhcp4_client_config(client, &client.dev, link),
-                held,
-                next,
+                binding,
+                next_hop,
             ),
-            LeaseToRelease::V6(held) => {
-                let end = Instant::now() + Duration::from_secs(2);
+            LeaseToRelease::V6(binding) => {
+                let deadline = Instant::now() + Duration::from_secs(2);
                 let uninterrupted = Interrupt::default();
-                let source = slaac::wait_for_link_local_address(link, end, &uninterrupted)?;
-                dhcp6::send_release(&build_dhcp6_client_config(client, link, source), held)
+                let source = slaac::wait_for_link_local_address(link, deadline, &uninterrupted)?;
+                dhcp6::send_release(&build_dhcp6_client_config(client, link, source), binding)
             }
         })??;
         Ok(true)
     }
 
-    /// The next hop for packets to a server through a link: the gateway of the target's route
-    /// there, or the server itself. On a link without such a route, the router that the server
-    /// named.
+    /// Returns the next hop from `link` to a DHCP server: the gateway of the target's best route to
+    /// the server, or the server itself if that route is direct. Without such a route, returns the
+    /// `router` from the lease.
     fn find_next_hop_to_server(
         &mut self,
         link: u32,
-        to: Ipv4Addr,
+        server: Ipv4Addr,
         router: Option<Ipv4Addr>,
     ) -> Result<Ipv4Addr> {
-        let cannot = || "cannot read the routes of the target".to_owned();
+        let error_message = || "cannot read the routes of the target".to_owned();
         let routes = route::list_main_table(self.netlink_for_side(NetnsSide::Target)?)
-            .or_fail_with(cannot)?;
-        let there = routes
+            .or_fail_with(error_message)?;
+
+        let matching_routes = routes
             .iter()
-            .filter(|route| route.link == link && route.destination.contains(to.into()));
-        let best = there.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)));
+            .filter(|route| route.link == link && route.destination.contains(server.into()));
+        let best =
+            matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)));
         Ok(match best.map(|route| route.gateway) {
             Some(Some(IpAddr::V4(gateway))) => gateway,
-            Some(_) => to,
-            None => router.unwrap_or(to),
+            Some(_) => server,
+            None => router.unwrap_or(server),
         })
     }
 
-    fn enable_accept_ra(&mut self, following: &AcceptRaConfig) -> Result<bool> {
-        let dev = &following.dev;
-        let settings = following.sysctl_values();
+    fn enable_accept_ra(&mut self, ra_config: &AcceptRaConfig) -> Result<bool> {
+        let dev = &ra_config.dev;
+        let settings = ra_config.sysctl_values();
         self.target_netns()?.run_inside(|| {
             for (key, value) in &settings {
                 let key = format!("net/ipv6/conf/{dev}/{key}");
@@ -396,58 +436,69 @@ impl Executor<'_> {
         })?
     }
 
-    /// Deletes what the link has of routers, once it listens to them no more.
+    /// Disables router advertisements on the link, and then deletes the addresses and routes that
+    /// it learned from them.
     fn disable_ra_and_flush_slaac(&mut self, dev: &IfName) -> Result<bool> {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
-        let there = self
+        let outcome = self
             .target_netns()?
             .run_inside(|| sysctl::get(&key).is_some().then(|| sysctl::set(&key, "0")))?;
-        let Some(done) = there else { return Ok(false) };
-        done.or_fail_with(|| format!("cannot set `{key}`"))?;
+        let Some(result) = outcome else {
+            return Ok(false);
+        };
+        result.or_fail_with(|| format!("cannot set `{key}`"))?;
+
         let Ok(index) = self.cached_ifindex(NetnsSide::Target, dev)? else {
             return Ok(false);
         };
-        let cannot = || format!("cannot remove the router settings of `{dev}`");
+        let error_message = || format!("cannot remove the router settings of `{dev}`");
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
-        let all = addr::list(netlink).or_fail_with(cannot)?;
-        let made = all
+
+        let addresses = addr::list(netlink).or_fail_with(error_message)?;
+        let slaac_addresses = addresses
             .iter()
             .filter(|address| address.link == index && address.temporary && address.ip.is_ipv6());
-        for address in made {
-            ignore_not_found(addr::delete(netlink, index, address.ip)).or_fail_with(cannot)?;
+        for address in slaac_addresses {
+            ignore_not_found(addr::delete(netlink, index, address.ip))
+                .or_fail_with(error_message)?;
         }
-        let routes = route::list_main_table(netlink).or_fail_with(cannot)?;
+
+        let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
         // RTPROT_RA in linux/rtnetlink.h.
-        let of_routers = |route: &&route::Route| route.link == index && route.protocol == 9;
-        for route in routes.iter().filter(of_routers) {
-            ignore_not_found(route::delete(netlink, route)).or_fail_with(cannot)?;
+        let is_from_router = |route: &&route::Route| route.link == index && route.protocol == 9;
+        for route in routes.iter().filter(is_from_router) {
+            ignore_not_found(route::delete(netlink, route)).or_fail_with(error_message)?;
         }
         Ok(true)
     }
 }
 
 enum LeaseToRelease {
-    /// And the router that its server named, if that is behind one.
+    /// A DHCPv4 lease, with its router if the server is not on the link.
     V4(Dhcp4Binding, Option<Ipv4Addr>),
     V6(Dhcp6Binding),
 }
 
-/// Until a lease is to be renewed, rebound, and over, in seconds from now.
+/// Returns the seconds from now until the lease must be renewed, must be rebound, and expires.
 fn compute_remaining_timers(lease: &AddressLease) -> (u32, u32, u32) {
-    let at = unix_now_secs();
-    let of = |length| lease.remaining_secs_of(length, at);
-    (of(lease.renew), of(lease.rebind), of(lease.seconds))
+    let now = unix_now_secs();
+    let remaining = |length| lease.remaining_secs_of(length, now);
+    (
+        remaining(lease.renew),
+        remaining(lease.rebind),
+        remaining(lease.seconds),
+    )
 }
 
 pub fn lease_to_dhcp4_binding(lease: &AddressLease) -> Option<Dhcp4Binding> {
     let (IpAddr::V4(address), Some(IpAddr::V4(server))) = (lease.address.ip(), lease.server) else {
         return None;
     };
-    let left = compute_remaining_timers(lease);
+    let remaining = compute_remaining_timers(lease);
     Some(Dhcp4Binding {
         address,
         server,
-        left,
+        left: remaining,
     })
 }
 
@@ -462,8 +513,8 @@ pub fn lease_to_dhcp6_binding(lease: &AddressLease) -> Option<Dhcp6Binding> {
     })
 }
 
-fn duration_until(end: Instant) -> Duration {
-    end.saturating_duration_since(Instant::now())
+fn duration_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 pub fn build_dhcp4_client_config(

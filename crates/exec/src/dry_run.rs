@@ -1,11 +1,11 @@
-//! Work that is only looked at: with `--dry-run` an operation comes to its judgements as always, and
+//! The process-wide `--dry-run` switch. In a dry run, operations make their decisions as usual, but
 //! no step changes anything.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 static DRY_RUN_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// From now on, no step of this process changes anything.
+/// Enables dry-run mode for the rest of this process, so that no step changes anything.
 pub fn enable() {
     DRY_RUN_ENABLED.store(true, Ordering::Relaxed);
 }

@@ -1,4 +1,4 @@
-//! Running steps, and taking them back.
+//! Runs steps, and rolls them back.
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -20,24 +20,29 @@ use netpipe_sys::ovsdb::OvsdbClient;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{firewall, link, process, qdisc, sysctl};
 
-/// The steps that could not be done or undone, each with the reason.
+/// The steps that failed to run or to be undone, each with its error.
 pub type FailedSteps = Vec<(Step, Error)>;
 
+/// Runs steps on the host and in a target, and keeps the stack of steps that undo them.
 #[derive(Debug)]
 pub struct Executor<'a> {
     pub(super) host: &'a mut NetlinkSocket,
     pub(super) target: Option<(&'a Netns, &'a mut NetlinkSocket)>,
+    /// The namespace of a veth pair's peer target, with a netlink socket in it.
     pub(super) far: Option<(&'a Netns, &'a mut NetlinkSocket)>,
     pub(super) interrupt: &'a Interrupt,
     undo: Vec<Step>,
+    /// Used sockets, which are closed in the background when the executor is dropped.
     pub(super) spent: Vec<OwnedFd>,
+    /// A cache of interface indices by namespace and name.
     pub(super) indices: Vec<(NetnsSide, IfName, u32)>,
     pub(super) switch: Option<OvsdbClient>,
-    /// The router of the last step that was in one, with its name.
+    /// The router namespace that the last router step used, with its name.
     pub(super) router: Option<(String, RouterNetnsHandle)>,
+    /// The leases and SLAAC addresses acquired so far.
     pub(super) given: Vec<DhcpOrSlaacResult>,
     pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
-    /// Until when servers may take to answer, once one was asked.
+    /// The deadline for DHCP replies, set by the first DHCP request.
     pub(super) patient_until: Option<Instant>,
 }
 
@@ -64,15 +69,16 @@ impl<'a> Executor<'a> {
     }
 
     #[must_use]
-    pub fn with_peer_netns(mut self, far: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
-        self.far = far;
+    pub fn with_peer_netns(mut self, peer: Option<(&'a Netns, &'a mut NetlinkSocket)>) -> Self {
+        self.far = peer;
         self
     }
 
-    /// Runs the steps in order; each is remembered for [`Executor::roll_back`].
+    /// Runs the steps in order, and records how to undo each for [`Executor::roll_back`].
     ///
     /// # Errors
-    /// The first step's failure, or the signal that arrived. Nothing is undone yet.
+    /// The error of the first step that fails, or a signal that arrived. Nothing is rolled back
+    /// yet.
     pub fn run_steps(&mut self, steps: &[Step]) -> Result<()> {
         for step in steps {
             self.interrupt.fail_if_interrupted()?;
@@ -83,11 +89,13 @@ impl<'a> Executor<'a> {
             }
             fault_injection::inject_if_due("a step")?;
         }
+
         vlan_notrack::sync_nft_table_after_vlan_steps(self.host, steps);
         self.interrupt.fail_if_interrupted()
     }
 
-    /// Runs every step whatever the others do, for teardown. Gives what failed.
+    /// Runs every step even if earlier steps fail, as needed for a teardown. Returns the failed
+    /// steps.
     pub fn run_steps_best_effort(&mut self, steps: &[Step]) -> FailedSteps {
         let mut failed = FailedSteps::new();
         for step in steps {
@@ -102,13 +110,16 @@ impl<'a> Executor<'a> {
         failed
     }
 
-    /// Runs a step that deletes something if that is what it is taken for; whether it did.
+    /// Runs one step that cannot be undone, such as a conditional deletion. Returns whether it
+    /// changed anything.
     pub fn run_step_without_undo(&mut self, step: &Step) -> Result<bool> {
-        let done = self.apply_step(step)?;
+        let changed = self.apply_step(step)?;
         vlan_notrack::sync_nft_table_after_vlan_steps(self.host, std::slice::from_ref(step));
-        fault_injection::inject_if_due("a step").map(|()| done)
+        fault_injection::inject_if_due("a step").map(|()| changed)
     }
 
+    /// Undoes the steps run since the last commit, newest first. Returns the undo steps that
+    /// failed.
     pub fn roll_back(&mut self) -> FailedSteps {
         let mut failed = FailedSteps::new();
         let steps = std::mem::take(&mut self.undo);
@@ -122,11 +133,13 @@ impl<'a> Executor<'a> {
         failed
     }
 
+    /// Makes the steps run so far permanent, by dropping their undo steps.
     pub fn commit(&mut self) {
         self.undo.clear();
     }
 
-    /// The target's namespace, for as long as the executor's own borrow of it.
+    /// Returns the target's namespace, with the executor's lifetime `'a` instead of that of
+    /// `&self`.
     pub(super) fn target_netns(&self) -> Result<&'a Netns> {
         match &self.target {
             Some((netns, _)) => Ok(*netns),
@@ -143,37 +156,41 @@ impl<'a> Executor<'a> {
 
     fn set_sysctl(&mut self, side: NetnsSide, setting: &Sysctl) -> Result<()> {
         let set = || sysctl::set(&setting.key, &setting.value);
-        let done = match side {
+        let result = match side {
             NetnsSide::Host => set(),
             NetnsSide::Target => self.target_netns()?.run_inside(set)?,
         };
-        done.or_fail_with(|| format!("cannot set `{setting}`"))
+        result.or_fail_with(|| format!("cannot set `{setting}`"))
     }
 
     fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
-        // Frames that tc sends through an ifb skip the table (`skb_skip_tc_classify`). CNI's `bandwidth` would do
-        // that, but fails if this qdisc exists. A link that is up drops frames while its qdiscs change
-        // (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets one, and keeps it.
+        // Frames that tc sends through an ifb device bypass the port security table
+        // (`skb_skip_tc_classify`). CNI's `bandwidth` plugin would set that up, but fails if an
+        // ingress qdisc already exists, so add one. A link that is up drops frames while its qdiscs
+        // change (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets
+        // the qdisc, and it is never removed.
         let name = &port.name;
         if port.is_chained
             && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
         {
-            // An error means that it exists already, or that the kernel has none.
+            // Ignore errors: the qdisc already exists, or the kernel has no ingress qdisc.
             let _ =
                 self.with_netlink_and_ifindex(NetnsSide::Host, name, qdisc::ensure_ingress_qdisc)?;
         }
 
-        let written = PortIngressTable(name).create_or_replace(&port.build_nft_chains());
-        let written = written.or_fail_with(|| format!("cannot enforce port security on `{name}`"));
-        written.map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
+        PortIngressTable(name)
+            .create_or_replace(&port.build_nft_chains())
+            .or_fail_with(|| format!("cannot enforce port security on `{name}`"))
+            .map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
     }
 
-    /// Does one step; whether it changed anything, so that undo takes back no more than
-    /// was done.
+    /// Runs one step. Returns whether it changed anything, so that a rollback undoes only real
+    /// changes.
     pub(super) fn apply_step(&mut self, step: &Step) -> Result<bool> {
         if dry_run::is_enabled() && !step_checks_dry_run_itself(step) {
             return Ok(true);
         }
+
         match step {
             Step::AddVeth(pair) => self.create_host_veth_pair(pair),
             Step::DelUnusedBridge { name, mac, mark } => {
@@ -192,8 +209,8 @@ impl<'a> Executor<'a> {
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::AddStandIn { dev, ip } => self.add_placeholder_address(dev, *ip),
             Step::DelStandIn { dev, ip } => self.delete_placeholder_address(dev, *ip),
-            Step::AddRoute(wanted) => self.add_or_delete_route(wanted, true),
-            Step::DelRoute(wanted) => self.add_or_delete_route(wanted, false),
+            Step::AddRoute(route) => self.add_or_delete_route(route, true),
+            Step::DelRoute(route) => self.add_or_delete_route(route, false),
             Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
             Step::AddRules(rules) => add_accept_rules_or_roll_back(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_forward_accept_rules(rules).map(|()| true),
@@ -202,7 +219,8 @@ impl<'a> Executor<'a> {
                 .delete()
                 .map(|()| true)
                 .or_fail_with(|| format!("cannot remove the port security of `{}`", port.name)),
-            // Its undo is needed even if there was no table yet.
+            // Report a change even if there was no table, because this step's undo is always
+            // needed.
             Step::DelUnusedPortTable(port) => PortIngressTable(port)
                 .delete_if_port_gone(self.host)
                 .map(|()| true)
@@ -216,7 +234,7 @@ impl<'a> Executor<'a> {
                 mac,
                 addresses,
             } => self.announce_addresses(dev, port.as_ref(), *mac, addresses),
-            Step::Router(within, step) => self.apply_router_step(within, step),
+            Step::Router(router, step) => self.apply_router_step(router, step),
             Step::Lan(step) => self.apply_host_ip_config_step(step),
             Step::Ovs(step) => self.apply_ovs_step(step),
             Step::Tunnel(step) => self.apply_tunnel_step(step),
@@ -242,16 +260,19 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// The index of a link, looked up once: a name means the same link until one is deleted.
+    /// Returns a link's interface index. Indices are cached until a step deletes or moves a link.
     pub(super) fn cached_ifindex(
         &mut self,
         side: NetnsSide,
         name: &IfName,
     ) -> Result<KernelResult<u32>> {
-        let mut known = self.indices.iter();
-        if let Some((_, _, index)) = known.find(|(of, held, _)| *of == side && held == name) {
+        let mut cached = self.indices.iter();
+        if let Some((_, _, index)) =
+            cached.find(|(cached_side, cached_name, _)| *cached_side == side && cached_name == name)
+        {
             return Ok(Ok(*index));
         }
+
         let index = link::require_index_by_name(self.netlink_for_side(side)?, name.as_str());
         if let Ok(index) = index {
             self.indices.push((side, name.clone(), index));
@@ -279,30 +300,32 @@ impl<'a> Executor<'a> {
     }
 }
 
-/// The inverse of a step that is about to run. A rule that is only moved has none, because others
-/// rely on it.
+/// Returns the step that undoes `step`, which is about to run. Firewall rules that already exist
+/// are left out, because other attachments rely on them.
 fn build_undo_step(step: &Step) -> Result<Option<Step>> {
     Ok(match step {
         Step::AddRules(rules) => Some(Step::DelRules(firewall::accept_rules_not_yet_installed(
             rules,
         )?)),
         Step::Lan(HostIpConfigStep::AddRules(rules)) => {
-            let new = firewall::accept_rules_not_yet_installed(rules)?;
-            Some(Step::Lan(HostIpConfigStep::DelRules(new)))
+            let new_rules = firewall::accept_rules_not_yet_installed(rules)?;
+            Some(Step::Lan(HostIpConfigStep::DelRules(new_rules)))
         }
         _ => step.inverse(),
     })
 }
 
-/// Adds firewall rules, all or none: those of one backend may be there when another refuses.
+/// Adds firewall rules, all or none. One firewall backend may already have its rules when another
+/// backend fails, so the new rules are removed on failure.
 pub(super) fn add_accept_rules_or_roll_back<R: Clone>(rules: &[R]) -> Result<()>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,
 {
-    let new = firewall::accept_rules_not_yet_installed(rules)?;
+    let new_rules = firewall::accept_rules_not_yet_installed(rules)?;
     firewall::ensure_forward_accept_rules(rules).inspect_err(|_| {
-        // Rules that cannot be removed again carry netpipe's mark, by which `gc` finds them.
-        let _ = firewall::remove_forward_accept_rules(&new);
+        // Ignore errors: rules that cannot be removed carry netpipe's owner mark, so `gc` finds
+        // them later.
+        let _ = firewall::remove_forward_accept_rules(&new_rules);
     })
 }
 
@@ -312,7 +335,8 @@ impl Drop for Executor<'_> {
     }
 }
 
-/// Whether a step knows itself whether there is anything to delete.
+/// Returns whether a step handles a dry run itself, because it must check whether there is anything
+/// to delete.
 fn step_checks_dry_run_itself(step: &Step) -> bool {
     matches!(
         step,

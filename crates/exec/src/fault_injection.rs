@@ -1,7 +1,8 @@
-//! Faults on demand, to prove that an operation is all or nothing: NETPIPE_FAULT is
-//! `fail:N`, `kill:N`, `int:N` or `stop:N` and makes the Nth point of this process fail, or
-//! send it SIGKILL, SIGINT or SIGSTOP. Unset, which is always but in tests, a point costs
-//! one load.
+//! Injects faults on demand, so that tests can prove that an operation is all or nothing.
+//!
+//! `NETPIPE_FAULT` is `fail:N`, `kill:N`, `int:N` or `stop:N`. It makes the process's Nth fault
+//! point fail, or raise SIGKILL, SIGINT or SIGSTOP. Outside tests the variable is unset, and a
+//! fault point costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -32,14 +33,15 @@ fn parse_fault_env() -> Option<(FaultKind, u32)> {
     Some((kind, nth.parse().ok()?))
 }
 
-/// Whether an error is one of these faults and not the kernel's word.
+/// Returns whether an error is an injected fault instead of a real failure.
 pub fn is_injected_error(error: &Error) -> bool {
     error.to_string().starts_with(INJECTED_ERROR_PREFIX)
 }
 
 const INJECTED_ERROR_PREFIX: &str = "fault injected";
 
-/// A place where an operation may break, after the effect named.
+/// Marks a fault point, and injects the configured fault if this is the Nth point. `after` names
+/// the effect that has just happened.
 pub fn inject_if_due(after: &str) -> Result<()> {
     let Some((kind, nth)) = *CONFIGURED_FAULT.get_or_init(parse_fault_env) else {
         return Ok(());
@@ -47,7 +49,8 @@ pub fn inject_if_due(after: &str) -> Result<()> {
     if FAULT_POINTS_PASSED.fetch_add(1, Ordering::Relaxed) + 1 != nth {
         return Ok(());
     }
-    let sent = match kind {
+
+    let result = match kind {
         FaultKind::Fail => {
             return Err(Error::failed(format!(
                 "{INJECTED_ERROR_PREFIX} after {after}"
@@ -55,5 +58,5 @@ pub fn inject_if_due(after: &str) -> Result<()> {
         }
         FaultKind::Signal(signal) => raise(signal),
     };
-    sent.or_fail_with(|| "cannot inject a fault".into())
+    result.or_fail_with(|| "cannot inject a fault".into())
 }

@@ -20,10 +20,10 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, announce, firewall, link};
 
 impl Executor<'_> {
-    /// Adding an address or route that exists, or deleting one that is missing, is no change, so
-    /// undo leaves it.
+    /// Runs one step, and returns whether it changed anything. Adding an existing address or route,
+    /// or deleting a missing one, is no change, so a rollback leaves it alone.
     pub(super) fn apply_host_ip_config_step(&mut self, step: &HostIpConfigStep) -> Result<bool> {
-        let done = match step {
+        let result = match step {
             HostIpConfigStep::AddAddress { dev, address } => {
                 self.with_netlink_and_ifindex(NetnsSide::Host, dev, |host, index| {
                     ignore_already_exists(raw_ip_config::add_address(host, index, address))
@@ -64,19 +64,19 @@ impl Executor<'_> {
                 link::set_down(self.host, name).map(|()| true)
             }
             HostIpConfigStep::LimitMtu { bridge, mtu, .. } => {
-                self.set_bridge_mtu_if(bridge, |now| now > *mtu, *mtu)
+                self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu > *mtu, *mtu)
             }
             HostIpConfigStep::RestoreMtu {
                 bridge,
                 limited,
                 before,
-            } => self.set_bridge_mtu_if(bridge, |now| now == *limited, *before),
+            } => self.set_bridge_mtu_if(bridge, |current_mtu| current_mtu == *limited, *before),
             HostIpConfigStep::Confirm {
                 dev,
                 mac,
-                questions,
+                questions: queries,
                 seconds,
-            } => return self.probe_gateways(dev, *mac, questions, *seconds),
+            } => return self.probe_gateways(dev, *mac, queries, *seconds),
             HostIpConfigStep::Announce {
                 dev,
                 mac,
@@ -93,7 +93,8 @@ impl Executor<'_> {
                 return firewall::remove_forward_accept_rules(rules).map(|()| true);
             }
         };
-        done.map_err(|error| host_ip_config_step_error(step, error))
+
+        result.map_err(|error| host_ip_config_step_error(step, error))
     }
 
     fn announce_host_addresses(
@@ -102,26 +103,27 @@ impl Executor<'_> {
         mac: Mac,
         addresses: &[IpAddr],
     ) -> Result<()> {
-        let cannot = || format!("cannot announce the addresses of `{dev}`");
+        let error_message = || format!("cannot announce the addresses of `{dev}`");
         let index = self
             .cached_ifindex(NetnsSide::Host, dev)?
-            .or_fail_with(cannot)?;
-        let socket = announce::send_garp_and_na(index, mac, addresses).or_fail_with(cannot)?;
+            .or_fail_with(error_message)?;
+        let socket =
+            announce::send_garp_and_na(index, mac, addresses).or_fail_with(error_message)?;
         self.spent.push(socket);
         Ok(())
     }
 
-    /// Sets the MTU of a bridge if `needed` says so of what it has now: the kernel adapts the MTU
-    /// of a bridge to its ports unless the MTU was set (`br_mtu_auto_adjust` in
-    /// net/bridge/br_if.c), and does not tell which those are.
+    /// Sets a bridge's MTU if `needs_change` accepts its current MTU. The condition is needed
+    /// because the kernel adapts a bridge's MTU to its ports unless it was set explicitly
+    /// (`br_mtu_auto_adjust` in net/bridge/br_if.c), and does not report which case applies.
     fn set_bridge_mtu_if(
         &mut self,
         bridge: &IfName,
-        needed: impl Fn(u32) -> bool,
+        needs_change: impl Fn(u32) -> bool,
         mtu: u32,
     ) -> KernelResult<bool> {
-        let now = link::find(self.host, bridge.as_str())?;
-        if !now.is_some_and(|link| needed(link.mtu)) {
+        let bridge_link = link::find(self.host, bridge.as_str())?;
+        if !bridge_link.is_some_and(|link| needs_change(link.mtu)) {
             return Ok(false);
         }
         link::set_mtu(self.host, bridge, mtu).map(|()| true)
@@ -131,29 +133,31 @@ impl Executor<'_> {
         &mut self,
         dev: &IfName,
         mac: Mac,
-        questions: &[NeighbourQuery],
+        queries: &[NeighbourQuery],
         seconds: u32,
     ) -> Result<bool> {
         let index = self
             .cached_ifindex(NetnsSide::Host, dev)?
             .or_fail_with(|| format!("cannot ask neighbours on `{dev}`"))?;
-        let end = Instant::now() + Duration::from_secs(seconds.into());
-        let by = arp_probe::ProbeSourceInterface::new(index, mac);
+        let deadline = Instant::now() + Duration::from_secs(seconds.into());
+        let source = arp_probe::ProbeSourceInterface::new(index, mac);
         let answers =
-            arp_probe::probe_neighbours_by_arp_or_ndp(by, questions, end, self.interrupt)?;
+            arp_probe::probe_neighbours_by_arp_or_ndp(source, queries, deadline, self.interrupt)?;
         self.spent.extend(answers.spent);
-        let silent: Vec<_> = questions
+
+        let unanswered: Vec<_> = queries
             .iter()
-            .map(|question| question.neighbour)
+            .map(|query| query.neighbour)
             .filter(|neighbour| !answers.from.contains(neighbour))
             .map(|neighbour| format!("`{neighbour}`"))
             .collect();
-        if silent.is_empty() {
+        if unanswered.is_empty() {
             return Ok(false);
         }
+
         Err(Error::failed(format!(
             "gateway {} does not answer through `{dev}` within {seconds} seconds",
-            silent.join(" and ")
+            unanswered.join(" and ")
         ))
         .with_hint(
             "the network may allow only one MAC a port, or a switch or a firewall of the bridge \
@@ -162,8 +166,8 @@ impl Executor<'_> {
     }
 }
 
-/// Deletes an address, and the route to its subnet where the kernel leaves that behind and no
-/// other address needs it.
+/// Deletes an address. Also deletes its subnet route if the kernel leaves that behind and no other
+/// address needs it.
 fn delete_address_and_prefix_route(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -171,16 +175,17 @@ fn delete_address_and_prefix_route(
 ) -> KernelResult<bool> {
     let deleted = raw_ip_config::delete_address(netlink, link, address)?;
     if let Some(route) = address.prefix_route_left_on_delete().filter(|_| deleted) {
-        let held = raw_ip_config::list_addresses_of_all_links(netlink)?;
-        let mut held = held.iter().filter(|(of, _)| *of == link);
-        if !held.any(|(_, other)| other.implies_prefix_route(route.destination)) {
+        let addresses = raw_ip_config::list_addresses_of_all_links(netlink)?;
+        let mut addresses = addresses.iter().filter(|(index, _)| *index == link);
+        if !addresses.any(|(_, other)| other.implies_prefix_route(route.destination)) {
             raw_ip_config::delete_route(netlink, link, &route)?;
         }
     }
     Ok(deleted)
 }
 
-/// The kernel cannot change the prefix length of an IPv6 address, so the address is deleted and added again.
+/// Changes an IPv6 address's prefix length. The kernel cannot do that in place, so the address is
+/// deleted and added again.
 fn set_ipv6_prefix_length(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -199,12 +204,12 @@ fn set_ipv6_prefix_length(
         })
     };
 
-    // The executor undoes only the steps that have succeeded.
+    // Roll back here on failure: the executor undoes only the steps that succeeded.
     replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
 }
 
 fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Error {
-    let what = match step {
+    let message = match step {
         HostIpConfigStep::AddAddress { dev, address } => {
             format!("cannot give `{dev}` the address {}", address.ip)
         }
@@ -227,17 +232,18 @@ fn host_ip_config_step_error(step: &HostIpConfigStep, error: KernelError) -> Err
         HostIpConfigStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
         other => format!("cannot run `{}`", other.to_shell_command()),
     };
+
     let errno = error.errno;
-    let failed = wrap_kernel_error(what, error);
+    let wrapped = wrap_kernel_error(message, error);
     match (errno, step) {
         (
             libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL,
             HostIpConfigStep::AddRoute { .. },
-        ) => failed.with_hint("its next hop must be in a subnet of this interface"),
-        (libc::EHOSTUNREACH, HostIpConfigStep::SetPrefix { ip, .. }) => failed.with_hint(format!(
+        ) => wrapped.with_hint("its next hop must be in a subnet of this interface"),
+        (libc::EHOSTUNREACH, HostIpConfigStep::SetPrefix { ip, .. }) => wrapped.with_hint(format!(
             "a route's gateway is outside the new subnet; see `ip -6 route show table all src {}`",
             ip.ip()
         )),
-        _ => failed,
+        _ => wrapped,
     }
 }

@@ -1,23 +1,23 @@
-//! Explains the kernel's errors to users.
+//! Turns kernel errors into user-facing errors with hints.
 
 use netpipe_base::Error;
 use netpipe_sys::netlink::{KernelError, KernelResult};
 
-pub(super) fn wrap_kernel_error(what: impl Into<String>, error: KernelError) -> Error {
+pub(super) fn wrap_kernel_error(message: impl Into<String>, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = match errno {
-        libc::EEXIST | libc::ENOTUNIQ => Error::conflict(what),
-        _ => Error::failed(what),
+    let wrapped = match errno {
+        libc::EEXIST | libc::ENOTUNIQ => Error::conflict(message),
+        _ => Error::failed(message),
     };
-    let failed = failed.with_cause(error);
+    let wrapped = wrapped.with_cause(error);
     match errno {
-        libc::EPERM => failed.with_hint("run as root, or with CAP_NET_ADMIN"),
-        libc::ENODEV => add_link_vanished_hint(failed),
-        _ => failed,
+        libc::EPERM => wrapped.with_hint("run as root, or with CAP_NET_ADMIN"),
+        libc::ENODEV => add_link_vanished_hint(wrapped),
+        _ => wrapped,
     }
 }
 
-/// Adds the hint for a link that existed when the plan was made, and is missing now.
+/// Adds the hint for a link that existed at planning time but is missing now.
 pub(super) fn add_link_vanished_hint(error: Error) -> Error {
     error.with_hint(
         "another program deleted that link while netpipe was working: find that program, and \
@@ -25,7 +25,8 @@ pub(super) fn add_link_vanished_hint(error: Error) -> Error {
     )
 }
 
-/// Whether something was added. An existing object is no error, and the rollback leaves it.
+/// Returns whether the object was added. An existing object is not an error, and a rollback leaves
+/// it alone.
 pub(super) fn ignore_already_exists(outcome: KernelResult<()>) -> KernelResult<bool> {
     match outcome {
         Err(error) if error.is_already_exists() => Ok(false),

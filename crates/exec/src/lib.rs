@@ -1,5 +1,8 @@
-//! Runs steps, and keeps the undo stack. No other crate changes the system. It must not know why a step is wanted, or
-//! the name of any router's table.
+//! Executes planned steps against the kernel, and keeps the undo stack for rolling them back. No
+//! other crate changes the system. This crate must not know why a step is needed, or the name of
+//! any router's table.
+//!
+//! Start reading at `Executor::run_steps`.
 
 #![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 

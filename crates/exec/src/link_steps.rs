@@ -1,4 +1,4 @@
-//! Runs each kind of step in the kernel.
+//! Runs the basic link, address and route steps in the kernel.
 
 use std::os::fd::AsFd;
 
@@ -17,7 +17,7 @@ use netpipe_sys::route;
 
 impl Executor<'_> {
     pub(super) fn apply_link_step(&mut self, step: &Step) -> Result<bool> {
-        let done = match step {
+        let result = match step {
             Step::AddBridge {
                 name,
                 mac,
@@ -77,32 +77,39 @@ impl Executor<'_> {
             }
             _ => Ok(()),
         };
-        done.map(|()| true)
+
+        result
+            .map(|()| true)
             .map_err(|error| link_step_error(step, error))
     }
 
     pub(super) fn create_host_veth_pair(&mut self, pair: &HostToTargetVeth) -> Result<bool> {
-        let mut made = match (pair.master, &pair.bridge) {
+        let mut result = match (pair.master, &pair.bridge) {
             (None, Some(_)) => {
                 let bridge = self.require_bridge_ifindex(pair)?;
                 self.create_veth_with_master(pair, Some(bridge))?
             }
             (planned, _) => self.create_veth_with_master(pair, planned)?,
         };
-        // So the kernel refuses an index that is no longer in use (`do_set_master` in
-        // net/core/rtnetlink.c): the bridge was deleted since, and perhaps made anew.
-        if let (Some(planned), Err(error)) = (pair.master, &made)
+
+        // The kernel returns EINVAL for a master index that no longer exists (`do_set_master` in
+        // net/core/rtnetlink.c). The bridge was deleted after planning and may have been recreated,
+        // so look it up again.
+        if let (Some(planned), Err(error)) = (pair.master, &result)
             && error.errno == libc::EINVAL
         {
-            let now = self.require_bridge_ifindex(pair)?;
-            if now != planned {
-                made = self.create_veth_with_master(pair, Some(now))?;
+            let current = self.require_bridge_ifindex(pair)?;
+            if current != planned {
+                result = self.create_veth_with_master(pair, Some(current))?;
             }
         }
-        let peer = made.map_err(|error| link_step_error(&Step::AddVeth(pair.clone()), error))?;
-        // Not asked for again; a kernel that does not tell is asked when it is needed.
-        let known = peer.map(|index| (NetnsSide::Target, pair.ifname.clone(), index));
-        self.indices.extend(known);
+
+        let peer_index =
+            result.map_err(|error| link_step_error(&Step::AddVeth(pair.clone()), error))?;
+        // Cache the peer's index to save a lookup. If the kernel did not report it, it is looked up
+        // when needed.
+        let cache_entry = peer_index.map(|index| (NetnsSide::Target, pair.ifname.clone(), index));
+        self.indices.extend(cache_entry);
         Ok(true)
     }
 
@@ -115,7 +122,8 @@ impl Executor<'_> {
             .map_err(add_link_vanished_hint)
     }
 
-    /// Makes the pair with its near end a port of the bridge with that index, or of none.
+    /// Creates the veth pair, with its host end as a port of the bridge with index `master`, if
+    /// given. Returns the peer's index if the kernel reports it.
     fn create_veth_with_master(
         &mut self,
         pair: &HostToTargetVeth,
@@ -136,8 +144,9 @@ impl Executor<'_> {
         Ok(link::add_veth(self.host, &veth))
     }
 
-    /// Deletes a link if its MAC or its alias is the one it was made with. Any other link of
-    /// that name is somebody else's, and the one that was made is gone.
+    /// Deletes a link if it has the MAC or the owner mark that it was created with. Any other link
+    /// with that name belongs to someone else and is left alone. Returns whether a link was
+    /// deleted.
     pub(super) fn delete_link_if_owned(
         &mut self,
         side: NetnsSide,
@@ -145,66 +154,73 @@ impl Executor<'_> {
         mac: Option<Mac>,
         mark: Option<&str>,
     ) -> Result<bool> {
-        let cannot = || format!("cannot delete link `{name}`");
+        let error_message = || format!("cannot delete link `{name}`");
         let netlink = self.netlink_for_side(side)?;
-        let found = link::find(netlink, name.as_str()).or_fail_with(cannot)?;
-        let mut found = found.filter(|link| link.matches_mac_or_owner_mark(mac, mark));
-        if let (None, NetnsSide::Target, Some(mark)) = (&found, side, mark) {
-            // Somebody may have given it another name in there.
-            let mut links = link::list(netlink).or_fail_with(cannot)?.into_iter();
-            found = links.find(|link| link.alias.as_deref() == Some(mark));
+        let named_link = link::find(netlink, name.as_str()).or_fail_with(error_message)?;
+        let mut owned_link = named_link.filter(|link| link.matches_mac_or_owner_mark(mac, mark));
+        if let (None, NetnsSide::Target, Some(mark)) = (&owned_link, side, mark) {
+            // The link may have been renamed inside the target, so search by owner mark.
+            let mut links = link::list(netlink).or_fail_with(error_message)?.into_iter();
+            owned_link = links.find(|link| link.alias.as_deref() == Some(mark));
         }
-        let Some(found) = found else {
+
+        let Some(owned_link) = owned_link else {
             tracing::info!(%name, "it no longer exists, or another link has the name now");
             return Ok(false);
         };
+
         if dry_run::is_enabled() {
             return Ok(true);
         }
-        let gone = link::delete_by_index(netlink, found.index).or_fail_with(cannot);
+        let result = link::delete_by_index(netlink, owned_link.index).or_fail_with(error_message);
         self.indices.clear();
-        gone
+        result
     }
 
     pub(super) fn delete_host_links(&mut self, names: &[IfName]) -> Result<bool> {
         self.indices.clear();
-        let cannot = || format!("cannot delete {} links", names.len());
-        let group = link::find_unused_group(self.host).or_fail_with(cannot)?;
-        link::delete_batch(self.host, names, group).or_fail_with(cannot)?;
+        let error_message = || format!("cannot delete {} links", names.len());
+        let group = link::find_unused_group(self.host).or_fail_with(error_message)?;
+        link::delete_batch(self.host, names, group).or_fail_with(error_message)?;
         Ok(true)
     }
 
-    /// Deletes a link that netpipe created, if `is_unused` holds for it and for the host's links and addresses.
+    /// Deletes a link that netpipe created, if `is_unused` returns true for the link and the host's
+    /// links and addresses.
     pub(super) fn delete_link_if_unused(
         &mut self,
-        what: &str,
+        description: &str,
         name: &IfName,
         is_unused: impl Fn(&Link, &[Link], &[InterfaceAddress]) -> bool,
     ) -> Result<bool> {
-        let cannot = || format!("cannot delete {what} `{name}`");
-        let found = link::find(self.host, name.as_str()).or_fail_with(cannot)?;
-        // Check the owner first: most links are not ours to delete, and need no dumps.
-        let Some(found) = found.filter(|link| is_unused(link, &[], &[])) else {
+        let error_message = || format!("cannot delete {description} `{name}`");
+        let candidate = link::find(self.host, name.as_str()).or_fail_with(error_message)?;
+        // Call `is_unused` with empty lists first, which checks only ownership: most links are not
+        // netpipe's, and then need no dumps.
+        let Some(candidate) = candidate.filter(|link| is_unused(link, &[], &[])) else {
             return Ok(false);
         };
-        let links = link::list(self.host).or_fail_with(cannot)?;
-        let addresses = addr::list(self.host).or_fail_with(cannot)?;
-        // The kernel deletes the links on a VLAN with it, in any namespace. The plan has counted only the containers
-        // of its own store.
-        if !is_unused(&found, &links, &addresses)
-            || found.vlan.is_some() && !other_netns::find_upper_links(found.index)?.is_empty()
+
+        let links = link::list(self.host).or_fail_with(error_message)?;
+        let addresses = addr::list(self.host).or_fail_with(error_message)?;
+        // Deleting a VLAN link also deletes the links on top of it, in any namespace. Check for
+        // those here, because the plan counted only the containers in its own store.
+        if !is_unused(&candidate, &links, &addresses)
+            || candidate.vlan.is_some()
+                && !other_netns::find_upper_links(candidate.index)?.is_empty()
         {
             return Ok(false);
         }
+
         if dry_run::is_enabled() {
             return Ok(true);
         }
         self.indices.clear();
-        link::delete(self.host, name).or_fail_with(cannot)
+        link::delete(self.host, name).or_fail_with(error_message)
     }
 
     pub(super) fn set_master(&mut self, name: &IfName, master: Option<&IfName>) -> Result<bool> {
-        let cannot = || match master {
+        let error_message = || match master {
             Some(master) => format!("cannot make `{name}` a port of `{master}`"),
             None => format!("cannot take `{name}` out of its bridge"),
         };
@@ -212,25 +228,26 @@ impl Executor<'_> {
             Some(master) => self.cached_ifindex(NetnsSide::Host, master)?,
             None => Ok(0),
         };
-        let done = index.and_then(|index| link::set_master(self.host, name, index));
-        done.map(|()| true).map_err(|error| {
+
+        let result = index.and_then(|index| link::set_master(self.host, name, index));
+        result.map(|()| true).map_err(|error| {
             let errno = error.errno;
-            let absent = error.is_not_found();
-            let failed = Error::failed(cannot()).with_cause(error);
+            let is_missing = error.is_not_found();
+            let wrapped = Error::failed(error_message()).with_cause(error);
             match errno {
-                _ if absent => add_link_vanished_hint(failed),
-                // `br_add_if` in net/bridge/br_if.c: IFF_DONT_BRIDGE, the interface's one
-                // receive handler is taken, it has no Ethernet frames.
-                libc::EOPNOTSUPP => failed.with_hint(
+                _ if is_missing => add_link_vanished_hint(wrapped),
+                // The errors of `br_add_if` in net/bridge/br_if.c, in order: the interface has
+                // IFF_DONT_BRIDGE, its only receive handler is taken, or it is not Ethernet.
+                libc::EOPNOTSUPP => wrapped.with_hint(
                     "a wireless interface cannot be a port unless it is an access point or \
                      sends four addresses: iw dev IF set 4addr on",
                 ),
-                libc::EBUSY => failed.with_hint(
+                libc::EBUSY => wrapped.with_hint(
                     "something else receives its frames: a macvlan, ipvlan, bond, team or \
                      Open vSwitch on it; see `ip -d link`",
                 ),
-                libc::EINVAL => failed.with_hint("only an Ethernet interface can be a port"),
-                _ => failed,
+                libc::EINVAL => wrapped.with_hint("only an Ethernet interface can be a port"),
+                _ => wrapped,
             }
         })
     }
@@ -256,22 +273,24 @@ impl Executor<'_> {
                 route::delete(netlink, &route)
             }
         })?;
+
         let outcome = if add {
             outcome
         } else {
             ignore_not_found(outcome)
         };
+
         outcome.map_err(|error| {
             let verb = if add { "add" } else { "delete" };
-            let failed = Error::failed(format!("cannot {verb} the route `{route} dev {dev}`"))
+            let wrapped = Error::failed(format!("cannot {verb} the route `{route} dev {dev}`"))
                 .with_cause(error.clone());
             match error.errno {
-                libc::ENODEV => add_link_vanished_hint(failed),
-                libc::EEXIST => failed.with_hint("the target has such a route already"),
+                libc::ENODEV => add_link_vanished_hint(wrapped),
+                libc::EEXIST => wrapped.with_hint("the target has such a route already"),
                 libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
-                    failed.with_hint("the gateway must be in a subnet of this link")
+                    wrapped.with_hint("the gateway must be in a subnet of this link")
                 }
-                _ => failed,
+                _ => wrapped,
             }
         })
     }
@@ -279,7 +298,7 @@ impl Executor<'_> {
 
 fn link_step_error(step: &Step, error: KernelError) -> Error {
     let errno = error.errno;
-    let what = match step {
+    let message = match step {
         Step::AddBridge { name, .. } => format!("cannot create bridge `{name}`"),
         Step::AddVeth(pair) => {
             format!(
@@ -296,23 +315,24 @@ fn link_step_error(step: &Step, error: KernelError) -> Error {
         Step::DelAddress { dev, ip, .. } => format!("cannot take the address {ip} from `{dev}`"),
         other => format!("cannot run `{}`", other.to_shell_command("")),
     };
-    let failed = wrap_kernel_error(what, error);
+
+    let wrapped = wrap_kernel_error(message, error);
     match (errno, step) {
-        (libc::EEXIST, Step::AddVeth(pair)) => failed.with_hint(format!(
+        (libc::EEXIST, Step::AddVeth(pair)) => wrapped.with_hint(format!(
             "`{}` already exists on the host, or `{}` in the target; specify another name with \
              --host-ifname or --ifname",
             pair.host_ifname, pair.ifname
         )),
         (libc::EOPNOTSUPP, Step::AddBridge { .. }) => {
-            failed.with_hint("kernel has no bridge support: modprobe bridge")
+            wrapped.with_hint("kernel has no bridge support: modprobe bridge")
         }
         (libc::EOPNOTSUPP, Step::AddVeth(_)) => {
-            failed.with_hint("kernel has no veth support: modprobe veth")
+            wrapped.with_hint("kernel has no veth support: modprobe veth")
         }
         (libc::EBUSY, Step::AddVeth(_)) => {
-            failed.with_hint("the bridge has 1023 ports, which is the limit")
+            wrapped.with_hint("the bridge has 1023 ports, which is the limit")
         }
-        _ => failed,
+        _ => wrapped,
     }
 }
 

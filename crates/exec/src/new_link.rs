@@ -1,4 +1,4 @@
-//! Links that are made straight in the target.
+//! Creates links directly in the target: dummies, macvlans, ipvlans and IPoIB children.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -14,11 +14,13 @@ use netpipe_sys::link::new_link::{self, NewLinkParams};
 use netpipe_sys::netlink::{KernelError, KernelResult};
 use netpipe_sys::signal::Interrupt;
 
-/// How long the kernel may take to delete the links of a namespace that has ended.
+/// How long to retry, which is how long the kernel may take to delete the links of a destroyed
+/// namespace.
 const ERRNO_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tries again while the kernel refuses with this error. A macvlan of a namespace that has ended keeps its
-/// parent and its MAC until the kernel deletes it, which no event tells.
+/// Retries `work` while it fails with `errno`, up to a timeout. For example, a macvlan in a
+/// destroyed namespace keeps its parent and its MAC until the kernel deletes it, and no event
+/// reports that deletion.
 pub(super) fn retry_on_errno(
     interrupt: &Interrupt,
     errno: i32,
@@ -26,17 +28,17 @@ pub(super) fn retry_on_errno(
 ) -> KernelResult<()> {
     let deadline = interrupt.retry_timer(ERRNO_RETRY_TIMEOUT, ERRNO_RETRY_TIMEOUT / 500);
     loop {
-        let done = work();
-        let is_taken = done.as_ref().is_err_and(|error| error.errno == errno);
-        if !is_taken || !deadline.sleep_before_retry().unwrap_or(false) {
-            return done;
+        let result = work();
+        let should_retry = result.as_ref().is_err_and(|error| error.errno == errno);
+        if !should_retry || !deadline.sleep_before_retry().unwrap_or(false) {
+            return result;
         }
     }
 }
 
 impl Executor<'_> {
-    pub(super) fn create_link_in_target(&mut self, wanted: &NewTargetLink) -> Result<bool> {
-        let parent = match &wanted.what {
+    pub(super) fn create_link_in_target(&mut self, spec: &NewTargetLink) -> Result<bool> {
+        let parent = match &spec.what {
             DummyOrSubinterfaceSpec::Dummy => Ok(0),
             DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
                 self.cached_ifindex(NetnsSide::Host, parent)?
@@ -44,12 +46,13 @@ impl Executor<'_> {
         };
         let link = NewLinkParams {
             netns: Some(self.target_netns()?.as_fd()),
-            name: &wanted.ifname,
-            mtu: Some(wanted.mtu),
-            mac: wanted.mac,
-            birth: wanted.birth.as_deref(),
+            name: &spec.ifname,
+            mtu: Some(spec.mtu),
+            mac: spec.mac,
+            birth: spec.birth.as_deref(),
         };
-        let made = parent.and_then(|parent| match &wanted.what {
+
+        let result = parent.and_then(|parent| match &spec.what {
             DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
             DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
@@ -57,8 +60,9 @@ impl Executor<'_> {
                 })
             }
         });
-        made.map(|()| true)
-            .map_err(|error| link_creation_error(wanted, error))
+        result
+            .map(|()| true)
+            .map_err(|error| link_creation_error(spec, error))
     }
 
     pub(super) fn apply_ipoib_step(&mut self, step: &IpoibStep) -> Result<bool> {
@@ -74,78 +78,85 @@ impl Executor<'_> {
             netns: Some(self.target_netns()?.as_fd()),
             name: &child.ifname,
             mtu: Some(child.mtu),
-            // The NIC gives one, of 20 bytes.
+            // The NIC assigns the 20-byte hardware address.
             mac: None,
             birth: None,
         };
-        let made =
+
+        let result =
             parent.and_then(|parent| new_link::add_ipoib(self.host, &link, parent, child.ipoib));
-        made.map(|()| true)
+        result
+            .map(|()| true)
             .map_err(|error| ipoib_creation_error(child, error))
     }
 
     fn delete_ipoib_child(&mut self, child: &IpoibChild) -> Result<bool> {
         let name = &child.ifname;
-        let cannot = || format!("cannot delete link `{name}`");
-        let parent = link::find(self.host, child.parent.as_str()).or_fail_with(cannot)?;
-        let found = link::find(self.netlink_for_side(NetnsSide::Target)?, name.as_str())
-            .or_fail_with(cannot)?;
-        let ours = found.is_some_and(|link| match &link.alias {
+        let error_message = || format!("cannot delete link `{name}`");
+        let parent = link::find(self.host, child.parent.as_str()).or_fail_with(error_message)?;
+        let child_link = link::find(self.netlink_for_side(NetnsSide::Target)?, name.as_str())
+            .or_fail_with(error_message)?;
+
+        let is_owned = child_link.is_some_and(|link| match &link.alias {
             Some(alias) => *alias == child.mark,
             None => {
                 link.kind.as_deref() == Some("ipoib")
                     && parent.is_some_and(|parent| link.peer == Some(parent.index))
             }
         });
-        if !ours {
+        if !is_owned {
             return Ok(false);
         }
+
         self.indices.clear();
-        link::delete(self.netlink_for_side(NetnsSide::Target)?, name).or_fail_with(cannot)
+        link::delete(self.netlink_for_side(NetnsSide::Target)?, name).or_fail_with(error_message)
     }
 }
 
-fn link_creation_error(wanted: &NewTargetLink, error: KernelError) -> Error {
-    let NewTargetLink { ifname, what, .. } = wanted;
+fn link_creation_error(spec: &NewTargetLink, error: KernelError) -> Error {
+    let NewTargetLink {
+        ifname, what: kind, ..
+    } = spec;
     let errno = error.errno;
-    let failed = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
-    let (module, parent) = match what {
+    let wrapped = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
+    let (module, parent) = match kind {
         DummyOrSubinterfaceSpec::Dummy => ("dummy", None),
         DummyOrSubinterfaceSpec::OnNic { parent, mode, .. } => {
             (mode.link_kind().as_str(), Some(parent))
         }
     };
+
     match (errno, parent) {
-        (libc::EEXIST, _) => failed.with_hint(format!(
+        (libc::EEXIST, _) => wrapped.with_hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
         (libc::EOPNOTSUPP, _) => {
-            failed.with_hint(format!("kernel has no {module} support: modprobe {module}"))
+            wrapped.with_hint(format!("kernel has no {module} support: modprobe {module}"))
         }
-        (libc::EBUSY, Some(parent)) => failed.with_hint(format!(
+        (libc::EBUSY, Some(parent)) => wrapped.with_hint(format!(
             "`{parent}` is used by another kind of link, perhaps in another namespace: a network \
              interface can be a bridge port, or have macvlans, or have ipvlans"
         )),
-        (libc::EINVAL, Some(parent)) if module == "macvlan" => failed.with_hint(format!(
+        (libc::EINVAL, Some(parent)) if module == "macvlan" => wrapped.with_hint(format!(
             "or a macvlan in mode `passthru` uses `{parent}` alone"
         )),
-        _ => failed,
+        _ => wrapped,
     }
 }
 
 fn ipoib_creation_error(child: &IpoibChild, error: KernelError) -> Error {
     let IpoibChild { ifname, parent, .. } = child;
     let errno = error.errno;
-    let failed = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
+    let wrapped = wrap_kernel_error(format!("cannot create `{ifname}`"), error);
     match errno {
-        libc::EEXIST => failed.with_hint(format!(
+        libc::EEXIST => wrapped.with_hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
-        libc::ENOTUNIQ => failed.with_hint(format!(
+        libc::ENOTUNIQ => wrapped.with_hint(format!(
             "`{parent}` has a link of that partition already; pass another --pkey"
         )),
-        libc::EOPNOTSUPP => failed.with_hint("kernel has no IPoIB support: modprobe ib_ipoib"),
-        libc::ENODEV => failed.with_hint(format!("or `{parent}` is not an InfiniBand interface")),
-        _ => failed,
+        libc::EOPNOTSUPP => wrapped.with_hint("kernel has no IPoIB support: modprobe ib_ipoib"),
+        libc::ENODEV => wrapped.with_hint(format!("or `{parent}` is not an InfiniBand interface")),
+        _ => wrapped,
     }
 }

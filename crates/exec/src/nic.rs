@@ -1,4 +1,4 @@
-//! Changes on a NIC of the host and to links on it.
+//! Runs the steps for links on a host NIC: VLAN links, the host shim, and routes through the shim.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -16,7 +16,7 @@ impl Executor<'_> {
         &mut self,
         step: &NicSubinterfaceStep,
     ) -> Result<bool> {
-        let done = match step {
+        let result = match step {
             NicSubinterfaceStep::DelUnusedVlan { name, mark } => {
                 return self.delete_link_if_unused("the VLAN", name, |vlan, links, addresses| {
                     teardown::is_unused_auto_vlan(vlan, mark, links, addresses)
@@ -39,13 +39,17 @@ impl Executor<'_> {
                 let on = matches!(step, NicSubinterfaceStep::Mark { .. });
                 new_link::set_or_clear_owner_mark(self.netlink_for_side(*side)?, name, mark, on)
             }
-            NicSubinterfaceStep::SetManner { name, wanted, .. } => {
+            NicSubinterfaceStep::SetManner {
+                name,
+                wanted: host_route,
+                ..
+            } => {
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
                 new_link::change_existing_macvlan_or_ipvlan_mode(
                     netlink,
                     name,
-                    wanted.mode,
-                    &wanted.sources,
+                    host_route.mode,
+                    &host_route.sources,
                 )
             }
             NicSubinterfaceStep::AddHostRoute(route) => {
@@ -55,7 +59,7 @@ impl Executor<'_> {
             }
             NicSubinterfaceStep::DelHostRoute(route) => {
                 let deleted = match self.cached_ifindex(NetnsSide::Host, &route.dev)? {
-                    // The route and its neighbour entry went with the link.
+                    // The route and its neighbour entry were deleted together with the link.
                     Err(error) if error.is_not_found() => Ok(false),
                     index => {
                         index.and_then(|index| delete_route_to_container(self.host, index, route))
@@ -69,7 +73,9 @@ impl Executor<'_> {
                 })?
             }
         };
-        done.map(|()| true)
+
+        result
+            .map(|()| true)
             .map_err(|error| vlan_or_shim_step_error(step, error))
     }
 }
@@ -88,18 +94,19 @@ fn build_host_link_params<'a>(
     }
 }
 
-/// Adds the route and its neighbour entry, both or neither.
+/// Adds the host route and its neighbour entry. If adding the route fails, removes the neighbour
+/// entry again.
 fn add_host_route_for_container(
     host: &mut NetlinkSocket,
     index: u32,
-    wanted: &HostRouteToContainer,
+    host_route: &HostRouteToContainer,
 ) -> KernelResult<()> {
-    if let Some(mac) = wanted.mac {
-        neigh::set_permanent(host, index, wanted.ip, mac)?;
+    if let Some(mac) = host_route.mac {
+        neigh::set_permanent(host, index, host_route.ip, mac)?;
     }
-    let added = route::add(host, &build_host_route_to_container(wanted, index));
-    if added.is_err() && wanted.mac.is_some() {
-        let _ = neigh::delete(host, index, wanted.ip);
+    let added = route::add(host, &build_host_route_to_container(host_route, index));
+    if added.is_err() && host_route.mac.is_some() {
+        let _ = neigh::delete(host, index, host_route.ip);
     }
     added
 }
@@ -107,23 +114,23 @@ fn add_host_route_for_container(
 fn delete_route_to_container(
     host: &mut NetlinkSocket,
     index: u32,
-    wanted: &HostRouteToContainer,
+    host_route: &HostRouteToContainer,
 ) -> KernelResult<bool> {
-    let deleted = route::delete(host, &build_host_route_to_container(wanted, index));
-    if wanted.mac.is_some() {
-        neigh::delete(host, index, wanted.ip)?;
+    let deleted = route::delete(host, &build_host_route_to_container(host_route, index));
+    if host_route.mac.is_some() {
+        neigh::delete(host, index, host_route.ip)?;
     }
     deleted
 }
 
-fn build_host_route_to_container(wanted: &HostRouteToContainer, link: u32) -> Route {
+fn build_host_route_to_container(host_route: &HostRouteToContainer, link: u32) -> Route {
     Route {
-        source: wanted.source,
-        ..Route::new(wanted.ip.into(), None, link, None)
+        source: host_route.source,
+        ..Route::new(host_route.ip.into(), None, link, None)
     }
 }
 
-/// The operation that failed.
+/// Describes the failed step for an error message.
 fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
     match step {
         NicSubinterfaceStep::AddVlan(vlan) => {
@@ -135,8 +142,12 @@ fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
         NicSubinterfaceStep::Mark { name, .. } | NicSubinterfaceStep::Unmark { name, .. } => {
             format!("cannot mark `{name}`")
         }
-        NicSubinterfaceStep::SetManner { name, wanted, .. } => {
-            format!("cannot set the mode of `{name}` to `{}`", wanted.mode)
+        NicSubinterfaceStep::SetManner {
+            name,
+            wanted: host_route,
+            ..
+        } => {
+            format!("cannot set the mode of `{name}` to `{}`", host_route.mode)
         }
         NicSubinterfaceStep::AddHostRoute(route) | NicSubinterfaceStep::DelHostRoute(route) => {
             format!("cannot change the host's route to {}", route.ip)
@@ -147,32 +158,36 @@ fn format_vlan_or_shim_step_failure(step: &NicSubinterfaceStep) -> String {
 
 fn vlan_or_shim_step_error(step: &NicSubinterfaceStep, error: KernelError) -> Error {
     let errno = error.errno;
-    let what = format_vlan_or_shim_step_failure(step);
+    let message = format_vlan_or_shim_step_failure(step);
     if let (libc::EOPNOTSUPP, NicSubinterfaceStep::AddVlan(vlan)) = (errno, step) {
-        return Error::failed(format!("{what}: kernel has no {} support", vlan.protocol))
-            .with_hint("modprobe 8021q");
+        return Error::failed(format!(
+            "{message}: kernel has no {} support",
+            vlan.protocol
+        ))
+        .with_hint("modprobe 8021q");
     }
-    let failed = wrap_kernel_error(what, error);
+
+    let wrapped = wrap_kernel_error(message, error);
     match (errno, step) {
         (libc::EEXIST, NicSubinterfaceStep::AddVlan(vlan)) => {
             let proto = match vlan.protocol {
                 VlanProtocol::Dot1q => "",
                 VlanProtocol::Dot1ad => "802.1ad ",
             };
-            failed.with_hint(format!(
+            wrapped.with_hint(format!(
                 "another program created {proto}VLAN {} of `{}` meanwhile, or moved it into a \
                  container",
                 vlan.id, vlan.parent
             ))
         }
-        (libc::EEXIST, NicSubinterfaceStep::AddHostRoute(route)) => failed.with_hint(format!(
+        (libc::EEXIST, NicSubinterfaceStep::AddHostRoute(route)) => wrapped.with_hint(format!(
             "remove the existing route, or leave --host-shim out; to see it: ip route show {}",
             route.ip
         )),
         (libc::EOPNOTSUPP, NicSubinterfaceStep::AddShim { shim }) => {
             let kind = shim.mode.link_kind();
-            failed.with_hint(format!("kernel has no {kind} support: modprobe {kind}"))
+            wrapped.with_hint(format!("kernel has no {kind} support: modprobe {kind}"))
         }
-        _ => failed,
+        _ => wrapped,
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the tunnels of a fabric, and follows the containers of other hosts.
+//! Creates a fabric's tunnel links, and updates the routes to containers on other hosts.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -16,34 +16,37 @@ use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
-/// Makes a tunnel in a namespace. The kernel keeps its socket where the request comes from.
+/// Creates a tunnel link in `netns`. The request is sent from the hub or the host, because the
+/// kernel keeps the tunnel's socket in the namespace that the request comes from.
 pub(super) fn create_tunnel_from_host_or_hub(
     host: &mut NetlinkSocket,
-    wanted: &DesiredOverlayLink,
+    desired: &DesiredOverlayLink,
     netns: &Netns,
 ) -> Result<()> {
     let open = |name: &String| {
         RouterNetnsHandle::open(name)?
             .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
     };
-    let mut hub = wanted.below.as_ref().map(open).transpose()?;
-    let below = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
-    create_tunnel_or_wireguard_link(below, wanted, netns)
-        .map_err(|error| tunnel_creation_error(wanted, error))
+    let mut hub = desired.below.as_ref().map(open).transpose()?;
+    let underlay = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
+    create_tunnel_or_wireguard_link(underlay, desired, netns)
+        .map_err(|error| tunnel_creation_error(desired, error))
 }
 
 fn create_tunnel_or_wireguard_link(
-    below: &mut NetlinkSocket,
-    wanted: &DesiredOverlayLink,
+    underlay: &mut NetlinkSocket,
+    desired: &DesiredOverlayLink,
     netns: &Netns,
 ) -> KernelResult<()> {
-    let DesiredOverlayLink { name, mac, mtu, .. } = wanted;
-    let Some(encap) = &wanted.encap else {
-        return wireguard::add_link_in_other_netns(below, name, *mtu, netns.as_fd());
+    let DesiredOverlayLink { name, mac, mtu, .. } = desired;
+    let Some(encap) = &desired.encap else {
+        return wireguard::add_link_in_other_netns(underlay, name, *mtu, netns.as_fd());
     };
-    // Before Linux 6.15, GRE sends from the namespace that it is made in, so it is moved.
-    let moves = encap.kind.is_gre();
-    let new = tunnel::NewTunnelParams {
+
+    // Before Linux 6.15, GRE sends from the namespace in which it was created, so create it in the
+    // underlay and then move it.
+    let must_move = encap.kind.is_gre();
+    let params = tunnel::NewTunnelParams {
         fragments: false,
         name,
         encap,
@@ -51,78 +54,96 @@ fn create_tunnel_or_wireguard_link(
         mac: *mac,
         mtu: *mtu,
         group: 0,
-        netns: (!moves).then(|| netns.as_fd()),
+        netns: (!must_move).then(|| netns.as_fd()),
     };
-    if !moves {
-        return tunnel::add(below, &new);
+
+    if !must_move {
+        return tunnel::add(underlay, &params);
     }
-    if tunnel::find(below, name.as_str())?.is_some_and(|left| left.encap.id == encap.id) {
-        link::delete(below, name)?;
+
+    if tunnel::find(underlay, name.as_str())?.is_some_and(|leftover| leftover.encap.id == encap.id)
+    {
+        link::delete(underlay, name)?;
     }
-    tunnel::add(below, &new)?;
-    let index = link::require_index_by_name(below, name.as_str())?;
-    link::move_to_netns_and_rename(below, index, netns.as_fd(), name)
+    tunnel::add(underlay, &params)?;
+    let index = link::require_index_by_name(underlay, name.as_str())?;
+    link::move_to_netns_and_rename(underlay, index, netns.as_fd(), name)
 }
 
-fn tunnel_creation_error(wanted: &DesiredOverlayLink, error: KernelError) -> Error {
+fn tunnel_creation_error(desired: &DesiredOverlayLink, error: KernelError) -> Error {
     let errno = error.errno;
-    let encap = wanted.encap.as_ref();
-    let module = encap.map_or("wireguard", |it| it.kind.kernel_module(it.is_over_ipv6()));
-    let failed = wrap_kernel_error(format!("cannot create the tunnel `{}`", wanted.name), error);
+    let encap = desired.encap.as_ref();
+    let module = encap.map_or("wireguard", |encap| {
+        encap.kind.kernel_module(encap.is_over_ipv6())
+    });
+    let wrapped = wrap_kernel_error(
+        format!("cannot create the tunnel `{}`", desired.name),
+        error,
+    );
     match (errno, encap) {
         (libc::EOPNOTSUPP, _) => {
-            failed.with_hint(format!("the kernel needs the module `{module}`"))
+            wrapped.with_hint(format!("the kernel needs the module `{module}`"))
         }
-        (libc::EEXIST, Some(encap)) => failed.with_hint(format!(
+        (libc::EEXIST, Some(encap)) => wrapped.with_hint(format!(
             "another link has {}: see `ip -d link`",
             encap.describe_key_or_vni()
         )),
-        _ => failed,
+        _ => wrapped,
     }
 }
 
-/// In the namespace of the calling thread.
+/// Sets the WireGuard link's private key and port, and removes and adds peers. Acts in the calling
+/// thread's network namespace.
 pub(super) fn set_wireguard_key_and_peers(
     key_file: &Path,
     port: u16,
-    gone: &[HexBytes32],
-    new: &[KernelWireguardPeer],
+    removed_peers: &[HexBytes32],
+    added_peers: &[KernelWireguardPeer],
 ) -> Result<()> {
-    let key = std::fs::read_to_string(key_file);
-    let key = key.or_file_error("read", key_file)?;
-    let key = key.trim().parse();
-    let key = key.map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
-    wireguard::configure_device(&names::wireguard_ifname(), key, port, gone, new)
-        .or_fail_with(|| "cannot set the keys of the WireGuard link".into())
+    let key = std::fs::read_to_string(key_file)
+        .or_file_error("read", key_file)?
+        .trim()
+        .parse()
+        .map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
+    wireguard::configure_device(
+        &names::wireguard_ifname(),
+        key,
+        port,
+        removed_peers,
+        added_peers,
+    )
+    .or_fail_with(|| "cannot set the keys of the WireGuard link".into())
 }
 
-/// Makes a tunnel between two namespaces that end at once, to see that the kernel can. For WireGuard it
-/// returns the public key to a private one, which the kernel computes.
+/// Creates a tunnel between two temporary namespaces, to check that the kernel supports it. For
+/// WireGuard, returns the public key that the kernel derives from `private_key`.
 pub fn try_tunnel_in_scratch_netns(
-    wanted: &DesiredOverlayLink,
+    desired: &DesiredOverlayLink,
     private_key: HexBytes32,
 ) -> Result<Option<HexBytes32>> {
-    let new = || Netns::from_fd(netns::create_unnamed()?, "a trial");
-    let below = new()?;
-    let above = new()?;
-    let made = below.run_inside(|| {
-        create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, wanted, &above)
+    let new_netns = || Netns::from_fd(netns::create_unnamed()?, "a trial");
+    let underlay = new_netns()?;
+    let overlay = new_netns()?;
+
+    let result = underlay.run_inside(|| {
+        create_tunnel_or_wireguard_link(&mut NetlinkSocket::open()?, desired, &overlay)
     })?;
-    made.map_err(|error| tunnel_creation_error(wanted, error))?;
-    if wanted.encap.is_some() {
+    result.map_err(|error| tunnel_creation_error(desired, error))?;
+    if desired.encap.is_some() {
         return Ok(None);
     }
-    let derived = above.run_inside(|| {
-        wireguard::configure_device(&wanted.name, private_key, 0, &[], &[])?;
-        wireguard::get_device(&wanted.name)
+
+    let device = overlay.run_inside(|| {
+        wireguard::configure_device(&desired.name, private_key, 0, &[], &[])?;
+        wireguard::get_device(&desired.name)
     })?;
-    Ok(derived
+    Ok(device
         .or_fail_with(|| "cannot create a key for WireGuard".into())?
         .public_key)
 }
 
-/// Gives a router its route to an address on another host, or takes that away. Nothing is read but the
-/// index of a link, and the agent hears no event of it.
+/// Sets a router's route to an address on another host, or deletes it if `route` is `None`. Reads
+/// nothing but one interface index, and uses a netlink port id whose events the agent ignores.
 pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,
@@ -131,19 +152,22 @@ pub fn set_or_delete_remote_container_route(
     let Some(router) = router::open_named_netns_if_exists(netns)? else {
         return Ok(());
     };
-    let done = router.run_inside(|| {
+
+    let result = router.run_inside(|| {
         let mut netlink = NetlinkSocket::open_with_port_id(MESH_SYNC_NETLINK_PORT_ID)?;
         let link = Some(link::require_index_by_name(
             &mut netlink,
             names::routed_vxlan_ifname().as_str(),
         )?);
-        // The news may be old, so a route to a container of this host stays.
-        let was_there = static_route::delete_by_dest_and_link(&mut netlink, ip.into(), link)?;
+
+        // Delete only the route through the VXLAN link: the update may be stale, and a route to a
+        // local container must stay.
+        let was_deleted = static_route::delete_by_dest_and_link(&mut netlink, ip.into(), link)?;
         let added =
             route.map(|route| static_route::add_if_absent(&mut netlink, &route.with_link(link)));
-        added.transpose().map(|_| was_there)
+        added.transpose().map(|_| was_deleted)
     })?;
-    ignore_not_found(done)
+    ignore_not_found(result)
         .map(drop)
         .or_fail_with(|| format!("cannot route {ip} in `{netns}`"))
 }

@@ -10,14 +10,17 @@ use netpipe_sys::{addr, ethtool, link};
 
 impl Executor<'_> {
     pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
-        // Undo is not interrupted.
-        let hears = self.interrupt;
+        // Only the steps that add something can be interrupted: the other steps may be part of a
+        // rollback.
+        let interruptible = self.interrupt;
         let uninterrupted = Interrupt::default();
         match step {
             OvsStep::AddBridge { db, bridge } => {
                 self.indices.clear();
-                self.with_ovsdb_client(hears, db, |client| ovsdb::add_bridge(client, bridge))
-                    .map(|()| true)
+                self.with_ovsdb_client(interruptible, db, |client| {
+                    ovsdb::add_bridge(client, bridge)
+                })
+                .map(|()| true)
             }
             OvsStep::DelBridge {
                 db,
@@ -49,7 +52,7 @@ impl Executor<'_> {
                 })
                 .map(|()| true),
             OvsStep::AddPort { db, port } => self
-                .with_ovsdb_client(hears, db, |client| ovsdb::add_port(client, port))
+                .with_ovsdb_client(interruptible, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
             OvsStep::SetPort { db, port, before } => self
                 .with_ovsdb_client(&uninterrupted, db, |client| {
@@ -72,33 +75,36 @@ impl Executor<'_> {
             .or_fail_with(|| format!("cannot turn off the checksum offload of `{dev}`"))
     }
 
-    /// Uses the connection that the steps before have opened; `interrupt` ends the waits for the
-    /// switch. One on which something failed may be out of step, and is not used again.
+    /// Runs `work` with the OVSDB connection from earlier steps, or with a new connection.
+    /// `interrupt` ends waits for Open vSwitch. After a failure the connection may be out of sync,
+    /// so it is not reused.
     fn with_ovsdb_client<T>(
         &mut self,
         interrupt: &Interrupt,
         db: &OvsdbRemote,
         work: impl FnOnce(&mut OvsdbClient) -> Result<T>,
     ) -> Result<T> {
-        let kept = self.switch.take().filter(|client| client.remote() == db);
-        let mut client = match kept {
+        let cached = self.switch.take().filter(|client| client.remote() == db);
+        let mut client = match cached {
             Some(client) => client,
             None => OvsdbClient::connect(db, interrupt)?,
         };
+
         client.set_interrupt(interrupt);
-        let done = work(&mut client)?;
+        let value = work(&mut client)?;
         self.switch = Some(client);
-        Ok(done)
+        Ok(value)
     }
 
     fn host_link_has_address(&mut self, name: &IfName) -> Result<bool> {
-        let cannot = || format!("cannot read the addresses of `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
+        let error_message = || format!("cannot read the addresses of `{name}`");
+        let Some(host_link) = link::find(self.host, name.as_str()).or_fail_with(error_message)?
+        else {
             return Ok(false);
         };
-        let addresses = addr::list(self.host).or_fail_with(cannot)?;
+        let addresses = addr::list(self.host).or_fail_with(error_message)?;
         Ok(addresses
             .iter()
-            .any(|address| address.link == found.index && !address.is_ipv6_link_local()))
+            .any(|address| address.link == host_link.index && !address.is_ipv6_link_local()))
     }
 }

@@ -1,5 +1,5 @@
-//! NICs of the host that move into a target, and come home. Wherever a NIC is, it is
-//! known by its mark, never by its name.
+//! Moves host NICs into a target and back. In any namespace, a NIC is identified by its owner mark,
+//! never by its name.
 
 use std::os::fd::AsFd;
 
@@ -22,8 +22,8 @@ impl Executor<'_> {
         }
     }
 
-    /// The NIC by its mark. A target may give the same to a link of its own, but cannot make
-    /// one that is of no kind, as hardware is.
+    /// Finds the NIC by its owner mark and its kind. A container could give the same mark to a link
+    /// of its own, but cannot create a link without a kind, which only hardware has.
     fn find_nic_by_owner_mark(
         &mut self,
         side: NetnsSide,
@@ -31,101 +31,116 @@ impl Executor<'_> {
     ) -> Result<Option<Link>> {
         let links =
             link::list(self.netlink_for_side(side)?).or_fail_with(|| "cannot list links".into())?;
-        let is_it =
+        let is_nic =
             |link: &Link| link.alias.as_deref() == Some(&nic.mark) && link.kind == nic.home.kind;
-        Ok(links.into_iter().find(is_it))
+        Ok(links.into_iter().find(is_nic))
     }
 
     fn move_nic_into_target(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
-        let cannot = || format!("cannot move `{}` into the target", nic.name);
-        let Some(found) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
-            return Err(Error::failed(cannot()).with_hint(format!(
+        let error_message = || format!("cannot move `{}` into the target", nic.name);
+        let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
+            return Err(Error::failed(error_message()).with_hint(format!(
                 "another program removed `{}` while netpipe was working: find that program, and \
                  repeat the command",
                 nic.name
             )));
         };
+
         let (netns, netlink) = self.target_netns_and_netlink()?;
         if link::find(netlink, nic.ifname.as_str())
-            .or_fail_with(cannot)?
+            .or_fail_with(error_message)?
             .is_some()
         {
-            return Err(Error::conflict(cannot())
+            return Err(Error::conflict(error_message())
                 .with_cause(Error::failed(format!("`{}` is there already", nic.ifname)))
                 .with_hint("specify another name with --ifname"));
         }
-        let netns = netns.as_fd().try_clone_to_owned().or_fail_with(cannot)?;
+
+        let netns = netns
+            .as_fd()
+            .try_clone_to_owned()
+            .or_fail_with(error_message)?;
         match nic.home.radio {
             None => {
-                link::move_to_netns_and_rename(self.host, found.index, netns.as_fd(), &nic.ifname)
-                    .map_err(|error| nic_move_error(cannot(), error))?;
+                link::move_to_netns_and_rename(
+                    self.host,
+                    nic_link.index,
+                    netns.as_fd(),
+                    &nic.ifname,
+                )
+                .map_err(|error| nic_move_error(error_message(), error))?;
             }
             Some(radio) => {
-                let radios = Nl80211Socket::open().or_fail_with(cannot)?;
-                move_wiphy_to_netns(radios, radio, netns.as_fd(), &cannot)?;
+                let nl80211 = Nl80211Socket::open().or_fail_with(error_message)?;
+                move_wiphy_to_netns(nl80211, radio, netns.as_fd(), &error_message)?;
             }
         }
+
         self.indices.clear();
         self.rename_nic_in_target(nic).map(|()| true)
     }
 
-    /// Gives the NIC its name in the target, where the move did not; if that fails, the NIC
-    /// goes home, for the step as a whole has failed.
+    /// Gives the NIC its name in the target, if the move did not. On failure, returns the NIC to
+    /// the host, because the whole step has failed.
     fn rename_nic_in_target(&mut self, nic: &NicMovedIntoTarget) -> Result<()> {
-        let cannot = || format!("cannot name `{}` in the target", nic.ifname);
-        let named = match self.find_nic_by_owner_mark(NetnsSide::Target, nic)? {
-            None => Err(Error::failed(cannot()).with_hint(
+        let error_message = || format!("cannot name `{}` in the target", nic.ifname);
+        let result = match self.find_nic_by_owner_mark(NetnsSide::Target, nic)? {
+            None => Err(Error::failed(error_message()).with_hint(
                 "another program removed it while netpipe was working: find that program",
             )),
-            Some(found) if found.name == nic.ifname.as_str() => Ok(()),
-            Some(found) => link::set_name(
+            Some(nic_link) if nic_link.name == nic.ifname.as_str() => Ok(()),
+            Some(nic_link) => link::set_name(
                 self.netlink_for_side(NetnsSide::Target)?,
-                found.index,
+                nic_link.index,
                 &nic.ifname,
             )
-            .or_fail_with(cannot),
+            .or_fail_with(error_message),
         };
-        if named.is_err() {
+
+        if result.is_err() {
             self.return_nic_to_host(nic)?;
         }
-        named
+        result
     }
 
     fn return_nic_to_host(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
-        let cannot = || format!("cannot return `{}` to the host", nic.name);
+        let error_message = || format!("cannot return `{}` to the host", nic.name);
         self.indices.clear();
         if self.target.is_some()
-            && let Some(found) = self.find_nic_by_owner_mark(NetnsSide::Target, nic)?
+            && let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Target, nic)?
         {
-            self.move_nic_to_host_netns(nic, &found)?;
+            self.move_nic_to_host_netns(nic, &nic_link)?;
         }
-        let Some(mut found) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
+
+        let Some(mut nic_link) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
             return Ok(false);
         };
-        if found.name != nic.name.as_str() {
-            if found.up {
-                link::set_down_by_index(self.host, found.index).or_fail_with(cannot)?;
-                found.up = false;
+
+        if nic_link.name != nic.name.as_str() {
+            if nic_link.up {
+                link::set_down_by_index(self.host, nic_link.index).or_fail_with(error_message)?;
+                nic_link.up = false;
             }
-            link::set_name(self.host, found.index, &nic.name)
+            link::set_name(self.host, nic_link.index, &nic.name)
                 .map_err(|error| nic_return_error(nic, error))?;
         }
-        restore_nic_config(self.host, nic, &found)?;
+        restore_nic_config(self.host, nic, &nic_link)?;
         Ok(true)
     }
 
-    fn move_nic_to_host_netns(&mut self, nic: &NicMovedIntoTarget, found: &Link) -> Result<()> {
-        let cannot = || format!("cannot return `{}` to the host", nic.name);
-        let home = Netns::current()?;
+    fn move_nic_to_host_netns(&mut self, nic: &NicMovedIntoTarget, nic_link: &Link) -> Result<()> {
+        let error_message = || format!("cannot return `{}` to the host", nic.name);
+        let host_netns = Netns::current()?;
         if let Some(radio) = nic.home.radio {
             let netns = self.target_netns()?;
-            let radios = netns
+            let nl80211 = netns
                 .run_inside(Nl80211Socket::open)?
-                .or_fail_with(cannot)?;
-            return move_wiphy_to_netns(radios, radio, home.as_fd(), &cannot);
+                .or_fail_with(error_message)?;
+            return move_wiphy_to_netns(nl80211, radio, host_netns.as_fd(), &error_message);
         }
+
         if link::find(self.host, nic.name.as_str())
-            .or_fail_with(cannot)?
+            .or_fail_with(error_message)?
             .is_some()
         {
             let error = KernelError {
@@ -134,20 +149,23 @@ impl Executor<'_> {
             };
             return Err(nic_return_error(nic, error));
         }
+
         let (_, netlink) = self.target_netns_and_netlink()?;
-        link::move_to_netns_and_rename(netlink, found.index, home.as_fd(), &nic.name)
+        link::move_to_netns_and_rename(netlink, nic_link.index, host_netns.as_fd(), &nic.name)
             .map_err(|error| nic_return_error(nic, error))
     }
 
     fn restore_nic_alias(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
-        let Some(found) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
+        let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
             return Ok(false);
         };
         let name = &nic.name;
-        // One that is not home yet is known by nothing else.
-        if found.name != name.as_str() {
+        // Keep the mark on a NIC that does not have its original name back yet: nothing else
+        // identifies it.
+        if nic_link.name != name.as_str() {
             return Ok(false);
         }
+
         link::set_alias(self.host, name, &nic.home.alias)
             .or_fail_with(|| format!("cannot restore the alias of `{name}`"))?;
         Ok(true)
@@ -155,120 +173,130 @@ impl Executor<'_> {
 }
 
 fn move_wiphy_to_netns(
-    radios: Option<Nl80211Socket>,
+    nl80211: Option<Nl80211Socket>,
     radio: u32,
     netns: std::os::fd::BorrowedFd<'_>,
-    cannot: &dyn Fn() -> String,
+    error_message: &dyn Fn() -> String,
 ) -> Result<()> {
-    let Some(mut radios) = radios else {
-        return Err(Error::failed(cannot())
+    let Some(mut nl80211) = nl80211 else {
+        return Err(Error::failed(error_message())
             .with_hint("kernel has no wireless support any more: modprobe cfg80211"));
     };
-    radios
+    nl80211
         .move_radio_to_netns(radio, netns)
-        .map_err(|error| nic_move_error(cannot(), error))
+        .map_err(|error| nic_move_error(error_message(), error))
 }
 
-/// Gives a NIC at home what it had; what it has already is left out. One thing that it does
-/// not get keeps it from nothing else. Gives the first failure.
+/// Restores the saved configuration of a NIC that is back on the host, skipping what it already
+/// has. Continues after a failure, and returns the first error with the others as hints.
 fn restore_nic_config(
     netlink: &mut NetlinkSocket,
     nic: &NicMovedIntoTarget,
-    found: &Link,
+    nic_link: &Link,
 ) -> Result<()> {
-    let NicMovedIntoTarget { name, home, .. } = nic;
-    let mut failed = Vec::new();
-    if found.mac != Some(home.mac) {
-        let what = format!("set the MAC of `{name}` to {}", home.mac);
-        failed.extend(error_unless_eexist(
-            &what,
-            link::set_mac(netlink, name, home.mac),
+    let NicMovedIntoTarget {
+        name,
+        home: original,
+        ..
+    } = nic;
+    let mut errors = Vec::new();
+    if nic_link.mac != Some(original.mac) {
+        let action = format!("set the MAC of `{name}` to {}", original.mac);
+        errors.extend(error_unless_eexist(
+            &action,
+            link::set_mac(netlink, name, original.mac),
         ));
     }
-    if found.mtu != home.mtu {
-        let what = format!("set the MTU of `{name}` to {}", home.mtu);
-        failed.extend(error_unless_eexist(
-            &what,
-            link::set_mtu(netlink, name, home.mtu),
+    if nic_link.mtu != original.mtu {
+        let action = format!("set the MTU of `{name}` to {}", original.mtu);
+        errors.extend(error_unless_eexist(
+            &action,
+            link::set_mtu(netlink, name, original.mtu),
         ));
     }
-    for setting in &home.settings {
+
+    for setting in &original.settings {
         if sysctl::get(&setting.key).as_ref() != Some(&setting.value) {
-            let done = sysctl::set(&setting.key, &setting.value).map_err(KernelError::from);
-            failed.extend(error_unless_eexist(&format!("set `{setting}`"), done));
+            let result = sysctl::set(&setting.key, &setting.value).map_err(KernelError::from);
+            errors.extend(error_unless_eexist(&format!("set `{setting}`"), result));
         }
     }
-    if home.up && !found.up {
-        let done = link::set_up(netlink, name);
-        failed.extend(error_unless_eexist(&format!("set `{name}` up"), done));
+    if original.up && !nic_link.up {
+        let result = link::set_up(netlink, name);
+        errors.extend(error_unless_eexist(&format!("set `{name}` up"), result));
     }
-    for held in &home.addresses {
-        let what = format!("give `{name}` the address {}", held.ip);
-        failed.extend(error_unless_eexist(
-            &what,
-            raw_ip_config::add_address(netlink, found.index, held),
+
+    for address in &original.addresses {
+        let action = format!("give `{name}` the address {}", address.ip);
+        errors.extend(error_unless_eexist(
+            &action,
+            raw_ip_config::add_address(netlink, nic_link.index, address),
         ));
     }
-    failed.extend(restore_nic_routes(netlink, nic, found.index));
-    let mut failed = failed.into_iter();
-    match failed.next() {
+    errors.extend(restore_nic_routes(netlink, nic, nic_link.index));
+
+    let mut errors = errors.into_iter();
+    match errors.next() {
         None => Ok(()),
-        Some(first) => Err(failed.fold(first, |first, error| {
+        Some(first) => Err(errors.fold(first, |first, error| {
             first.with_hint(format!("also: {error}"))
         })),
     }
 }
 
-/// Gives a NIC at home its routes. Gives the failures.
+/// Restores the routes of a NIC that is back on the host. Returns the errors.
 fn restore_nic_routes(
     netlink: &mut NetlinkSocket,
     nic: &NicMovedIntoTarget,
     index: u32,
 ) -> Vec<Error> {
-    let what = |route: &RawRoute| format!("add the route `{route} dev {}`", nic.name);
-    // Those that others may lead through come first.
-    let (near, far): (Vec<_>, Vec<_>) =
+    let action = |route: &RawRoute| format!("add the route `{route} dev {}`", nic.name);
+    // Add direct routes first, because the gateways of the other routes may depend on them.
+    let (direct, via_gateway): (Vec<_>, Vec<_>) =
         (nic.home.routes.iter()).partition(|route| route.gateway.is_none());
-    let mut failed = Vec::new();
-    for route in near.into_iter().chain(far) {
-        let done = raw_ip_config::add_route(netlink, index, route);
-        failed.extend(error_unless_eexist(&what(route), done));
+    let mut errors = Vec::new();
+    for route in direct.into_iter().chain(via_gateway) {
+        let result = raw_ip_config::add_route(netlink, index, route);
+        errors.extend(error_unless_eexist(&action(route), result));
     }
-    // Each comes before those that are there.
+
+    // Prepend the routes that share destination and metric with another route, in reverse to keep
+    // their order.
     for route in nic.home.beside.iter().rev() {
-        let done = raw_ip_config::prepend_route(netlink, index, route);
-        failed.extend(error_unless_eexist(&what(route), done));
+        let result = raw_ip_config::prepend_route(netlink, index, route);
+        errors.extend(error_unless_eexist(&action(route), result));
     }
-    failed
+    errors
 }
 
-/// None too if it is there already.
-fn error_unless_eexist(what: &str, outcome: Result<(), KernelError>) -> Option<Error> {
+/// Converts a failure into an error. Returns `None` on success, and also if the object already
+/// exists.
+fn error_unless_eexist(action: &str, outcome: Result<(), KernelError>) -> Option<Error> {
     let error = outcome.err().filter(|error| !error.is_already_exists())?;
-    Some(Error::failed(format!("cannot {what}")).with_cause(error))
+    Some(Error::failed(format!("cannot {action}")).with_cause(error))
 }
 
 fn nic_return_error(nic: &NicMovedIntoTarget, error: KernelError) -> Error {
     let NicMovedIntoTarget { name, ifname, .. } = nic;
     let exists = error.is_already_exists();
-    let failed = Error::failed(format!("cannot return `{name}` to the host")).with_cause(error);
+    let wrapped = Error::failed(format!("cannot return `{name}` to the host")).with_cause(error);
     if exists {
-        failed.with_hint(format!(
+        wrapped.with_hint(format!(
             "another link of the host is named `{name}` or `{ifname}` by now: rename it, and \
              repeat the command"
         ))
     } else {
-        failed
+        wrapped
     }
 }
 
-fn nic_move_error(cannot: String, error: KernelError) -> Error {
+fn nic_move_error(message: String, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = Error::failed(cannot).with_cause(error);
+    let wrapped = Error::failed(message).with_cause(error);
     match errno {
-        libc::EPERM => failed.with_hint("run as root, or with CAP_NET_ADMIN"),
-        libc::EINVAL => failed.with_hint("a link of this kind belongs to its namespace"),
-        libc::EOPNOTSUPP => failed.with_hint("its driver cannot do that"),
-        _ => failed,
+        libc::EPERM => wrapped.with_hint("run as root, or with CAP_NET_ADMIN"),
+        libc::EINVAL => wrapped.with_hint("a link of this kind belongs to its namespace"),
+        libc::EOPNOTSUPP => wrapped.with_hint("its driver cannot do that"),
+        _ => wrapped,
     }
 }

@@ -1,4 +1,5 @@
-//! Hands an address over to its temporary copy, and back.
+//! Adds and deletes the temporary copy of an address that keeps it usable while the address is
+//! being changed.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::{addr, raw_ip_config};
 
-/// After this time, a change goes on at the risk of losing a packet.
+/// How long to wait for an IPv6 address to become usable. After that, the change continues at the
+/// risk of losing a packet.
 const ADDRESS_READY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Executor<'_> {
@@ -28,8 +30,9 @@ impl Executor<'_> {
         self.apply_link_step(&Step::new_delete_address(NetnsSide::Target, dev, ip.into()))
     }
 
-    /// A new IPv6 address receives nothing until `addrconf_dad_work` in net/ipv6/addrconf.c has added its local route.
-    /// With `nodad` no flag shows that, and the address's event precedes the route.
+    /// Waits until a new IPv6 address can receive packets, which is when `addrconf_dad_work` in
+    /// net/ipv6/addrconf.c has added its local route. This must poll: with `nodad` no flag shows
+    /// it, and the address event comes before the route.
     fn wait_for_ipv6_address_ready(&mut self, ip: IpAddr) -> Result<()> {
         if ip.is_ipv4() {
             return Ok(());
@@ -54,6 +57,6 @@ fn ipv6_address_has_local_routes(netlink: &mut NetlinkSocket, ip: IpAddr) -> Ker
     routes.retain(|(_, route)| route.kind == libc::RTN_LOCAL && route.destination.ip() == ip);
 
     let addresses = addr::list_by_family(netlink, true)?;
-    let mut copies = addresses.iter().filter(|it| it.ip.ip() == ip);
+    let mut copies = addresses.iter().filter(|address| address.ip.ip() == ip);
     Ok(copies.all(|copy| routes.iter().any(|(link, _)| *link == copy.link)))
 }

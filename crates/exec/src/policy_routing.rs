@@ -8,7 +8,8 @@ use netpipe_sys::netlink::KernelError;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
 
 impl Executor<'_> {
-    /// An existing rule was not added by this step: undo leaves it.
+    /// Runs one step, and returns whether it changed anything. A rule or route that already exists
+    /// counts as no change, so a rollback leaves it alone.
     pub(super) fn apply_policy_routing_step(&mut self, step: &PolicyRoutingStep) -> Result<bool> {
         let outcome = match step {
             PolicyRoutingStep::AddRoute { dev, route } => {
@@ -50,14 +51,14 @@ fn route_with_ifindex(route: &NonMainTableRoute, link: u32) -> NonMainTableRoute
 
 fn policy_routing_step_error(step: &PolicyRoutingStep, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command("")), error);
+    let wrapped = wrap_kernel_error(format!("`{}` failed", step.to_shell_command("")), error);
     match errno {
         libc::EOPNOTSUPP | libc::EAFNOSUPPORT => {
-            failed.with_hint("use a kernel built with CONFIG_IP_MULTIPLE_TABLES")
+            wrapped.with_hint("use a kernel built with CONFIG_IP_MULTIPLE_TABLES")
         }
         libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
-            failed.with_hint("the gateway must be in a subnet of this link")
+            wrapped.with_hint("the gateway must be in a subnet of this link")
         }
-        _ => failed,
+        _ => wrapped,
     }
 }

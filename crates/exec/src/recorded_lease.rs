@@ -1,4 +1,5 @@
-//! A recorded lease in the form of a server's answer, so that it passes the same checks.
+//! Converts a recorded lease into the form of a server's reply, so that it passes the same
+//! validation.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -7,10 +8,12 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
-/// The answer that gave a lease, but due at any server at once: its holder goes on asking.
+/// Rebuilds the reply that granted a lease. Its renew and rebind times are zero, so that the DHCP
+/// renewer immediately keeps trying any server.
 pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
-    let given = lease_to_dhcp4_reply(lease).map(DhcpOrSlaacResult::V4);
-    given.or_else(|| lease_to_dhcp6_reply(lease).map(DhcpOrSlaacResult::V6))
+    lease_to_dhcp4_reply(lease)
+        .map(DhcpOrSlaacResult::V4)
+        .or_else(|| lease_to_dhcp6_reply(lease).map(DhcpOrSlaacResult::V6))
 }
 
 fn ip_to_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
@@ -21,28 +24,30 @@ fn ip_to_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 }
 
 fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
-    let held = lease_to_dhcp4_binding(lease)?;
+    let binding = lease_to_dhcp4_binding(lease)?;
     let routers: Vec<_> = lease
         .routers
         .iter()
         .copied()
         .filter_map(ip_to_ipv4)
         .collect();
-    let none = Ipv4Addr::UNSPECIFIED;
+
+    let unspecified = Ipv4Addr::UNSPECIFIED;
     let routes = lease.routes.iter().filter_map(|route| {
-        let via = route.via.and_then(ip_to_ipv4).unwrap_or(none);
+        let via = route.via.and_then(ip_to_ipv4).unwrap_or(unspecified);
         Some((
             ip_to_ipv4(route.destination.ip())?,
             route.destination.prefix(),
             via,
         ))
     });
-    // Classless routes override the router option, so they include the default route.
-    let routes = routes.chain(routers.first().map(|router| (none, 0, *router)));
+    // Classless routes override the router option, so they must include the default route.
+    let routes = routes.chain(routers.first().map(|router| (unspecified, 0, *router)));
+
     Some(Dhcp4Lease {
-        address: held.address,
+        address: binding.address,
         mask: ip_to_ipv4(lease.address.mask())?,
-        server: held.server,
+        server: binding.server,
         seconds: lease.seconds,
         renew: 0,
         rebind: 0,
@@ -56,14 +61,15 @@ fn lease_to_dhcp4_reply(lease: &AddressLease) -> Option<Dhcp4Lease> {
 }
 
 fn lease_to_dhcp6_reply(lease: &AddressLease) -> Option<Dhcp6Lease> {
-    let held = lease_to_dhcp6_binding(lease)?;
+    let binding = lease_to_dhcp6_binding(lease)?;
     let dns = lease.dns.iter().filter_map(|ip| match ip {
         IpAddr::V6(ip) => Some(*ip),
         IpAddr::V4(_) => None,
     });
+
     Some(Dhcp6Lease {
-        address: held.address,
-        server: held.server,
+        address: binding.address,
+        server: binding.server,
         seconds: lease.seconds,
         preferred: lease.preferred.unwrap_or(lease.seconds),
         renew: 0,

@@ -1,4 +1,4 @@
-//! Runs the steps in a tenant's router, and those of the host's NAT.
+//! Runs the steps that change a tenant's router or the host's NAT.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -23,28 +23,34 @@ use netpipe_sys::{addr, ethtool, fdb, neigh, sysctl};
 impl Executor<'_> {
     pub(super) fn apply_router_step(
         &mut self,
-        within: &HostOrRouterNetns,
+        location: &HostOrRouterNetns,
         step: &RouterStep,
     ) -> Result<bool> {
-        let here;
+        let host_netns;
         let peer = match step {
             RouterStep::AddPort {
                 side: NetnsSide::Target,
                 ..
             } => Some(self.target_netns()?),
             RouterStep::AddPort { .. } => {
-                here = Netns::current()?;
-                Some(&here)
+                host_netns = Netns::current()?;
+                Some(&host_netns)
             }
             _ => None,
         };
+
         if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
             self.indices.clear();
         }
-        let HostOrRouterNetns::Router(name) = within else {
-            return run_step_and_delete_stale_flows(self.host, within, step, peer);
+        let HostOrRouterNetns::Router(name) = location else {
+            return run_step_and_delete_stale_flows(self.host, location, step, peer);
         };
-        if self.router.as_ref().is_none_or(|(open, _)| open != name) {
+
+        if self
+            .router
+            .as_ref()
+            .is_none_or(|(open_name, _)| open_name != name)
+        {
             self.router = RouterNetnsHandle::open(name)?.map(|router| (name.clone(), router));
         }
         let Some((_, RouterNetnsHandle { netns, netlink })) = &mut self.router else {
@@ -53,15 +59,15 @@ impl Executor<'_> {
                     .with_hint("create it again: netpipe check --repair"),
             );
         };
-        let done = match step {
+
+        let result = match step {
             RouterStep::AddTunnel(tunnel) => {
                 overlay::create_tunnel_from_host_or_hub(self.host, tunnel, netns).map(|()| true)
             }
-            _ => {
-                netns.run_inside(|| run_step_and_delete_stale_flows(netlink, within, step, peer))?
-            }
+            _ => netns
+                .run_inside(|| run_step_and_delete_stale_flows(netlink, location, step, peer))?,
         };
-        done.map_err(|error| error.with_prefix(&format!("in router `{name}`")))
+        result.map_err(|error| error.with_prefix(&format!("in router `{name}`")))
     }
 }
 
@@ -82,7 +88,7 @@ fn run_step_and_delete_stale_flows(
     Ok(changed)
 }
 
-/// Runs a step in the namespace of this thread, which `netlink` belongs to.
+/// Runs a step in this thread's network namespace, which `netlink` must belong to.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
@@ -120,9 +126,9 @@ fn apply_step_in_current_netns(
         RouterStep::SetWireguard {
             key_file,
             port,
-            gone,
-            new,
-        } => overlay::set_wireguard_key_and_peers(key_file, *port, gone, new)?,
+            gone: removed_peers,
+            new: added_peers,
+        } => overlay::set_wireguard_key_and_peers(key_file, *port, removed_peers, added_peers)?,
         RouterStep::Add(item) => {
             return apply_link_route_or_sysctl_setting(netlink, item)
                 .map_err(|error| wrap_kernel_error(format!("cannot set {item}"), error));
@@ -160,7 +166,7 @@ fn apply_step_in_current_netns(
     Ok(true)
 }
 
-/// Returns false if the kernel lacks the table's family.
+/// Writes an nftables table. Returns false if the kernel does not support the table's family.
 fn write_nft_table(table: &NftTable) -> Result<bool> {
     match table.create_or_replace() {
         Ok(()) => Ok(true),
@@ -169,46 +175,49 @@ fn write_nft_table(table: &NftTable) -> Result<bool> {
     }
 }
 
-/// Replaces a port of the same name that an earlier attempt has left.
+/// Creates a router's veth port. Replaces a port with the same name that an earlier attempt left
+/// behind.
 fn create_or_replace_veth_port(
     netlink: &mut NetlinkSocket,
     veth: &NewVethParams<'_>,
 ) -> Result<()> {
     let port = veth.name;
     let name = veth.peer_name;
-    let made = match link::add_veth(netlink, veth) {
+    let result = match link::add_veth(netlink, veth) {
         Err(error) if error.is_already_exists() => {
             link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))
         }
-        made => made,
+        result => result,
     };
-    let what = || format!("cannot create `{port}` and its peer `{name}`");
-    made.map(drop)
-        .map_err(|error| wrap_kernel_error(what(), error))
+    let error_message = || format!("cannot create `{port}` and its peer `{name}`");
+    result
+        .map(drop)
+        .map_err(|error| wrap_kernel_error(error_message(), error))
 }
 
 fn nft_table_error(name: &str, error: KernelError) -> Error {
     let errno = error.errno;
-    let failed = wrap_kernel_error(format!("cannot write the nftables table `{name}`"), error);
+    let wrapped = wrap_kernel_error(format!("cannot write the nftables table `{name}`"), error);
     match errno {
         libc::EOPNOTSUPP
         | libc::ENOENT
         | libc::EINVAL
         | libc::EPROTONOSUPPORT
-        | libc::EAFNOSUPPORT => failed.with_hint(
+        | libc::EAFNOSUPPORT => wrapped.with_hint(
             "the kernel needs nftables with NAT, connection tracking and fib: see `netpipe doctor`",
         ),
-        _ => failed,
+        _ => wrapped,
     }
 }
 
-/// An index that the other end will not have. With equal ones the kernel takes up to a second to notice the
-/// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
+/// Derives an interface index that the veth peer will not have. If both ends have the same index,
+/// the kernel takes up to a second to notice the carrier, and drops all packets meanwhile
+/// (`linkwatch_urgent_event` in net/core/link_watch.c).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
     link_creation_group_for_owner_mark(port.as_str()) >> 1
 }
 
-/// Whether it changed anything.
+/// Applies one link, address, route or sysctl setting. Returns whether anything changed.
 fn apply_link_route_or_sysctl_setting(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,
@@ -221,7 +230,7 @@ fn apply_link_route_or_sysctl_setting(
             {
                 return Ok(false);
             }
-            done => done.map_err(KernelError::from),
+            result => result.map_err(KernelError::from),
         },
         NetnsConfigObject::Bridge(name) => {
             let bridge = link::NewBridgeParams {
@@ -240,9 +249,9 @@ fn apply_link_route_or_sysctl_setting(
         NetnsConfigObject::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
         NetnsConfigObject::NoSnooping(name) => link::set_multicast_snooping(netlink, name, false),
         NetnsConfigObject::Up(name) => link::set_up(netlink, name),
-        NetnsConfigObject::Fdb(name, mac, to) => {
+        NetnsConfigObject::Fdb(name, mac, remote) => {
             link::require_index_by_name(netlink, name.as_str())
-                .and_then(|index| fdb::set_vxlan_remote_for_mac(netlink, index, *mac, *to))
+                .and_then(|index| fdb::set_vxlan_remote_for_mac(netlink, index, *mac, *remote))
         }
         NetnsConfigObject::Neighbour(name, ip, mac) => {
             link::require_index_by_name(netlink, name.as_str())
@@ -278,8 +287,8 @@ fn delete_address_route_or_l2_entry(
         (NetnsConfigObject::Master(name, _), _) => {
             link::set_master(netlink, name, 0).map(|()| true)
         }
-        (NetnsConfigObject::Fdb(_, mac, to), Some(index)) => {
-            fdb::delete_vxlan_remote_for_mac(netlink, index, *mac, *to)
+        (NetnsConfigObject::Fdb(_, mac, remote), Some(index)) => {
+            fdb::delete_vxlan_remote_for_mac(netlink, index, *mac, *remote)
         }
         (NetnsConfigObject::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
         (NetnsConfigObject::Route(route), index) => {

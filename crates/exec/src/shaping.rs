@@ -1,4 +1,4 @@
-//! Changes the queueing disciplines of a link in the target.
+//! Changes the queueing disciplines (qdiscs) of a link in the target.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -10,32 +10,38 @@ use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, 
 
 impl Executor<'_> {
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
-        let ShapingStep { dev, wanted, .. } = step;
-        let cannot = || format!("cannot shape `{dev}`");
+        let ShapingStep {
+            dev,
+            wanted: desired,
+            ..
+        } = step;
+        let error_message = || format!("cannot shape `{dev}`");
         let index = match self.cached_ifindex(NetnsSide::Target, dev)? {
             Ok(index) => index,
-            // With the link its disciplines are gone.
-            Err(error) if error.is_not_found() && wanted.is_empty() => return Ok(false),
-            Err(error) => return Err(Error::failed(cannot()).with_cause(error)),
+            // The link has been deleted, and its qdiscs with it, so there is nothing to clear.
+            Err(error) if error.is_not_found() && desired.is_empty() => return Ok(false),
+            Err(error) => return Err(Error::failed(error_message()).with_cause(error)),
         };
+
         let netlink = self.netlink_for_side(NetnsSide::Target)?;
-        let all = qdisc::list(netlink).or_fail_with(cannot)?;
-        let now = match qdisc::classify_root_qdisc_ownership(&all, index) {
-            RootQdiscOwnership::Foreign(..) if wanted.is_empty() => return Ok(false),
+        let qdiscs = qdisc::list(netlink).or_fail_with(error_message)?;
+        let current = match qdisc::classify_root_qdisc_ownership(&qdiscs, index) {
+            RootQdiscOwnership::Foreign(..) if desired.is_empty() => return Ok(false),
             root @ RootQdiscOwnership::Foreign(..) => return Err(foreign_qdisc_error(dev, &root)),
             root => root.netpipe_shaping(),
         };
-        if wanted.matches_within_rounding(&now) {
+        if desired.matches_within_rounding(&current) {
             return Ok(false);
         }
-        if let Err((kind, error)) = update_qdiscs(netlink, index, wanted, &now) {
+
+        if let Err((kind, error)) = update_qdiscs(netlink, index, desired, &current) {
             // Undo the changes so far.
-            let failed = qdisc_error(cannot(), kind, error);
-            return Err(match restore_qdiscs(netlink, index, &now) {
-                Ok(()) => failed,
-                Err((_, why)) => {
-                    failed.with_hint(format!("its previous shape could not be restored: {why}"))
-                }
+            let wrapped = qdisc_error(error_message(), kind, error);
+            return Err(match restore_qdiscs(netlink, index, &current) {
+                Ok(()) => wrapped,
+                Err((_, restore_error)) => wrapped.with_hint(format!(
+                    "its previous shape could not be restored: {restore_error}"
+                )),
             });
         }
         Ok(true)
@@ -53,73 +59,75 @@ pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
 
 type QdiscResult = std::result::Result<(), (&'static str, KernelError)>;
 
-/// Makes one of the other. A discipline that stays is changed in its place, so that it keeps
-/// what is on its way.
+/// Changes a link's qdiscs from `current` to `desired`. A qdisc that is kept is modified in place,
+/// so that its queued packets are not lost.
 fn update_qdiscs(
     netlink: &mut NetlinkSocket,
     link: u32,
-    wanted: &ShapingQdiscs,
-    now: &ShapingQdiscs,
+    desired: &ShapingQdiscs,
+    current: &ShapingQdiscs,
 ) -> QdiscResult {
-    let stays = match (&wanted.netem, &now.netem) {
-        (Some(_), Some(now)) => !now.odd,
-        (None, None) => wanted.tbf.is_some() && now.tbf.is_some(),
+    let keeps_root = match (&desired.netem, &current.netem) {
+        (Some(_), Some(current)) => !current.odd,
+        (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
         _ => false,
     };
-    let named = |kind: &'static str| move |error| (kind, error);
-    if !stays {
-        delete_root_qdisc(netlink, link, now).map_err(named("qdisc"))?;
+    let tag_error = |kind: &'static str| move |error| (kind, error);
+    if !keeps_root {
+        delete_root_qdisc(netlink, link, current).map_err(tag_error("qdisc"))?;
     }
-    let had = if stays {
-        *now
+
+    let existing = if keeps_root {
+        *current
     } else {
         ShapingQdiscs::default()
     };
-    if let Some(netem) = wanted.netem.filter(|_| wanted.netem != had.netem) {
-        qdisc::set_netem(netlink, link, &netem).map_err(named("netem"))?;
+
+    if let Some(netem) = desired.netem.filter(|_| desired.netem != existing.netem) {
+        qdisc::set_netem(netlink, link, &netem).map_err(tag_error("netem"))?;
     }
-    match &wanted.tbf {
+    match &desired.tbf {
         Some(tbf) => {
-            qdisc::set_tbf(netlink, link, wanted.netem.is_some(), tbf).map_err(named("tbf"))
+            qdisc::set_tbf(netlink, link, desired.netem.is_some(), tbf).map_err(tag_error("tbf"))
         }
-        None if had.netem.is_some() && had.tbf.is_some() => {
-            let gone = qdisc::delete_child_tbf(netlink, link);
-            gone.map(drop).map_err(named("tbf"))
+        None if existing.netem.is_some() && existing.tbf.is_some() => {
+            let deleted = qdisc::delete_child_tbf(netlink, link);
+            deleted.map(drop).map_err(tag_error("tbf"))
         }
         None => Ok(()),
     }
 }
 
 fn restore_qdiscs(netlink: &mut NetlinkSocket, link: u32, before: &ShapingQdiscs) -> QdiscResult {
-    let named = |error| ("qdisc", error);
-    let all = qdisc::list(netlink).map_err(named)?;
+    let tag_error = |error| ("qdisc", error);
+    let qdiscs = qdisc::list(netlink).map_err(tag_error)?;
     update_qdiscs(
         netlink,
         link,
         before,
-        &qdisc::classify_root_qdisc_ownership(&all, link).netpipe_shaping(),
+        &qdisc::classify_root_qdisc_ownership(&qdiscs, link).netpipe_shaping(),
     )
 }
 
 fn delete_root_qdisc(
     netlink: &mut NetlinkSocket,
     link: u32,
-    now: &ShapingQdiscs,
+    current: &ShapingQdiscs,
 ) -> KernelResult<bool> {
-    match (now.netem, now.tbf) {
+    match (current.netem, current.tbf) {
         (Some(_), _) => qdisc::delete_root(netlink, link, NETEM_HANDLE),
         (None, Some(_)) => qdisc::delete_root(netlink, link, TBF_HANDLE),
         (None, None) => Ok(false),
     }
 }
 
-fn qdisc_error(cannot: String, kind: &str, error: KernelError) -> Error {
+fn qdisc_error(message: String, kind: &str, error: KernelError) -> Error {
     match error.errno {
-        // That is how it says that it knows none of the kind (`qdisc_create` in
+        // The kernel returns ENOENT for an unknown kind of qdisc (`qdisc_create` in
         // net/sched/sch_api.c).
         libc::ENOENT => Error::failed(format!("kernel has no {kind} support"))
             .with_cause(error)
             .with_hint(format!("modprobe sch_{kind}")),
-        _ => wrap_kernel_error(cannot, error),
+        _ => wrap_kernel_error(message, error),
     }
 }

@@ -1,8 +1,9 @@
-//! Deletes the tracked connections that a change of a table or a route has made stale.
+//! Deletes the conntrack entries that a change of an nftables table or a route has made stale.
 //!
-//! The kernel translates a flow by its first packet, and UDP has no end, so a client would keep a backend or an exit
-//! that has gone. Only the step that makes the change knows which flows those are. [`ConntrackCleanup`] carries that
-//! knowledge, so that another process can finish the work if this one is killed.
+//! The kernel decides a flow's NAT on its first packet, and a UDP flow never closes, so a client
+//! would keep using a backend or an exit that was removed. Only the step that makes the change
+//! knows which flows are affected. [`ConntrackCleanup`] stores that information, so that another
+//! process can finish the cleanup if this process is killed.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -20,25 +21,26 @@ use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The flows to delete after a step. Deleting them again, or without the step, only has the kernel translate them anew.
+/// The flows to delete after a step. Deleting them twice, or without the step, is harmless: the
+/// kernel just translates them again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConntrackCleanup {
-    /// The namespace of the router; none for the host's.
+    /// The name of the router's network namespace, or `None` for the host's namespace.
     router: Option<String>,
     flows: StaleFlowFilter,
 }
 
 impl ConntrackCleanup {
-    /// None if the step makes no flow stale.
+    /// Returns the cleanup that `step` needs, or `None` if the step makes no flow stale.
     pub fn for_step(step: &Step) -> Option<Self> {
-        let Step::Router(within, step) = step else {
+        let Step::Router(location, step) = step else {
             return None;
         };
-        let router = match within {
+        let router = match location {
             HostOrRouterNetns::Router(name) => Some(name.clone()),
             HostOrRouterNetns::Host => None,
         };
-        let flows = StaleFlowFilter::for_step(within, step)?;
+        let flows = StaleFlowFilter::for_step(location, step)?;
         Some(Self { router, flows })
     }
 
@@ -50,7 +52,7 @@ impl ConntrackCleanup {
             Some(RouterNetnsHandle { netns, mut netlink }) => {
                 netns.run_inside(|| self.flows.delete_matching_flows(&mut netlink))?
             }
-            // Its flows have ended with it.
+            // The router no longer exists, and its flows were deleted with it.
             None => Ok(()),
         }
     }
@@ -60,9 +62,10 @@ impl ConntrackCleanup {
 pub(super) enum StaleFlowFilter {
     Ports(PublishedPortChange),
     Services(StaleServiceFlows),
-    /// The outbound UDP flows to a subnet that the tenant has just got.
+    /// The outbound UDP flows to a subnet that was just added to the tenant.
     Rerouted(IpNetwork),
-    /// As [`TenantExitRoutingStep::Forget`].
+    /// The outbound flows with a stale source translation, as for
+    /// [`TenantExitRoutingStep::Forget`].
     Outbound(Vec<(IpAddr, Option<IpAddr>)>),
 }
 
@@ -94,51 +97,58 @@ impl StaleFlowFilter {
             RouterStep::Add(NetnsConfigObject::Route(route))
                 if *netns != HostOrRouterNetns::Host =>
             {
-                // The search takes milliseconds, which a container's own route must not cost.
+                // Skip host routes and default routes: searching the flows takes milliseconds, too
+                // much for each container's route.
                 let is_subnet = route.to.prefix() > 0 && route.to != route.to.ip().into();
                 is_subnet.then_some(Self::Rerouted(route.to))
             }
-            RouterStep::Exit(TenantExitRoutingStep::Forget(all)) => {
-                Some(Self::Outbound(all.clone().into_iter().collect()))
+            RouterStep::Exit(TenantExitRoutingStep::Forget(sources)) => {
+                Some(Self::Outbound(sources.clone().into_iter().collect()))
             }
             _ => None,
         }
     }
 
-    /// Deletes the flows in the namespace of this thread, which `netlink` belongs to.
+    /// Deletes the matching flows in this thread's network namespace, which `netlink` must belong
+    /// to.
     pub(super) fn delete_matching_flows(&self, netlink: &mut NetlinkSocket) -> Result<()> {
-        let cannot = || "cannot delete stale entries of connection tracking".to_owned();
+        let error_message = || "cannot delete stale entries of connection tracking".to_owned();
         match self {
             Self::Ports(change) => {
-                let held = addr::list(netlink).or_fail_with(cannot)?;
-                let own = BTreeSet::from_iter(held.iter().map(|held| held.ip.ip()));
-                conntrack::delete_matching_tcp_udp_flows(|flow| change.is_flow_stale(flow, &own))
-                    .or_fail_with(cannot)?;
+                let addresses = addr::list(netlink).or_fail_with(error_message)?;
+                let local_ips =
+                    BTreeSet::from_iter(addresses.iter().map(|address| address.ip.ip()));
+                conntrack::delete_matching_tcp_udp_flows(|flow| {
+                    change.is_flow_stale(flow, &local_ips)
+                })
+                .or_fail_with(error_message)?;
             }
             Self::Services(stale) => {
                 let is_stale = |flow: &ConntrackFlow| {
                     stale.contains_flow(flow.transport, flow.destination, flow.answerer)
                 };
                 for family in stale.affected_ip_families() {
-                    conntrack::delete_matching_udp_flows(family, is_stale).or_fail_with(cannot)?;
-                    // An unanswered TCP connection stays for two minutes, and would lead each new connection from
-                    // its client's port to the dead backend.
-                    conntrack::delete_unreplied_tcp_flows(family, is_stale).or_fail_with(cannot)?;
+                    conntrack::delete_matching_udp_flows(family, is_stale)
+                        .or_fail_with(error_message)?;
+                    // An unanswered TCP connection stays in conntrack for two minutes, and would
+                    // send each new connection from the same client port to the dead backend.
+                    conntrack::delete_unreplied_tcp_flows(family, is_stale)
+                        .or_fail_with(error_message)?;
                 }
             }
-            // A new router has no flows.
-            Self::Rerouted(_) if conntrack::read_table_usage().is_none_or(|it| it.entries == 0) => {
-            }
+            // Skip the search if the conntrack table is empty, as in a new router.
+            Self::Rerouted(_)
+                if conntrack::read_table_usage().is_none_or(|usage| usage.entries == 0) => {}
             Self::Rerouted(subnet) => {
                 let is_stale = |flow: &ConntrackFlow| {
                     flow.is_source_translated && subnet.contains(flow.destination.ip())
                 };
                 conntrack::delete_matching_udp_flows(IpFamily::from_ip(subnet.ip()), is_stale)
-                    .or_fail_with(cannot)?;
+                    .or_fail_with(error_message)?;
             }
-            Self::Outbound(all) => {
-                conntrack::delete_flows_with_stale_snat(&all.iter().copied().collect())
-                    .or_fail_with(cannot)?;
+            Self::Outbound(sources) => {
+                conntrack::delete_flows_with_stale_snat(&sources.iter().copied().collect())
+                    .or_fail_with(error_message)?;
             }
         }
         Ok(())
@@ -148,62 +158,71 @@ impl StaleFlowFilter {
 /// A change of a table's published ports, or of the subnets that it masquerades.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PublishedPortChange {
-    /// Each removed port with its destination.
+    /// Each removed port: protocol, host port, and the destination that it was forwarded to.
     gone: BTreeSet<(L4Protocol, u16, SocketAddr)>,
     new_udp: Vec<PortForward>,
+    /// The subnets that are newly masqueraded.
     translated: Vec<IpNetwork>,
 }
 
 impl PublishedPortChange {
     fn from_element_changes<'e>(
-        gone: impl IntoIterator<Item = &'e SetElement>,
-        new: impl IntoIterator<Item = &'e SetElement>,
+        removed: impl IntoIterator<Item = &'e SetElement>,
+        added: impl IntoIterator<Item = &'e SetElement>,
         translated: &[IpNetwork],
     ) -> Option<Self> {
-        let mut new = Vec::from_iter(new.into_iter().filter_map(PortForward::from_element));
-        // A port whose tenant has only got a private address keeps its connections to the link-local one.
-        let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.with_link_local_target()));
-        let gone = gone.into_iter().filter_map(PortForward::from_element);
-        let gone = gone.filter(|port| !kept.contains(port));
-        let gone = gone.flat_map(|port| port.with_link_local_target().into_iter().chain([port]));
-        let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
-        new.retain(|port| port.transport == L4Protocol::Udp);
+        let mut added = Vec::from_iter(added.into_iter().filter_map(PortForward::from_element));
+        // When a tenant has merely gained a private address, a port keeps its existing connections
+        // to the link-local address.
+        let still_forwarded = BTreeSet::from_iter(
+            added
+                .iter()
+                .filter_map(|port| port.with_link_local_target()),
+        );
+        let removed = removed.into_iter().filter_map(PortForward::from_element);
+        let removed = removed.filter(|port| !still_forwarded.contains(port));
+        let removed =
+            removed.flat_map(|port| port.with_link_local_target().into_iter().chain([port]));
+        let removed = BTreeSet::from_iter(removed.map(|port| (port.transport, port.port, port.to)));
+        added.retain(|port| port.transport == L4Protocol::Udp);
 
-        let is_empty = gone.is_empty() && new.is_empty() && translated.is_empty();
+        let is_empty = removed.is_empty() && added.is_empty() && translated.is_empty();
         (!is_empty).then(|| Self {
-            gone,
-            new_udp: new,
+            gone: removed,
+            new_udp: added,
             translated: translated.to_vec(),
         })
     }
 
-    /// Whether a flow goes through a port that is gone, or is one of UDP that a new port or `translated` should have
-    /// had. `own` has the addresses of the namespace.
-    fn is_flow_stale(&self, flow: &ConntrackFlow, own: &BTreeSet<IpAddr>) -> bool {
-        let to = flow.destination;
+    /// Returns whether a flow uses a removed port, or is a UDP flow that a new port or a newly
+    /// masqueraded subnet should have translated. `local_ips` are the namespace's own addresses.
+    fn is_flow_stale(&self, flow: &ConntrackFlow, local_ips: &BTreeSet<IpAddr>) -> bool {
+        let destination = flow.destination;
         if self
             .gone
-            .contains(&(flow.transport, to.port(), flow.answerer))
+            .contains(&(flow.transport, destination.port(), flow.answerer))
         {
             return true;
         }
 
-        let is_to_own = to.ip().is_loopback() || own.contains(&to.ip());
-        let should_lead = |forward: &PortForward| {
-            forward.port == to.port()
-                && forward.to.is_ipv6() == to.is_ipv6()
+        let is_to_local = destination.ip().is_loopback() || local_ips.contains(&destination.ip());
+        let should_be_forwarded = |forward: &PortForward| {
+            forward.port == destination.port()
+                && forward.to.is_ipv6() == destination.is_ipv6()
                 && forward
                     .address
-                    .map_or(is_to_own, |address| address == to.ip())
+                    .map_or(is_to_local, |address| address == destination.ip())
                 && flow.answerer != forward.to
                 && forward
                     .with_link_local_target()
-                    .is_none_or(|it| it.to != flow.answerer)
+                    .is_none_or(|link_local| link_local.to != flow.answerer)
         };
-        let is_inside = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
+
+        let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
         let is_outbound =
-            is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_to_own;
+            is_masqueraded(flow.source.ip()) && !is_masqueraded(flow.answerer.ip()) && !is_to_local;
         flow.transport == L4Protocol::Udp
-            && (self.new_udp.iter().any(should_lead) || is_outbound && !flow.is_source_translated)
+            && (self.new_udp.iter().any(should_be_forwarded)
+                || is_outbound && !flow.is_source_translated)
     }
 }

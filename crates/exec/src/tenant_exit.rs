@@ -24,19 +24,20 @@ pub(super) fn apply_exit_routing_step(
         TenantExitRoutingStep::DelRoute(route) => {
             ignore_not_found(policy_routing::delete_non_main_table_route(netlink, route))
         }
-        TenantExitRoutingStep::Forget(all) => {
-            conntrack::delete_flows_with_stale_snat(all).map(|count| count > 0)
+        TenantExitRoutingStep::Forget(sources) => {
+            conntrack::delete_flows_with_stale_snat(sources).map(|count| count > 0)
         }
     };
+
     outcome.map_err(|error| {
         let lacks_tables = matches!(error.errno, libc::EOPNOTSUPP | libc::EAFNOSUPPORT);
-        let failed = wrap_kernel_error(format!("`{}` failed", step.to_shell_command()), error);
+        let wrapped = wrap_kernel_error(format!("`{}` failed", step.to_shell_command()), error);
         if lacks_tables {
-            failed.with_hint(
+            wrapped.with_hint(
                 "use a kernel built with CONFIG_IP_MULTIPLE_TABLES and CONFIG_IPV6_MULTIPLE_TABLES",
             )
         } else {
-            failed
+            wrapped
         }
     })
 }

@@ -1,4 +1,4 @@
-//! Runs the steps of tunnels in the kernel.
+//! Runs the tunnel steps in the kernel.
 
 use std::net::IpAddr;
 
@@ -35,25 +35,32 @@ impl Executor<'_> {
             TunnelStep::TakeOverPeer {
                 name, from, remote, ..
             } => {
-                let taker = self.read_tunnel(name)?;
-                let giver = self.read_tunnel(from)?;
-                move_peer_between_gre_links(self.host, &taker, giver, *remote)
+                let receiver = self.read_tunnel(name)?;
+                let previous = self.read_tunnel(from)?;
+                move_peer_between_gre_links(self.host, &receiver, previous, *remote)
                     .or_fail_with(|| {
                         format!("cannot move the peer {remote} from `{from}` to `{name}`")
                     })
                     .map(|()| true)
             }
-            TunnelStep::Rename { wanted, before } => {
-                self.rename_tunnel(&before.name, wanted).map(|()| true)
-            }
+            TunnelStep::Rename {
+                wanted: identity,
+                before,
+            } => self.rename_tunnel(&before.name, identity).map(|()| true),
             TunnelStep::BridgeMtu {
                 name,
                 bridge,
                 mtu,
                 before,
             } => self.adjust_bridge_mtu(bridge, name, *mtu, *before),
-            TunnelStep::AddRoute { name, to } => self.add_or_delete_tunnel_route(name, *to, true),
-            TunnelStep::DelRoute { name, to } => self.add_or_delete_tunnel_route(name, *to, false),
+            TunnelStep::AddRoute {
+                name,
+                to: destination,
+            } => self.add_or_delete_tunnel_route(name, *destination, true),
+            TunnelStep::DelRoute {
+                name,
+                to: destination,
+            } => self.add_or_delete_tunnel_route(name, *destination, false),
             TunnelStep::AddPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, true),
             TunnelStep::DelPeer { name, host } => self.add_or_delete_vxlan_peer(name, *host, false),
         }
@@ -67,7 +74,8 @@ impl Executor<'_> {
                     .or_fail_with(|| format!("the underlay `{dev}` no longer exists"))?,
             ),
         };
-        let wanted = tunnel::NewTunnelParams {
+
+        let params = tunnel::NewTunnelParams {
             netns: None,
             name: &new.name,
             encap: &new.encap,
@@ -77,7 +85,7 @@ impl Executor<'_> {
             fragments: new.fragments,
             group: new.group,
         };
-        tunnel::add(self.host, &wanted).map_err(|error| tunnel_creation_error(new, error))
+        tunnel::add(self.host, &params).map_err(|error| tunnel_creation_error(new, error))
     }
 
     fn delete_tunnel_if_owned(
@@ -86,20 +94,23 @@ impl Executor<'_> {
         mark: Option<&str>,
         group: u32,
     ) -> Result<bool> {
-        let cannot = || format!("cannot delete tunnel `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
+        let error_message = || format!("cannot delete tunnel `{name}`");
+        let Some(tunnel_link) = link::find(self.host, name.as_str()).or_fail_with(error_message)?
+        else {
             return Ok(false);
         };
-        let proven = match found.alias.as_deref() {
+
+        let is_owned = match tunnel_link.alias.as_deref() {
             Some(alias) => Some(alias) == mark,
-            None => group != 0 && found.group == group,
+            None => group != 0 && tunnel_link.group == group,
         };
-        if !proven {
+        if !is_owned {
             tracing::info!(%name, "another link has the name now, so it stays");
             return Ok(false);
         }
+
         self.indices.clear();
-        link::delete(self.host, name).or_fail_with(cannot)
+        link::delete(self.host, name).or_fail_with(error_message)
     }
 
     fn read_tunnel(&mut self, name: &IfName) -> Result<KernelTunnel> {
@@ -109,20 +120,20 @@ impl Executor<'_> {
     }
 
     fn set_tunnel_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
-        let cannot = || format!("cannot point the tunnel `{name}` at {remote}");
-        let found = self.read_tunnel(name)?;
+        let error_message = || format!("cannot point the tunnel `{name}` at {remote}");
+        let kernel_tunnel = self.read_tunnel(name)?;
 
-        match (found.encap.kind, found.encap.remote) {
+        match (kernel_tunnel.encap.kind, kernel_tunnel.encap.remote) {
             (TunnelKind::Vxlan, Some(before)) => {
-                set_vxlan_remote(self.host, &found, remote, before)
+                set_vxlan_remote(self.host, &kernel_tunnel, remote, before)
             }
-            _ => tunnel::set_remote_ip(self.host, &found, remote),
+            _ => tunnel::set_remote_ip(self.host, &kernel_tunnel, remote),
         }
-        .or_fail_with(cannot)
+        .or_fail_with(error_message)
     }
 
-    fn rename_tunnel(&mut self, before: &IfName, wanted: &MeshLinkNameAliasMac) -> Result<()> {
-        let MeshLinkNameAliasMac { name, alias, mac } = wanted;
+    fn rename_tunnel(&mut self, before: &IfName, identity: &MeshLinkNameAliasMac) -> Result<()> {
+        let MeshLinkNameAliasMac { name, alias, mac } = identity;
         let renamed =
             self.with_netlink_and_ifindex(NetnsSide::Host, before, |netlink, index| {
                 match link::set_name_alias_and_mac(netlink, index, name, alias, *mac) {
@@ -146,54 +157,58 @@ impl Executor<'_> {
         mtu: u32,
         before: u32,
     ) -> Result<bool> {
-        let cannot = || format!("cannot set the MTU of bridge `{name}` to {mtu}");
-        let Some(bridge) = link::find(self.host, name.as_str()).or_fail_with(cannot)? else {
+        let error_message = || format!("cannot set the MTU of bridge `{name}` to {mtu}");
+        let Some(bridge) = link::find(self.host, name.as_str()).or_fail_with(error_message)? else {
             return Ok(false);
         };
         if bridge.mtu != before || !is_created_by_netpipe(&bridge) {
             return Ok(false);
         }
-        let ports = link::list_bridge_ports(self.host, bridge.index).or_fail_with(cannot)?;
+
+        let ports = link::list_bridge_ports(self.host, bridge.index).or_fail_with(error_message)?;
         let others = ports.iter().filter(|port| port.name != tunnel.as_str());
         let lowest = others.map(|port| port.mtu).min();
         let mtu = match lowest {
             Some(lowest) if mtu > before => mtu.min(lowest),
             _ => mtu,
         };
+
         if mtu == bridge.mtu {
             return Ok(false);
         }
         link::set_mtu(self.host, name, mtu)
-            .or_fail_with(cannot)
+            .or_fail_with(error_message)
             .map(|()| true)
     }
 
     fn add_or_delete_tunnel_route(
         &mut self,
         name: &IfName,
-        to: IpNetwork,
+        destination: IpNetwork,
         add: bool,
     ) -> Result<bool> {
-        let done = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
-            let route = route::Route::new(to, None, index, None);
+        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |host, index| {
+            let route = route::Route::new(destination, None, index, None);
             if add {
                 route::add(host, &route).map(|()| true)
             } else {
                 route::delete(host, &route)
             }
         })?;
-        match done {
+
+        match result {
             Err(error) if !add && error.is_not_found() => Ok(false),
             Err(error) if error.is_already_exists() => Err(Error::conflict(format!(
-                "the host has a route to {to} already"
+                "the host has a route to {destination} already"
             ))
-            .with_hint(format!("see `ip route show {to}`"))),
-            done => done.or_fail_with(|| format!("cannot change the route to {to} by `{name}`")),
+            .with_hint(format!("see `ip route show {destination}`"))),
+            result => result
+                .or_fail_with(|| format!("cannot change the route to {destination} by `{name}`")),
         }
     }
 
     fn add_or_delete_vxlan_peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
-        let done = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
+        let result = self.with_netlink_and_ifindex(NetnsSide::Host, name, |netlink, index| {
             let is_changed = if add {
                 fdb::add_flood_entry(netlink, index, host)?;
                 true
@@ -201,12 +216,13 @@ impl Executor<'_> {
                 fdb::delete_learned_from_remote(netlink, index, host)?;
                 fdb::delete_flood_entry(netlink, index, host)?
             };
-            // A killed `set_vxlan_remote` may have left one.
+            // Delete any duplicate flood entry that an interrupted `set_vxlan_remote` left behind.
             fdb::delete_duplicate_flood_entry(netlink, index, host).map(|_| is_changed)
         })?;
-        match done {
+
+        match result {
             Err(error) if !add && error.is_not_found() => Ok(false),
-            done => done.or_fail_with(|| {
+            result => result.or_fail_with(|| {
                 let verb = if add { "add" } else { "delete" };
                 format!("cannot {verb} the peer {host} of `{name}`")
             }),
@@ -214,66 +230,71 @@ impl Executor<'_> {
     }
 }
 
-/// Keeps the host `before` as a further peer. The kernel deletes its flood entry (`vxlan_changelink` in
-/// drivers/net/vxlan/vxlan_core.c), so a spare one covers the gap.
+/// Changes a VXLAN link's default remote, and keeps the old remote `before` as an additional peer.
+/// The kernel deletes the old remote's flood entry (`vxlan_changelink` in
+/// drivers/net/vxlan/vxlan_core.c), so a temporary duplicate entry covers the gap.
 fn set_vxlan_remote(
     netlink: &mut NetlinkSocket,
-    found: &KernelTunnel,
+    vxlan: &KernelTunnel,
     remote: IpAddr,
     before: IpAddr,
 ) -> KernelResult<()> {
-    let index = found.link.index;
+    let index = vxlan.link.index;
     fdb::add_duplicate_flood_entry(netlink, index, before)?;
-    let outcome = tunnel::set_remote_ip(netlink, found, remote)
+    let outcome = tunnel::set_remote_ip(netlink, vxlan, remote)
         .and_then(|()| fdb::add_flood_entry(netlink, index, before));
     fdb::delete_duplicate_flood_entry(netlink, index, before)?;
     outcome?;
 
-    // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
-    if found.dev.is_some() {
+    // Delete the new remote's entry as an additional peer. The kernel's new entry names the
+    // underlay device, so the old entry would otherwise remain as a duplicate.
+    if vxlan.dev.is_some() {
         fdb::delete_flood_entry(netlink, index, remote)?;
     }
     Ok(())
 }
 
-/// The kernel refuses two GRE links with the same ends and device, but gives a packet to the closest match
-/// (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c). So the links pass through inexact settings, and
-/// one receives while the other changes.
+/// Moves the peer `remote` from the GRE link `previous` to the link `receiver` without losing
+/// packets. The kernel refuses two GRE links with the same endpoints and device, but delivers a
+/// packet to the closest match (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c).
+/// So both links pass through inexact settings, and one link receives while the other changes.
 fn move_peer_between_gre_links(
     netlink: &mut NetlinkSocket,
-    taker: &KernelTunnel,
-    mut giver: KernelTunnel,
+    receiver: &KernelTunnel,
+    mut previous: KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
-    let mut interim = taker.clone();
-    interim.dev = match taker.dev {
+    let mut interim = receiver.clone();
+    interim.dev = match receiver.dev {
         Some(_) => None,
         None => route_get::lookup_route_to_ip(netlink, remote, None)
             .ok()
-            .map(|way| way.link),
+            .map(|route| route.link),
     };
-    // Without a route to the peer, there is no traffic to keep.
-    if interim.dev != taker.dev {
+    // Skip the interim step if there is no route to the peer, because then there is no traffic to
+    // preserve.
+    if interim.dev != receiver.dev {
         tunnel::set_remote_ip(netlink, &interim, remote)?;
-        fdb::flush_macs_learned_on_port(netlink, giver.link.index)?;
+        fdb::flush_macs_learned_on_port(netlink, previous.link.index)?;
     }
 
-    giver.dev = None;
-    giver.encap.local = None;
-    tunnel::set_remote_ip(netlink, &giver, remote)?;
-    tunnel::set_remote_ip(netlink, taker, remote)?;
-    // A link that is being deleted stops sending before its bridge forgets it.
-    fdb::flush_macs_learned_on_port(netlink, giver.link.index)
+    previous.dev = None;
+    previous.encap.local = None;
+    tunnel::set_remote_ip(netlink, &previous, remote)?;
+    tunnel::set_remote_ip(netlink, receiver, remote)?;
+    // Flush the old link's learned MACs: a link that is being deleted stops sending before its
+    // bridge forgets them.
+    fdb::flush_macs_learned_on_port(netlink, previous.link.index)
 }
 
 fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {
     let encap = &new.encap;
     let kind = encap.link_kind();
-    let what = format!("cannot create {kind} tunnel `{}`", new.name);
+    let message = format!("cannot create {kind} tunnel `{}`", new.name);
     match error.errno {
-        // Geneve says EBUSY (`geneve_configure` in drivers/net/geneve.c).
+        // Geneve returns EBUSY for a duplicate (`geneve_configure` in drivers/net/geneve.c).
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(
-            "{what}: the kernel has `{}` or {} already",
+            "{message}: the kernel has `{}` or {} already",
             new.name,
             encap.describe_key_or_vni()
         ))
@@ -285,8 +306,9 @@ fn tunnel_creation_error(new: &NewTunnelLink, error: KernelError) -> Error {
             ))
         }
         libc::EADDRNOTAVAIL | libc::EAFNOSUPPORT if encap.kind == TunnelKind::Vxlan => {
-            wrap_kernel_error(what, error).with_hint("the host needs IPv6 for a tunnel over IPv6")
+            wrap_kernel_error(message, error)
+                .with_hint("the host needs IPv6 for a tunnel over IPv6")
         }
-        _ => wrap_kernel_error(what, error),
+        _ => wrap_kernel_error(message, error),
     }
 }

@@ -13,17 +13,22 @@ impl Executor<'_> {
     pub(super) fn apply_veth_step(&mut self, step: &VethStep) -> Result<bool> {
         match step {
             VethStep::Add(pair) => self.create_veth_between_targets(pair),
-            VethStep::Far { step, .. } => self.with_peer_as_target(|other| other.apply_step(step)),
+            VethStep::Far { step, .. } => {
+                self.with_peer_as_target(|executor| executor.apply_step(step))
+            }
             VethStep::AwaitCarrier { ifname, .. } => self
-                .with_peer_as_target(|other| other.wait_for_link_running(NetnsSide::Target, ifname))
+                .with_peer_as_target(|executor| {
+                    executor.wait_for_link_running(NetnsSide::Target, ifname)
+                })
                 .map(|()| false),
         }
     }
 
     fn create_veth_between_targets(&mut self, pair: &TargetToTargetVeth) -> Result<bool> {
-        let (Some((far, _)), Some((_, netlink))) = (&self.far, &mut self.target) else {
+        let (Some((peer_netns, _)), Some((_, netlink))) = (&self.far, &mut self.target) else {
             return Err(peer_netns_gone_error());
         };
+
         let veth = NewVethParams {
             name: &pair.ifname,
             index: None,
@@ -34,23 +39,26 @@ impl Executor<'_> {
             peer_mtu: pair.mtu,
             peer_name: &pair.peer_ifname,
             peer_mac: pair.peer_mac,
-            peer_netns: far.as_fd(),
+            peer_netns: peer_netns.as_fd(),
         };
-        let made = link::add_veth(netlink, &veth);
-        made.map(|_| true)
+        let result = link::add_veth(netlink, &veth);
+        result
+            .map(|_| true)
             .map_err(|error| veth_creation_error(pair, error))
     }
 
+    /// Runs `work` with the peer's namespace temporarily in place of the target's.
     fn with_peer_as_target<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if self.far.is_none() {
             return Err(peer_netns_gone_error());
         }
+
         std::mem::swap(&mut self.target, &mut self.far);
         let indices = std::mem::take(&mut self.indices);
-        let done = work(self);
+        let result = work(self);
         self.indices = indices;
         std::mem::swap(&mut self.target, &mut self.far);
-        done
+        result
     }
 }
 
@@ -65,14 +73,15 @@ fn veth_creation_error(pair: &TargetToTargetVeth, error: KernelError) -> Error {
         ..
     } = pair;
     let errno = error.errno;
-    let cannot = format!("cannot create the veth pair `{ifname}` and `{peer_ifname}`");
-    let failed = wrap_kernel_error(cannot, error);
+    let message = format!("cannot create the veth pair `{ifname}` and `{peer_ifname}`");
+    let wrapped = wrap_kernel_error(message, error);
+
     match errno {
-        libc::EEXIST => failed.with_hint(format!(
+        libc::EEXIST => wrapped.with_hint(format!(
             "`{ifname}` or, at the other end, `{peer_ifname}` already exists; specify another name \
              with --ifname or --peer-ifname"
         )),
-        libc::EOPNOTSUPP => failed.with_hint("kernel has no veth support: modprobe veth"),
-        _ => failed,
+        libc::EOPNOTSUPP => wrapped.with_hint("kernel has no veth support: modprobe veth"),
+        _ => wrapped,
     }
 }

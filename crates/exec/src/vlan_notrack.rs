@@ -1,7 +1,8 @@
-//! Keeps the table of [`netpipe_plan::vlan_notrack`] equal to the kernel's bridges.
+//! Keeps the nftables table of [`netpipe_plan::vlan_notrack`] in sync with the kernel's bridges.
 //!
-//! The table follows from the kernel's state alone, so it has no step, record or lock. The executor updates it after
-//! any steps that may have changed a VLAN's ports, and so also after their undo.
+//! The table is derived from the kernel's state alone, so it needs no step, record or lock. The
+//! executor updates it after any steps that may have changed a VLAN's ports, and also after undoing
+//! them.
 
 use crate::dry_run;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -17,18 +18,20 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 
-/// An attempt is repeated only if another process has changed ports or the table meanwhile.
+/// The maximum number of attempts to update the table. An attempt is repeated only if another
+/// process has changed ports or the table meanwhile.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Whether the table is wrong about an existing port. A port that has ended with its container does no harm.
-pub fn is_nft_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
-    let has_link = |name: &String| tracking.links.iter().any(|link| link.name == *name);
+/// Returns whether the table is wrong about an existing port. Entries for ports that were deleted
+/// with their container are harmless and ignored.
+pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
+    let has_link = |name: &String| snapshot.links.iter().any(|link| link.name == *name);
     let exists =
         |port: &SetElement| matches!(&port.key[..], [NftValue::Link(name)] if has_link(name));
-    match (&tracking.table, build_notrack_table(&tracking.bridges)) {
-        (None, wanted) => wanted.is_some() && is_bridge_notrack_supported(),
-        (Some(seen), None) => seen.elements.iter().any(exists),
-        (Some(seen), Some(wanted)) => match seen.diff_against_desired(&wanted) {
+    match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
+        (None, desired) => desired.is_some() && is_bridge_notrack_supported(),
+        (Some(current), None) => current.elements.iter().any(exists),
+        (Some(current), Some(desired)) => match current.diff_against_desired(&desired) {
             Some(NftTableDiff::Elements(edit)) => {
                 !edit.new.is_empty() || edit.gone.iter().any(exists)
             }
@@ -37,16 +40,16 @@ pub fn is_nft_table_outdated(tracking: &VlanBridgeNotrackSnapshot) -> bool {
     }
 }
 
-/// None if there is nothing to write.
-fn write_nft_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
+/// Writes the changes that the table needs. Returns `None` if it is already up to date.
+fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
     Some(
-        match (&tracking.table, build_notrack_table(&tracking.bridges)) {
-            (None, wanted) => wanted?.create_or_replace(),
+        match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
+            (None, desired) => desired?.create_or_replace(),
             (Some(_), None) => {
                 NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE).map(drop)
             }
-            (Some(seen), Some(wanted)) => match seen.diff_against_desired(&wanted)? {
-                NftTableDiff::Definition => wanted.create_or_replace(),
+            (Some(current), Some(desired)) => match current.diff_against_desired(&desired)? {
+                NftTableDiff::Definition => desired.create_or_replace(),
                 NftTableDiff::Elements(edit) => {
                     edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, true)
                 }
@@ -55,27 +58,30 @@ fn write_nft_table_changes(tracking: &VlanBridgeNotrackSnapshot) -> Option<Kerne
     )
 }
 
-/// Creates, changes or deletes the table. Each writer looks again after its write, so the last one leaves it right.
+/// Creates, changes or deletes the table. Each process checks the table again after writing, so the
+/// last of several concurrent writers leaves it correct.
 pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());
     }
 
-    let mut written = Ok(());
+    let mut last_result = Ok(());
     for _ in 0..MAX_UPDATE_ATTEMPTS {
         match write_nft_table_changes(&VlanBridgeNotrackSnapshot::read(host)?) {
             None => return Ok(()),
             Some(Err(_)) if !is_bridge_notrack_supported() => return Ok(()),
-            Some(outcome) => written = outcome,
+            Some(outcome) => last_result = outcome,
         }
     }
-    written.or_fail_with(|| format!("cannot write the table `{NOTRACK_TABLE}`"))?;
+
+    last_result.or_fail_with(|| format!("cannot write the table `{NOTRACK_TABLE}`"))?;
     Err(Error::failed(format!(
         "the table `{NOTRACK_TABLE}` keeps changing"
     )))
 }
 
-/// Updates the table if these steps may have outdated it. VLANs work without it, so this fails no command.
+/// Updates the table if `steps` may have made it outdated. A failure is only logged, because VLANs
+/// work without the table.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
     if steps
         .iter()
@@ -87,7 +93,7 @@ pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &
 }
 
 fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
-    let mut has_vlans = |bridge: &IfName| matches!(link::find(host, bridge.as_str()), Ok(Some(it)) if it.vlan_filtering);
+    let mut has_vlans = |bridge: &IfName| matches!(link::find(host, bridge.as_str()), Ok(Some(link)) if link.vlan_filtering);
     match step {
         Step::Vlan(_) | Step::Tunnel(TunnelStep::Mark { .. } | TunnelStep::Rename { .. }) => true,
         Step::AddVeth(pair) => pair.bridge.as_ref().is_some_and(has_vlans),

@@ -1,7 +1,8 @@
 //! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's namespace.
 //!
-//! The packets are not tracked, so Docker's DNAT skips them. As in [`crate::dns::port_redirect`], the container's own
-//! firewall sees only port 53, and cannot flush the table.
+//! The packets bypass connection tracking, so Docker's DNAT skips them. As in
+//! [`crate::dns::port_redirect`], the container's own firewall sees only port 53, and cannot flush
+//! the table.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -20,31 +21,34 @@ use netpipe_sys::firewall::{
 pub const DOCKER_DNS_IP: IpAddr = IpAddr::V4(DOCKER_DNS_IPV4);
 pub(super) const DOCKER_DNS_IPV4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// Where the agent answers Docker's API in a container with the label `netpipe.discovery`.
+/// The address at which the agent serves Docker's API in a container with the label
+/// `netpipe.discovery`.
 pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 
-/// The source from which netpipe itself asks Docker's server.
+/// The source address from which netpipe itself queries Docker's DNS server.
 pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 
-/// Creates the table in the network namespace of this thread. It ends with the returned socket.
+/// Creates the divert table in this thread's network namespace. The kernel deletes the table when
+/// the returned socket is closed.
 pub fn create_dns_divert_table() -> Result<OwnedFd> {
     let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
-    // Recent kernels rewrite no port in a user namespace.
-    let by_nat = |_| {
+    // Fall back on NAT, because recent kernels do not allow rewriting a port in a user namespace.
+    let create_with_nat = |_| {
         let chain = build_query_nat_chain(
             PRIORITY_BEFORE_ENGINE_NAT - 1,
             &NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT),
         );
         create(&[chain]).inspect(|_| delete_dns_conntrack_flows())
     };
-    (create(&build_port_rewrite_chains()).or_else(by_nat))
+    (create(&build_port_rewrite_chains()).or_else(create_with_nat))
         .or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())
 }
 
-/// Has a client that keeps its socket, as nginx does, follow a change of the translation.
+/// Deletes the conntrack entries for Docker's DNS server, so that a client that keeps its socket
+/// open, as nginx does, picks up the changed translation.
 pub(super) fn delete_dns_conntrack_flows() {
-    let _ = conntrack::delete_matching_udp_flows(IpFamily::V4, |it| {
-        it.destination == (DOCKER_DNS_IP, DNS_PORT).into()
+    let _ = conntrack::delete_matching_udp_flows(IpFamily::V4, |flow| {
+        flow.destination == (DOCKER_DNS_IP, DNS_PORT).into()
     });
 }
 
@@ -55,7 +59,7 @@ pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
     ]
 }
 
-/// A NAT chain that does one thing with the container's queries.
+/// Builds a NAT chain that applies `action` to the container's DNS queries.
 pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain {
     let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
         let port = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
@@ -80,11 +84,12 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
     let mut sent = vec![build_forwarder_accept_rule()];
     let mut received = vec![build_forwarder_accept_rule()];
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
-        let at = |end, port| {
-            let address = NftExpr::Within(end, DOCKER_DNS_IP.into());
-            vec![address, NftExpr::Port(transport, end, port)]
+        let matches = |side, port| {
+            let address = NftExpr::Within(side, DOCKER_DNS_IP.into());
+            vec![address, NftExpr::Port(transport, side, port)]
         };
-        let untracked = |end, port| [at(end, port), vec![NftExpr::NoTrack]].concat();
+        let untracked = |side, port| [matches(side, port), vec![NftExpr::NoTrack]].concat();
+
         sent.push(untracked(PacketSide::Destination, DNS_PORT));
         let answer = untracked(PacketSide::Source, NETPIPE_DNS_PORT);
         sent.extend(build_port_rewrite_nft_rules(
@@ -93,7 +98,8 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
             PacketSide::Source,
             DNS_PORT,
         ));
-        let query = at(PacketSide::Destination, DNS_PORT);
+
+        let query = matches(PacketSide::Destination, DNS_PORT);
         received.extend(build_port_rewrite_nft_rules(
             &query,
             transport,
@@ -101,13 +107,17 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
             NETPIPE_DNS_PORT,
         ));
     }
-    // All packets of the container pass the base chains, and all these rules are about the loopback's addresses.
-    let only = |end, chain: &str| {
+
+    // Every packet of the container passes the base chains, so they jump to the rules only for
+    // loopback addresses.
+    let goto_if_loopback = |side, chain: &str| {
         let goto = NftExpr::Verdict(NftVerdict::Goto(chain.into()));
-        vec![NftExpr::MayBeLoopback(end), goto]
+        vec![NftExpr::MayBeLoopback(side), goto]
     };
-    let output = [PacketSide::Destination, PacketSide::Source].map(|end| only(end, "sent"));
-    let input = vec![only(PacketSide::Destination, "received")];
+    let output =
+        [PacketSide::Destination, PacketSide::Source].map(|side| goto_if_loopback(side, "sent"));
+    let input = vec![goto_if_loopback(PacketSide::Destination, "received")];
+
     [
         NftChain::new_regular("sent", sent),
         NftChain::new_regular("received", received),

@@ -1,5 +1,6 @@
-//! Closes and opens Docker's DNS server for the container whose network namespace this thread is in. That server
-//! would ask public servers for netpipe's names, so the table that closes it outlasts netpipe's server.
+//! Blocks and unblocks Docker's embedded DNS server in this thread's network namespace. That server
+//! would send queries for netpipe's names to public servers, so the table that blocks it stays in
+//! place even when netpipe's server stops.
 
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
 use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
@@ -10,8 +11,8 @@ use netpipe_sys::listeners;
 
 const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
-/// Closes the server behind [`divert`]'s table. A NAT chain sees no untracked packet, and its drop fails a
-/// query at once.
+/// Blocks Docker's DNS server for the queries that [`divert`]'s table does not take. A NAT chain
+/// does not see untracked packets, and a drop in it makes a query fail immediately.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,
@@ -19,7 +20,8 @@ pub fn make_embedded_dns_fail_fast() -> Result<()> {
     ))
 }
 
-/// Closes the server until netpipe's comes. Queries get no error, so that clients repeat them.
+/// Blocks Docker's DNS server until netpipe's server is ready. Queries are dropped without an
+/// error, so that clients retry them.
 pub fn silently_drop_embedded_dns_queries() -> Result<()> {
     let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
     let rules = vec![
@@ -30,9 +32,9 @@ pub fn silently_drop_embedded_dns_queries() -> Result<()> {
 }
 
 fn write_dns_blocking_nft_table(chain: NftChain) -> Result<()> {
-    let written =
+    let result =
         NftTable::new(NO_FALLBACK_TABLE, "netpipe".into(), vec![chain]).create_or_replace();
-    written.or_fail_with(|| format!("cannot write the nftables table `{NO_FALLBACK_TABLE}`"))
+    result.or_fail_with(|| format!("cannot write the nftables table `{NO_FALLBACK_TABLE}`"))
 }
 
 pub fn unblock_embedded_dns() -> Result<()> {
@@ -44,7 +46,8 @@ pub fn unblock_embedded_dns() -> Result<()> {
         .and(restored)
 }
 
-/// The ports at which to ask the server; none for port 53, which the container's own rules may lead elsewhere.
+/// Returns the UDP and TCP ports at which netpipe must query Docker's DNS server. `None` means port
+/// 53, which the container's own rules may redirect elsewhere.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_nat_removal_state().ok()? {
         DockerDnsNatRemovalState::Missed
@@ -59,17 +62,19 @@ pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     }
 }
 
-/// The server's random ports of UDP and TCP.
+/// Returns the random UDP and TCP ports on which Docker's DNS server listens.
 fn find_embedded_dns_ports() -> Option<[u16; 2]> {
     let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
-        let mut all = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
-        all.retain(|port| ![DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()].contains(port));
-        all.last().copied()
+        let mut ports = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
+        ports
+            .retain(|port| ![DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()].contains(port));
+        ports.last().copied()
     });
     Some([udp?, tcp?])
 }
 
-/// Removes Docker's rules, if they can be restored, which closes the server too. A failure only costs speed.
+/// Removes Docker's NAT rules for DNS, provided that they can be restored later. This also blocks
+/// Docker's DNS server. A failure only costs speed.
 pub fn remove_docker_nat_rules() {
     let _ = find_embedded_dns_ports().map(|_| docker_dns::remove_nat_rules(NO_FALLBACK_TABLE));
 }

@@ -1,11 +1,14 @@
-//! Closes Docker's DNS server in a container whose list `out` restricts names, or whose tenant has an exit. That
-//! server asks a resolver on the host's loopback from the host's namespace, where neither applies.
+//! Blocks Docker's DNS server in a container whose outbound list restricts names, or whose tenant
+//! has an exit. That server queries a resolver on the host's loopback from the host's namespace,
+//! which would bypass both the list and the exit.
 //!
-//! The server listens at 127.0.0.11, at a random port for each of UDP and TCP, to which Docker translates port 53.
-//! So a packet that still has port 53 at the input is one that [`crate::dns::divert`] brings to netpipe. The
-//! server has no exemption, because a container can send with any source address or mark that netpipe could use.
+//! Docker's server listens on 127.0.0.11, on a random UDP port and a random TCP port, to which
+//! Docker translates port 53. So a packet that still has port 53 at the input hook is one that
+//! [`crate::dns::divert`] sends to netpipe. netpipe's own server gets no exemption, because a
+//! container can send with any source address or mark that netpipe could use.
 //!
-//! The table outlasts netpipe's server. Several targets may share a namespace, so a set names the links that need it.
+//! The table stays in place when netpipe's server stops. Several targets may share a namespace, so
+//! a set lists the links that need the table.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +25,8 @@ use netpipe_sys::netns::Netns;
 
 const DNS_GUARD_TABLE: &str = "netpipe-dns-guard";
 
-/// The links that need the table, each by its port in the router or on a bridge.
+/// The set of links that need the table. Each link is identified by its port name in the router or
+/// on a bridge.
 const GUARDED_LINKS_SET: &str = "links";
 
 fn link_to_set_element(port: &IfName) -> SetElement {
@@ -35,15 +39,22 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
         (L4Protocol::Udp, NftExpr::Prohibit),
         (L4Protocol::Tcp, NftExpr::Reset),
     ] {
-        let rule = |why, rest: &[NftExpr]| {
+        let rule = |comment, rest: &[NftExpr]| {
             let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
-            let quickly = NftExpr::MayBeLoopback(PacketSide::Destination);
+            let may_be_loopback = NftExpr::MayBeLoopback(PacketSide::Destination);
             let terms = [
-                &[quickly, to_server, NftExpr::Protocol(transport as u8)],
+                &[
+                    may_be_loopback,
+                    to_server,
+                    NftExpr::Protocol(transport as u8),
+                ],
                 rest,
             ]
             .concat();
-            NftRule { why, terms }
+            NftRule {
+                why: comment,
+                terms,
+            }
         };
         let to_port = |port| {
             [
@@ -51,6 +62,7 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
                 NftExpr::Accept,
             ]
         };
+
         if transport == L4Protocol::Tcp {
             rules.push(rule(
                 "requests for discovery",
@@ -64,6 +76,7 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
             rule("the same on a kernel that cannot reject", &[NftExpr::Drop]),
         ]);
     }
+
     let chain = NftChain {
         name: "queries",
         hook: Some((NfHook::Input, 0)),
@@ -77,64 +90,71 @@ fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     }
 }
 
-/// The table as a namespace has it.
+/// The observed state of the table that blocks Docker's DNS server in one namespace.
 #[derive(Debug, Default)]
 pub struct DockerDnsRejectTableState {
     links: BTreeSet<SetElement>,
-    /// Whether the table exists, and whether its rules are intact.
+    /// Whether the table's rules are intact, or `None` if the table does not exist.
     is_intact: Option<bool>,
 }
 
 impl DockerDnsRejectTableState {
     pub fn read(netns: &Netns) -> Result<Self> {
-        let found =
+        let table =
             netns.run_inside(|| NftTableSnapshot::read(NftFamily::Inet, DNS_GUARD_TABLE, true))?;
-        let found =
-            found.or_fail_with(|| format!("cannot read the nftables table `{DNS_GUARD_TABLE}`"))?;
-        Ok(found.map_or_else(Self::default, |found| Self {
+        let table =
+            table.or_fail_with(|| format!("cannot read the nftables table `{DNS_GUARD_TABLE}`"))?;
+        Ok(table.map_or_else(Self::default, |table| Self {
             is_intact: Some(
-                found
-                    .diff_against_desired(&build_docker_dns_reject_table(found.elements.clone()))
+                table
+                    .diff_against_desired(&build_docker_dns_reject_table(table.elements.clone()))
                     .is_none(),
             ),
-            links: found.elements,
+            links: table.elements,
         }))
     }
 
-    /// Whether it is as a link needs it.
+    /// Returns whether the table is in the state that the link with `port` needs.
     pub fn is_correct_for_link(&self, port: &IfName, is_needed: bool) -> bool {
         self.links.contains(&link_to_set_element(port)) == is_needed
             && (!is_needed || self.is_intact == Some(true))
     }
 }
 
-/// Removes the links `gone` and adds the link `new`. The table goes with its last link. Returns whether anything
-/// has changed.
+/// Removes the links `removed` from the table and adds the link `added`. The table is deleted with
+/// its last link. Returns whether anything changed.
 pub fn update_docker_dns_reject_table(
     netns: &Netns,
-    gone: &[&IfName],
-    new: Option<&IfName>,
+    removed: &[&IfName],
+    added: Option<&IfName>,
 ) -> Result<bool> {
-    // The link of a host that is a member is there, and so is one that Docker has yet to move.
+    // Never add the table to the host's namespace, where a link is if the host itself is the target
+    // or if Docker has not moved the link yet.
     if netns.is_current()? {
         return Ok(false);
     }
+
     let before = DockerDnsRejectTableState::read(netns)?;
     let mut links = before.links.clone();
-    links.retain(|link| !gone.iter().any(|port| link_to_set_element(port) == *link));
-    links.extend(new.map(link_to_set_element));
-    let wanted = (!links.is_empty()).then_some(true);
-    if (&links, wanted) == (&before.links, before.is_intact) || dry_run::is_enabled() {
+    links.retain(|link| {
+        !removed
+            .iter()
+            .any(|port| link_to_set_element(port) == *link)
+    });
+    links.extend(added.map(link_to_set_element));
+    let desired_state = (!links.is_empty()).then_some(true);
+    if (&links, desired_state) == (&before.links, before.is_intact) || dry_run::is_enabled() {
         return Ok(false);
     }
-    let done = netns.run_inside(|| {
+
+    let result = netns.run_inside(|| {
         if links.is_empty() {
             NftTable::delete(DNS_GUARD_TABLE).map(drop)
         } else {
             build_docker_dns_reject_table(links).create_or_replace()
         }
     })?;
-    done.or_fail_with(|| {
+    result.or_fail_with(|| {
         format!("cannot write the nftables table `{DNS_GUARD_TABLE}` in the container")
     })?;
     Ok(true)

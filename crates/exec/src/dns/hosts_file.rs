@@ -1,4 +1,4 @@
-//! The hosts(5) file that an engine has made for a container.
+//! Edits the hosts(5) file that an engine has created for a container.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,20 +8,21 @@ use std::path::Path;
 use crate::dns::resolv_conf;
 use crate::dry_run;
 
-/// Gives the names of the first address of each pair to the second.
+/// Replaces the first address of each pair with the second address, keeping the names.
 pub fn rewrite_addresses(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
     let (file, before) = resolv_conf::open_and_read(path, true)?;
     let after = replace_addresses_in_text(&before, pairs);
     if after == before || dry_run::is_enabled() {
         return Ok(());
     }
-    // The engine has mounted this very file, so it is written and not replaced.
+
+    // Write in place instead of replacing the file, because the engine has bind-mounted this inode.
     file.write_all_at(after.as_bytes(), 0)?;
     file.set_len(after.len() as u64)
 }
 
 fn replace_addresses_in_text(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
-    let line = |line: &str| {
+    let rewrite_line = |line: &str| {
         let (address, names) = line.split_once('\t')?;
         let address: IpAddr = address.parse().ok()?;
         let (_, new) = pairs.iter().find(|(old, _)| *old == address)?;
@@ -29,7 +30,7 @@ fn replace_addresses_in_text(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
     };
     let lines = text.split_inclusive('\n');
     lines
-        .map(|old| line(old).unwrap_or_else(|| old.into()))
+        .map(|old| rewrite_line(old).unwrap_or_else(|| old.into()))
         .collect()
 }
 

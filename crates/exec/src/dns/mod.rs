@@ -1,4 +1,5 @@
-//! The changes for DNS: port 53, the guards in containers, resolv.conf and /etc/hosts.
+//! System changes for DNS: redirecting port 53, blocking Docker's DNS server in containers, and
+//! editing `resolv.conf` and `/etc/hosts`.
 
 pub mod divert;
 pub mod docker;

@@ -1,9 +1,11 @@
-//! Brings questions for port 53 to netpipe, which listens at another port and leaves that one to others.
+//! Redirects DNS queries for port 53 to netpipe, which listens on another port and leaves port 53
+//! free for other servers.
 //!
-//! The port of a packet is rewritten after all filters, and that of an answer before them. So firewalls
-//! and connection tracking see port 53 alone, and no state outlives the table, which ends when the server is stopped.
+//! A query's port is rewritten after all filters, and a reply's port before them. So firewalls and
+//! connection tracking see only port 53, and no state outlives the table, which is deleted when the
+//! server stops.
 //!
-//! | Question to an address of netpipe | Goes to |
+//! | Query to an address of netpipe | Goes to |
 //! |---|---|
 //! | from a container on that bridge; the probe | netpipe |
 //! | all others | another server at port 53 if there is one, otherwise netpipe |
@@ -20,19 +22,20 @@ use netpipe_sys::firewall::{
 
 pub const DNS_PORT: u16 = 53;
 
-/// netpipe's port, above those that the kernel gives to clients by default.
+/// The port of netpipe's DNS server. It is above the kernel's default ephemeral ports.
 pub const NETPIPE_DNS_PORT: u16 = 61053;
 
-/// Before the translations of the engines, which are at -100.
+/// A chain priority that runs before the container engines' NAT chains, which have priority -100.
 pub(super) const PRIORITY_BEFORE_ENGINE_NAT: i32 = -110;
-/// Before connection tracking and the table `raw`.
+/// A chain priority that runs before connection tracking and the `raw` table.
 pub(super) const PRIORITY_FIRST: i32 = -450;
 pub(super) const PRIORITY_LAST: i32 = 1 << 30;
 
 const SERVERS_SET: &str = "servers";
 const CLIENTS_SET: &str = "askers";
 
-/// The addresses at which netpipe listens, and each container with the one that it asks.
+/// The addresses on which netpipe's DNS server listens, and each container's address paired with
+/// the server address that it queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RedirectedServerAndClientIps {
     pub servers: BTreeSet<IpAddr>,
@@ -46,9 +49,10 @@ pub struct DnsRedirectTable {
 }
 
 impl DnsRedirectTable {
-    /// Makes the table, or takes the former server's. `probe` is the question by which commands find the server.
+    /// Creates the table, or inherits it from the previous DNS server process. `probe` is the query
+    /// by which commands detect the server.
     pub fn create_or_inherit(probe: &[u8]) -> Result<Self> {
-        let cannot = || "cannot create the nftables table `netpipe-dns`".to_owned();
+        let error_message = || "cannot create the nftables table `netpipe-dns`".to_owned();
         let create = || {
             SocketOwnedTable::create(
                 "dns",
@@ -56,18 +60,20 @@ impl DnsRedirectTable {
                 &build_redirect_nft_chains(probe),
             )
         };
-        let (socket, kept) = fd_store::claim_or_create_fd("h", create).or_fail_with(cannot)?;
+        let (socket, stored_fd) =
+            fd_store::claim_or_create_fd("h", create).or_fail_with(error_message)?;
         Ok(Self {
-            _kept: kept,
-            table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(cannot)?,
+            _kept: stored_fd,
+            table: SocketOwnedTable::from_socket("dns", socket).or_fail_with(error_message)?,
             now: RedirectedServerAndClientIps::default(),
         })
     }
 
-    pub fn write_addresses(&mut self, wanted: RedirectedServerAndClientIps) -> Result<()> {
-        if wanted == self.now {
+    pub fn write_addresses(&mut self, desired: RedirectedServerAndClientIps) -> Result<()> {
+        if desired == self.now {
             return Ok(());
         }
+
         let element = |stem, addresses: &[IpAddr]| {
             let key = Vec::from_iter(addresses.iter().copied().map(NftValue::Address));
             SetElement::new(
@@ -76,21 +82,27 @@ impl DnsRedirectTable {
                 &[],
             )
         };
-        let mut all = Vec::from_iter(wanted.servers.iter().map(|ip| element(SERVERS_SET, &[*ip])));
-        for (from, to) in &wanted.askers {
-            all.push(element(CLIENTS_SET, &[*from, *to]));
+        let mut elements = Vec::from_iter(
+            desired
+                .servers
+                .iter()
+                .map(|ip| element(SERVERS_SET, &[*ip])),
+        );
+        for (client, server) in &desired.askers {
+            elements.push(element(CLIENTS_SET, &[*client, *server]));
         }
-        let filled = self
+
+        let result = self
             .table
-            .replace_set_elements(&build_server_and_client_nft_sets(), &all);
-        filled.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
-        self.now = wanted;
+            .replace_set_elements(&build_server_and_client_nft_sets(), &elements);
+        result.or_fail_with(|| "cannot change the nftables table `netpipe-dns`".into())?;
+        self.now = desired;
         Ok(())
     }
 }
 
 fn build_server_and_client_nft_sets() -> Vec<NftSet> {
-    let both = |family| {
+    let sets_of_family = |family| {
         let set = |stem, key: &[NftDataType]| {
             NftSet::new(NftSet::name_with_family_suffix(stem, family), key, &[])
         };
@@ -100,55 +112,59 @@ fn build_server_and_client_nft_sets() -> Vec<NftSet> {
             set(CLIENTS_SET, &[address, address]),
         ]
     };
-    IpFamily::ALL.into_iter().flat_map(both).collect()
+    IpFamily::ALL.into_iter().flat_map(sets_of_family).collect()
 }
 
-fn build_set_match(stem: &str, family: IpFamily, ends: &[PacketSide]) -> NftExpr {
-    let key = ends.iter().map(|end| SetKeyField::Address(family, *end));
+fn build_set_match(stem: &str, family: IpFamily, sides: &[PacketSide]) -> NftExpr {
+    let key = sides.iter().map(|side| SetKeyField::Address(family, *side));
     NftExpr::In(NftSet::name_with_family_suffix(stem, family), key.collect())
 }
 
 fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
-    let mut keep = Vec::new();
-    let mut take = Vec::new();
-    let mut rest = Vec::new();
-    let mut back = Vec::new();
+    let mut keep_rules = Vec::new();
+    let mut query_rules = Vec::new();
+    let mut fallback_rules = Vec::new();
+    let mut answer_rules = Vec::new();
+
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
-        let asks = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
+        let is_query = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
         let to_agent = |rule: &Vec<NftExpr>| {
             build_port_rewrite_nft_rules(rule, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
         };
-        rest.push(vec![asks.clone(), NftExpr::HasSocket, NftExpr::Accept]);
+        fallback_rules.push(vec![is_query.clone(), NftExpr::HasSocket, NftExpr::Accept]);
         for family in IpFamily::ALL {
             let to_server = vec![
-                asks.clone(),
+                is_query.clone(),
                 build_set_match(SERVERS_SET, family, &[PacketSide::Destination]),
             ];
-            let is_asker = build_set_match(
+            let is_client = build_set_match(
                 CLIENTS_SET,
                 family,
                 &[PacketSide::Source, PacketSide::Destination],
             );
-            let mut own = vec![vec![asks.clone(), is_asker]];
+
+            let mut netpipe_matches = vec![vec![is_query.clone(), is_client]];
             if transport == L4Protocol::Udp {
-                own.push(concat_matches_and_final_expr(
+                netpipe_matches.push(concat_matches_and_final_expr(
                     &to_server,
                     NftExpr::Datagram(probe.to_vec()),
                 ));
             }
-            // Otherwise `docker run -p 53:53` would take them.
-            keep.extend(
-                own.iter().map(|rule| {
+            // Keep these queries from being translated, or `docker run -p 53:53` would capture
+            // them.
+            keep_rules.extend(
+                netpipe_matches.iter().map(|rule| {
                     concat_matches_and_final_expr(rule, NftExpr::KeepDestination(family))
                 }),
             );
-            take.extend(own.iter().flat_map(to_agent));
-            rest.extend(to_agent(&to_server));
+            query_rules.extend(netpipe_matches.iter().flat_map(to_agent));
+            fallback_rules.extend(to_agent(&to_server));
+
             let answer = [
                 NftExpr::Port(transport, PacketSide::Source, NETPIPE_DNS_PORT),
                 build_set_match(SERVERS_SET, family, &[PacketSide::Source]),
             ];
-            back.extend(build_port_rewrite_nft_rules(
+            answer_rules.extend(build_port_rewrite_nft_rules(
                 &answer,
                 transport,
                 PacketSide::Source,
@@ -156,7 +172,8 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
             ));
         }
     }
-    take.extend(rest);
+
+    query_rules.extend(fallback_rules);
     let chain = |name, hook, priority, rules| NftChain {
         is_nat: priority == PRIORITY_BEFORE_ENGINE_NAT,
         ..NftChain::new_base(name, hook, priority, rules)
@@ -166,26 +183,34 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
             "keep",
             NfHook::Prerouting,
             PRIORITY_BEFORE_ENGINE_NAT,
-            keep.clone(),
+            keep_rules.clone(),
         ),
-        chain("keep_own", NfHook::Output, PRIORITY_BEFORE_ENGINE_NAT, keep),
-        chain("questions", NfHook::Input, PRIORITY_LAST, take),
-        chain("answers", NfHook::Output, PRIORITY_FIRST, back),
+        chain(
+            "keep_own",
+            NfHook::Output,
+            PRIORITY_BEFORE_ENGINE_NAT,
+            keep_rules,
+        ),
+        chain("questions", NfHook::Input, PRIORITY_LAST, query_rules),
+        chain("answers", NfHook::Output, PRIORITY_FIRST, answer_rules),
     ]
 }
 
-/// The rules that rewrite a port. `matches` must test that port, so that only one of them applies.
+/// Builds the rules that rewrite a port. `matches` must test that same port, so that only one of
+/// the rules applies to a packet.
 pub(super) fn build_port_rewrite_nft_rules(
     matches: &[NftExpr],
     transport: L4Protocol,
-    end: PacketSide,
+    side: PacketSide,
     port: u16,
 ) -> Vec<Vec<NftExpr>> {
-    let bare = (transport == L4Protocol::Udp).then_some(NftExpr::SetPortWithoutChecksum(end, port));
-    let all = bare
+    let without_checksum =
+        (transport == L4Protocol::Udp).then_some(NftExpr::SetPortWithoutChecksum(side, port));
+    let actions = without_checksum
         .into_iter()
-        .chain([NftExpr::SetPort(transport, end, port)]);
-    all.map(|last| concat_matches_and_final_expr(matches, last))
+        .chain([NftExpr::SetPort(transport, side, port)]);
+    actions
+        .map(|action| concat_matches_and_final_expr(matches, action))
         .collect()
 }
 

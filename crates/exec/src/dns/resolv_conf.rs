@@ -1,7 +1,7 @@
-//! netpipe's lines in the resolv.conf(5) that an engine has made for a container.
+//! Edits netpipe's lines in the resolv.conf(5) file that an engine has created for a container.
 //!
-//! Each of them follows a comment that marks it, and the engine's lines stay, at most commented out. So
-//! netpipe's can be found, replaced and removed.
+//! Each of netpipe's lines follows a marker comment, and the engine's lines are kept, at most
+//! commented out. So netpipe's lines can always be found, replaced and removed.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 use crate::dns::divert::DOCKER_DNS_IP;
 use crate::dry_run;
 
-/// The most bytes of such a file.
+/// The size limit for a `resolv.conf` or `hosts` file, in bytes.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
 const NETPIPE_MARKER_COMMENT: &str = "# netpipe's agent, for the names of other hosts' containers";
-/// The start of an engine's line that is hidden.
+/// The prefix that comments out an engine's line because of an outbound access list.
 const HIDDEN_BY_ACCESS_LIST_PREFIX: &str = "# hidden by netpipe, because of the list `out`: ";
 const HIDDEN_FALLBACK_PREFIX: &str = "# hidden by netpipe, so that its names stay private: ";
 const PID_COMMENT_PREFIX: &str = "; process ";
@@ -26,23 +26,25 @@ const PID_COMMENT_PREFIX: &str = "; process ";
 /// The domain below which netpipe answers all its names, and forwards none.
 pub const INTERNAL_DOMAIN: &str = "netpipe.internal";
 
-/// netpipe, as the first server of a file.
+/// netpipe's entry as the first name server in a `resolv.conf`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetpipeNameserver {
     pub server: IpAddr,
-    /// The container's process, through which netpipe reaches the engine's server. The container can
-    /// write the file, so this is no more than a hint.
+    /// The PID of the container's process, through whose namespace netpipe reaches the engine's DNS
+    /// server. The container can write the file, so this is only a hint.
     pub process: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
+    /// netpipe's entry, or `None` if netpipe is not listed.
     pub listed: Option<NetpipeNameserver>,
     /// Whether the engine's servers are commented out while netpipe is listed.
     pub is_alone: bool,
-    /// The same for as long as netpipe's DNS server is in use. musl asks all servers at once.
+    /// Whether the engine's servers are commented out for as long as netpipe's DNS server is in
+    /// use. This is needed because musl queries all servers at once.
     pub hides_fallback: bool,
-    /// All lines but netpipe's.
+    /// The file's text without netpipe's lines.
     pub engines: String,
 }
 
@@ -51,8 +53,8 @@ impl ResolvConf {
         Ok(Self::parse(&open_and_read(path, false)?.1))
     }
 
-    /// Whether Docker's server is the only one that the engine has named. A file with others is
-    /// somebody's own.
+    /// Returns whether Docker's embedded server is the only name server that the engine has listed.
+    /// A file with other servers has been customised.
     pub fn has_only_docker_nameserver(&self) -> bool {
         parse_nameservers(&self.engines) == [DOCKER_DNS_IP]
     }
@@ -63,11 +65,14 @@ impl ResolvConf {
         let before = Self::parse(&text);
         let mut after = before.clone();
         edit(&mut after);
+
         if after == before || dry_run::is_enabled() {
             return Ok(());
         }
-        // The engine has mounted this very file, so it is written and not replaced. The container may
-        // read it at any moment, so it is never empty, and never has a rest of the old text.
+
+        // Write in place instead of replacing the file, because the engine has bind-mounted this
+        // inode. The container may read the file at any moment, so pad the new text: the file is
+        // then never empty and never ends in leftover old text.
         let new = after.render();
         let padding = "\n".repeat(text.len().saturating_sub(new.len()));
         file.write_all_at(format!("{new}{padding}").as_bytes(), 0)?;
@@ -75,59 +80,65 @@ impl ResolvConf {
     }
 
     fn parse(text: &str) -> Self {
-        let mut listed = None;
-        let mut engines = String::new();
+        let mut netpipe_server = None;
+        let mut engine_lines = String::new();
         let mut lines = text.split_inclusive('\n').peekable();
         while let Some(line) = lines.next() {
-            let Some(note) = line.strip_prefix(NETPIPE_MARKER_COMMENT) else {
-                engines += line
+            let Some(marker_suffix) = line.strip_prefix(NETPIPE_MARKER_COMMENT) else {
+                engine_lines += line
                     .trim_start_matches(HIDDEN_BY_ACCESS_LIST_PREFIX)
                     .trim_start_matches(HIDDEN_FALLBACK_PREFIX);
                 continue;
             };
-            let process = note.strip_prefix(PID_COMMENT_PREFIX);
+
+            let process = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
             let process = process.and_then(|number| number.trim().parse().ok());
-            let is_own =
+            let is_netpipe_line =
                 |line: &&str| !parse_nameservers(line).is_empty() || line.contains(INTERNAL_DOMAIN);
             let server = lines
-                .next_if(is_own)
+                .next_if(is_netpipe_line)
                 .and_then(|line| parse_nameservers(line).pop());
-            listed = listed.or(server.map(|server| NetpipeNameserver { server, process }));
+            netpipe_server =
+                netpipe_server.or(server.map(|server| NetpipeNameserver { server, process }));
         }
-        let is_alone = text
+
+        let is_only_server = text
             .lines()
             .any(|line| line.starts_with(HIDDEN_BY_ACCESS_LIST_PREFIX));
         Self {
-            listed,
-            is_alone,
+            listed: netpipe_server,
+            is_alone: is_only_server,
             hides_fallback: text.contains(HIDDEN_FALLBACK_PREFIX),
-            engines,
+            engines: engine_lines,
         }
     }
 
     fn render(&self) -> String {
-        let engines = &self.engines;
+        let engine_lines = &self.engines;
         let Some(NetpipeNameserver { server, process }) = self.listed else {
-            return engines.clone();
+            return engine_lines.clone();
         };
-        let note = process.map_or_else(String::new, |pid| format!("{PID_COMMENT_PREFIX}{pid}"));
-        let mut text = format!("{NETPIPE_MARKER_COMMENT}{note}\nnameserver {server}\n");
-        for line in engines.split_inclusive('\n') {
-            for (is_hidden, mark) in [
+
+        let pid_comment =
+            process.map_or_else(String::new, |pid| format!("{PID_COMMENT_PREFIX}{pid}"));
+        let mut text = format!("{NETPIPE_MARKER_COMMENT}{pid_comment}\nnameserver {server}\n");
+        for line in engine_lines.split_inclusive('\n') {
+            for (is_hidden, prefix) in [
                 (self.is_alone, HIDDEN_BY_ACCESS_LIST_PREFIX),
                 (self.hides_fallback, HIDDEN_FALLBACK_PREFIX),
             ] {
-                text.extend((is_hidden && !parse_nameservers(line).is_empty()).then_some(mark));
+                text.extend((is_hidden && !parse_nameservers(line).is_empty()).then_some(prefix));
             }
             text += line;
         }
-        match search_list_with_netpipe_domain_first(engines).as_slice() {
+
+        match search_list_with_netpipe_domain_first(engine_lines).as_slice() {
             [] => text,
-            // Resolvers take the last such line.
-            all => format!(
+            // Append the `search` line, because resolvers use the last one.
+            domains => format!(
                 "{}\n{NETPIPE_MARKER_COMMENT}\nsearch {}\n",
                 strip_trailing_newline(&text),
-                all.join(" ")
+                domains.join(" ")
             ),
         }
     }
@@ -137,50 +148,55 @@ fn strip_trailing_newline(text: &str) -> &str {
     text.strip_suffix('\n').unwrap_or(text)
 }
 
-/// Opens a regular file, not through a link. The container may hold a lease on it, for which nobody waits.
-pub(super) fn open_and_read(path: &Path, writes: bool) -> io::Result<(File, String)> {
+/// Opens and reads a regular file without following symlinks. Opens it nonblocking, so that a file
+/// lease held by the container cannot stall netpipe.
+pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, String)> {
     let mut options = File::options();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
-    let file = options.read(true).write(writes).open(path)?;
+    let file = options.read(true).write(writable).open(path)?;
     let mut text = String::new();
     if !file.metadata()?.is_file()
         || (&file).take(MAX_FILE_BYTES).read_to_string(&mut text)? as u64 == MAX_FILE_BYTES
     {
-        let why = "it is no file of less than 64 KiB";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        let message = "it is no file of less than 64 KiB";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok((file, text))
 }
 
-/// The words behind the keyword, of each line that has one of these.
+/// Returns the arguments of each line that starts with one of `keywords`.
 fn parse_directive_args<'t>(text: &'t str, keywords: &[&str]) -> Vec<Vec<&'t str>> {
-    let lines = text.lines().map(str::split_whitespace);
-    let lines = lines.filter_map(|mut words| keywords.contains(&words.next()?).then_some(words));
-    lines.map(Iterator::collect).collect()
+    text.lines()
+        .map(str::split_whitespace)
+        .filter_map(|mut words| keywords.contains(&words.next()?).then_some(words))
+        .map(Iterator::collect)
+        .collect()
 }
 
 pub fn parse_nameservers(text: &str) -> Vec<IpAddr> {
-    let lines = parse_directive_args(text, &["nameserver"]).into_iter();
-    let words = lines.filter_map(|words| words.first()?.split('%').next());
-    words.filter_map(|word| word.parse().ok()).collect()
+    parse_directive_args(text, &["nameserver"])
+        .into_iter()
+        .filter_map(|args| args.first()?.split('%').next())
+        .filter_map(|address| address.parse().ok())
+        .collect()
 }
 
-/// The search list as the file has it.
+/// Returns the file's search list, from its last `search` or `domain` line.
 pub fn parse_search_domains(text: &str) -> Vec<&str> {
     let last = parse_directive_args(text, &["search", "domain"]).pop();
     last.unwrap_or_default()
 }
 
-/// The search list of a file with [`INTERNAL_DOMAIN`] first, so that no wildcard in another domain hides a
-/// container; empty if short names are asked first as they are. `ndots:0` would do that too, but
-/// makes musl ignore the list.
+/// Returns the file's search list with [`INTERNAL_DOMAIN`] first, so that a wildcard in another
+/// domain cannot hide a container. Empty if short names are already queried unchanged first.
+/// Setting `ndots:0` would achieve that too, but makes musl ignore the search list.
 pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
     let mut options = parse_directive_args(text, &["options"])
         .into_iter()
         .flatten();
-    let is_asked_first = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
+    let has_ndots_zero = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
     let mut domains = parse_search_domains(text);
-    domains.retain(|domain| ![".", INTERNAL_DOMAIN].contains(domain) && !is_asked_first);
+    domains.retain(|domain| ![".", INTERNAL_DOMAIN].contains(domain) && !has_ndots_zero);
     if !domains.is_empty() {
         domains.insert(0, INTERNAL_DOMAIN);
     }
@@ -197,29 +213,35 @@ mod tests {
     #[test]
     fn netpipes_lines_come_and_go_without_a_trace() {
         let server = "10.0.0.1".parse().unwrap();
-        for engines in [
+        for engine_lines in [
             "",
             "nameserver 127.0.0.11\noptions ndots:0\n",
             "# Generated\n\nnameserver 192.0.2.1\nsearch a.test b.test\noptions rotate\n\n",
         ] {
             for process in [None, Some(7)] {
                 let file = ResolvConf {
-                    hides_fallback: engines.starts_with('#'),
+                    hides_fallback: engine_lines.starts_with('#'),
                     listed: Some(NetpipeNameserver { server, process }),
-                    is_alone: process.is_some() && !engines.is_empty(),
-                    engines: engines.into(),
+                    is_alone: process.is_some() && !engine_lines.is_empty(),
+                    engines: engine_lines.into(),
                 };
+
                 let text = file.render();
-                let is_only = super::parse_nameservers(&text) == [server];
-                let hides = file.is_alone || file.hides_fallback;
-                assert_eq!(is_only, hides || engines.is_empty());
+                let is_only_server = super::parse_nameservers(&text) == [server];
+                let hides_engine_servers = file.is_alone || file.hides_fallback;
+                assert_eq!(
+                    is_only_server,
+                    hides_engine_servers || engine_lines.is_empty()
+                );
                 assert_eq!(text.lines().nth(1), Some("nameserver 10.0.0.1"));
                 assert_eq!(ResolvConf::parse(&text), file);
+
                 // The container adds a line.
                 let added = ResolvConf::parse(&format!("{text}options edns0\n"));
-                assert_eq!(added.engines, format!("{engines}options edns0\n"));
+                assert_eq!(added.engines, format!("{engine_lines}options edns0\n"));
             }
         }
+
         let bare = ResolvConf::parse(&format!(
             "{NETPIPE_MARKER_COMMENT}\noptions edns0\n{NETPIPE_MARKER_COMMENT}"
         ));
@@ -228,7 +250,7 @@ mod tests {
 
     #[test]
     fn the_agents_domain_is_searched_first() {
-        for (text, wanted) in [
+        for (text, expected) in [
             ("nameserver 192.0.2.1", ""),
             ("search .", ""),
             ("search a b\noptions ndots:5", "netpipe.internal a b"),
@@ -238,7 +260,7 @@ mod tests {
         ] {
             assert_eq!(
                 search_list_with_netpipe_domain_first(text).join(" "),
-                wanted,
+                expected,
                 "{text}"
             );
         }
