@@ -1,4 +1,7 @@
-//! `netpipe kv` and `netpipe service`: the commands of the store. It must not know tenants or containers.
+//! The `netpipe kv` and `netpipe service` commands, which operate on an etcd-compatible store. This
+//! crate must not know tenants or containers.
+//!
+//! Start reading at `client::KvClientCommand::run`.
 
 mod client;
 #[cfg(feature = "cluster")]
@@ -12,8 +15,8 @@ use netpipe_base::Result;
 use netpipe_console::GlobalOptions;
 use netpipe_console::output::ConsolePrinter;
 
-/// `netpipe kv` for clap. Its many subcommands are defined only when it is called, because that
-/// takes longer than most other commands run.
+/// The clap arguments of `netpipe kv`. Its many subcommands are defined only when it is invoked,
+/// because defining them takes longer than most other commands run.
 #[derive(Debug)]
 pub struct LazyKvArgs(Box<KvArgs>);
 
@@ -56,7 +59,8 @@ enum KvSubcommand {
     Own(member::KvServerSubcommand),
 }
 
-/// Defines the subcommands; `serve` hides the options of clients, but for those that it has too.
+/// Defines the `netpipe kv` subcommands. `serve` hides the global client options, except those that
+/// it defines itself.
 fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
     let command = KvArgs::augment_args(command);
     let globals: Vec<_> = command
@@ -64,18 +68,24 @@ fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
         .filter(|argument| argument.is_global_set())
         .map(|argument| argument.clone().global(false).hide(true).env(None::<&str>))
         .collect();
+
     match command.find_subcommand("serve") {
         Some(_) => command.mut_subcommand("serve", |serve| {
-            let has = |id| serve.get_arguments().any(|own| own.get_id() == id);
-            let others = globals.iter().filter(|one| !has(one.get_id()));
-            let others: Vec<_> = others.cloned().collect();
-            serve.args(others)
+            let is_defined = |id| {
+                serve
+                    .get_arguments()
+                    .any(|argument| argument.get_id() == id)
+            };
+            let hidden = globals.iter().filter(|global| !is_defined(global.get_id()));
+            let hidden: Vec<_> = hidden.cloned().collect();
+            serve.args(hidden)
         }),
         None => command,
     }
 }
 
-// `netpipe service`, which is `netpipe kv service` too. Its help is that of its subcommands' enum.
+// `netpipe service`, also available as `netpipe kv service`. Its help text comes from the
+// subcommand enum, so this is not a doc comment.
 #[derive(Debug, Args)]
 pub struct ServiceArgs {
     #[command(flatten)]
@@ -123,14 +133,14 @@ impl LazyKvArgs {
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         match self.0.command {
-            KvSubcommand::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+            KvSubcommand::Verb(command) => command.run(&self.0.connect, global, out, tenants),
             #[cfg(feature = "cluster")]
             KvSubcommand::Own(_) => member::exec_member_binary(),
         }
     }
 
-    /// Runs subcommands that need the code of a member. Only the program `netpipe-member` calls
-    /// this, so that `netpipe` does not contain that code.
+    /// Runs the subcommands that need the store server's code. Only the `netpipe-member` program
+    /// calls this, so that `netpipe` does not contain that code.
     #[cfg(feature = "cluster")]
     pub fn run_in_member_binary(
         self,
@@ -140,8 +150,8 @@ impl LazyKvArgs {
     ) -> Result<()> {
         match self.0.command {
             KvSubcommand::Own(command) => command.run(&self.0.connect, global, out),
-            KvSubcommand::Verb(client::KvClientCommand::Snapshot(verb)) => verb.restore(out),
-            KvSubcommand::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+            KvSubcommand::Verb(client::KvClientCommand::Snapshot(command)) => command.restore(out),
+            KvSubcommand::Verb(command) => command.run(&self.0.connect, global, out, tenants),
         }
     }
 }

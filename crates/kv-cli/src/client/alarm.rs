@@ -23,19 +23,21 @@ impl AlarmSubcommand {
             Self::List => AlarmAction::Get,
             Self::Disarm => AlarmAction::Deactivate,
         };
-        let mut found =
+
+        let mut response =
             call_rpc!(remote.call_at_most_once(maintenance.alarm(pb::AlarmRequest::default())))?;
         if action == AlarmAction::Deactivate {
-            for alarm in &found.alarms {
-                let end = pb::AlarmRequest {
+            for alarm in &response.alarms {
+                let request = pb::AlarmRequest {
                     action: action.into(),
                     member_id: alarm.member_id,
                     alarm: alarm.alarm,
                 };
-                found.header = call_rpc!(remote.call_at_most_once(maintenance.alarm(end)))?.header;
+                response.header =
+                    call_rpc!(remote.call_at_most_once(maintenance.alarm(request)))?.header;
             }
         }
-        printer.print(&found)
+        printer.print(&response)
     }
 }
 

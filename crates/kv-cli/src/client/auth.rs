@@ -26,12 +26,12 @@ impl AuthSubcommand {
         match self {
             Self::Enable => ensure_root_role_and_enable(&remote, printer).await,
             Self::Disable => {
-                let done = call_rpc!(
+                let response = call_rpc!(
                     remote.call_at_most_once(auth.auth_disable(pb::AuthDisableRequest {}))
                 )?;
                 let json = json_object! { "enabled": false };
                 printer.print(&SuccessMessage::new(
-                    done.header,
+                    response.header,
                     "Authentication Disabled",
                     json,
                 ))
@@ -50,7 +50,7 @@ async fn ensure_root_role_and_enable(
     let enable = || async {
         call_rpc!(remote.call_at_most_once(auth.auth_enable(pb::AuthEnableRequest {})))
     };
-    let done = match enable().await {
+    let response = match enable().await {
         Err(error) if is_missing_root_role_error(&error) => {
             let name = || "root".to_owned();
             match call_rpc!(
@@ -66,17 +66,18 @@ async fn ensure_root_role_and_enable(
             call_rpc!(remote.call_at_most_once(auth.user_grant_role(grant)))?;
             enable().await?
         }
-        done => done?,
+        response => response?,
     };
+
     let json = json_object! { "enabled": true };
     printer.print(&SuccessMessage::new(
-        done.header,
+        response.header,
         "Authentication Enabled",
         json,
     ))
 }
 
-/// Whether the error is that the user `root` lacks the role `root`.
+/// Returns whether the error says that the user `root` lacks the role `root`.
 fn is_missing_root_role_error(error: &Error) -> bool {
     error
         .to_string()

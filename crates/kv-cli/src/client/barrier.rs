@@ -86,14 +86,14 @@ impl BarrierSubcommand {
             }
             Self::Wait { name } => {
                 let key = os_string_into_bytes(name);
-                let turns = ExactlyOnceWriteStore::from_store(store, &key)?;
+                let store = ExactlyOnceWriteStore::from_store(store, &key)?;
                 loop {
-                    let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
-                    if found.kvs.is_empty() {
+                    let response = store.kv.range(&RangeRequest::for_key(key.clone()))?;
+                    if response.kvs.is_empty() {
                         return print_barrier_state("open", printer);
                     }
                     let range = (key.clone(), Vec::new());
-                    turns.wait_for_change("barrier wait", range, found.revision)?;
+                    store.wait_for_change("barrier wait", range, response.revision)?;
                 }
             }
             Self::Meet { name, count, ttl } => {
@@ -115,8 +115,9 @@ fn print_barrier_state(state: &str, printer: ResponsePrinter<'_>) -> Result<()> 
     ))
 }
 
-/// Waits at a place as one of `count`. Below `NAME/here/`, each has a key of its own for as long as it
-/// waits. `NAME/gone` has the revision up to which those who came have gone on.
+/// Waits until `count` programs have reached the barrier. Each waiting program has its own key
+/// below `NAME/here/`. The key `NAME/gone` holds the revision up to which waiters have been
+/// released.
 async fn join_rendezvous_and_wait(
     remote: KvServerConnection,
     name: Vec<u8>,
@@ -124,30 +125,35 @@ async fn join_rendezvous_and_wait(
     ttl: i64,
 ) -> Result<()> {
     let mut session = LeaseSession::start(&remote, ttl).await?;
-    let place = RendezvousBarrier {
+    let barrier = RendezvousBarrier {
         here: [&name, &b"/here/"[..]].concat(),
         gone: [&name, &b"/gone"[..]].concat(),
         count: count as usize,
     };
-    let own = format!("{:016x}", session.lease_id());
-    let own = [&place.here, own.as_bytes()].concat();
+
+    let own_id = format!("{:016x}", session.lease_id());
+    let own_key = [&barrier.here, own_id.as_bytes()].concat();
     let request = pb::PutRequest {
-        key: own.clone(),
+        key: own_key.clone(),
         lease: session.lease_id(),
         ..pb::PutRequest::default()
     };
-    let waited = async {
+
+    let wait = async {
         call_rpc!(remote.call_with_failover(kv.put(request)))?;
-        let range = (place.gone.clone(), prefix_range_end(&place.here));
+        let range = (barrier.gone.clone(), prefix_range_end(&barrier.here));
         let mut changes = KeyRangeWatcher::new(&remote, range);
         loop {
-            let found = changes.next_snapshot().await?;
-            if place.is_waiter_released(&own, &found.kvs)? {
+            let snapshot = changes.next_snapshot().await?;
+            if barrier.is_waiter_released(&own_key, &snapshot.kvs)? {
                 return Ok(());
             }
-            if let Some(group) = place.build_group_release_txn(&found.kvs) {
-                // Another one may have done it already, which this one then sees.
-                while let Err(error) = call_rpc!(remote.call_with_failover(kv.txn(group.clone()))) {
+            if let Some(release_txn) = barrier.build_group_release_txn(&snapshot.kvs) {
+                // Another waiter may have released the group already. The next snapshot then shows
+                // that.
+                while let Err(error) =
+                    call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone())))
+                {
                     if error.kind() != ErrorKind::Unreachable {
                         return Err(error);
                     }
@@ -156,10 +162,11 @@ async fn join_rendezvous_and_wait(
             }
         }
     };
-    let waited = session.run_with_keep_alive(waited).await;
-    // The lease ends by itself if it cannot be ended now.
+
+    let result = session.run_with_keep_alive(wait).await;
+    // Ignore errors: the lease expires by itself if it cannot be revoked now.
     let _ = session.revoke_lease().await;
-    waited
+    result
 }
 
 struct RendezvousBarrier {
@@ -171,31 +178,38 @@ struct RendezvousBarrier {
 type KeyValueSlice = [netpipe_store::proto::mvccpb::KeyValue];
 
 impl RendezvousBarrier {
-    /// The revision up to which all have gone on, and that at which this was written.
+    /// Returns the revision up to which waiters have been released, and the revision at which that
+    /// value was written.
     fn last_release_revisions(&self, kvs: &KeyValueSlice) -> (i64, i64) {
-        let gone = kvs.iter().find(|kv| kv.key == self.gone);
+        let released = kvs.iter().find(|kv| kv.key == self.gone);
         let revision = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
-        gone.map_or((0, 0), |kv| {
+        released.map_or((0, 0), |kv| {
             (revision(&kv.value).unwrap_or(0), kv.mod_revision)
         })
     }
 
-    fn is_waiter_released(&self, own: &[u8], kvs: &KeyValueSlice) -> Result<bool> {
-        let own = kvs.iter().find(|kv| kv.key == own);
-        let own = own.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
-        Ok(own.create_revision <= self.last_release_revisions(kvs).0)
+    fn is_waiter_released(&self, own_key: &[u8], kvs: &KeyValueSlice) -> Result<bool> {
+        let waiter = kvs.iter().find(|kv| kv.key == own_key);
+        let waiter =
+            waiter.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
+        Ok(waiter.create_revision <= self.last_release_revisions(kvs).0)
     }
 
-    /// Lets the next group go on, if it is complete.
+    /// Builds the transaction that releases the next group, or returns `None` if the group is not
+    /// complete.
     fn build_group_release_txn(&self, kvs: &KeyValueSlice) -> Option<pb::TxnRequest> {
-        let (gone, written) = self.last_release_revisions(kvs);
-        let here = kvs.iter().filter(|kv| kv.key.starts_with(&self.here));
-        let mut here: Vec<i64> = here.map(|kv| kv.create_revision).collect();
-        here.retain(|revision| *revision > gone);
-        here.sort_unstable();
-        let last = here.get(self.count - 1)?;
-        let same = Compare::mod_revision_equals(self.gone.clone(), written);
-        let gone = Op::put(self.gone.clone(), last.to_string());
-        Some(Txn::when([same]).then([gone]).into())
+        let (released_up_to, written_at) = self.last_release_revisions(kvs);
+        let mut waiting: Vec<i64> = kvs
+            .iter()
+            .filter(|kv| kv.key.starts_with(&self.here))
+            .map(|kv| kv.create_revision)
+            .filter(|revision| *revision > released_up_to)
+            .collect();
+        waiting.sort_unstable();
+        let last = waiting.get(self.count - 1)?;
+
+        let is_unchanged = Compare::mod_revision_equals(self.gone.clone(), written_at);
+        let release = Op::put(self.gone.clone(), last.to_string());
+        Some(Txn::when([is_unchanged]).then([release]).into())
     }
 }

@@ -11,10 +11,11 @@ use super::prelude::*;
 use super::value_format::parse_duration;
 use netpipe_store::types::prefix_range_end;
 
-/// The size of keys and values, as in etcdctl.
+/// The size of the test keys in bytes, as in etcdctl. The same goes for `VALUE_BYTES`.
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
-/// The limits for the slowest put, and for the standard deviation.
+/// The check fails if any put takes longer than this, or if the standard deviation exceeds
+/// `MAX_STDDEV_SECS`.
 const MAX_PUT_LATENCY_SECS: f64 = 0.5;
 const MAX_STDDEV_SECS: f64 = 0.1;
 
@@ -65,7 +66,7 @@ pub enum PerfWorkloadSize {
 }
 
 impl PerfWorkloadSize {
-    /// The number of clients, and of puts a second.
+    /// Returns the number of clients, and the number of puts per second.
     fn clients_and_rate(self) -> (usize, u32) {
         match self {
             Self::Small => (50, 150),
@@ -88,32 +89,35 @@ impl CheckPerfArgs {
         self.require_empty_prefix(remote).await?;
         let (count, rate) = self.load.clients_and_rate();
         let clients = try_join_all((0..count).map(|_| remote.open_new_connection())).await?;
-        let found = PutResults::default();
-        let pace = RateLimiter::new(rate, self.duration);
+        let results = PutResults::default();
+        let limiter = RateLimiter::new(rate, self.duration);
+
         let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress_bar(seconds, "seconds");
         let puts = clients
             .iter()
-            .map(|client| self.send_rate_limited_puts(client, &pace, &found));
-        let time = self.duration;
+            .map(|client| self.send_rate_limited_puts(client, &limiter, &results));
+        let duration = self.duration;
         let ticks = async {
-            let begin = Instant::now();
-            while begin.elapsed() < time {
-                tokio::time::sleep(Duration::from_secs(1).min(time)).await;
+            let start = Instant::now();
+            while start.elapsed() < duration {
+                tokio::time::sleep(Duration::from_secs(1).min(duration)).await;
                 bar.inc(1);
             }
         };
+
         let interrupted = tokio::select! {
             _ = join(join_all(puts), ticks) => false,
             _ = tokio::signal::ctrl_c() => true,
         };
         bar.finish_and_clear();
-        let cleaned = self.clean_up_test_keys(remote, printer).await;
+
+        let cleanup = self.clean_up_test_keys(remote, printer).await;
         if interrupted {
             return Err(Error::interrupted(nix::libc::SIGINT));
         }
-        cleaned?;
-        found.print_report(rate, pace.begin.elapsed(), printer)
+        cleanup?;
+        results.print_report(rate, limiter.begin.elapsed(), printer)
     }
 
     async fn require_empty_prefix(&self, remote: &KvServerConnection) -> Result<()> {
@@ -134,16 +138,17 @@ impl CheckPerfArgs {
         }
     }
 
-    /// One client, which puts at the given rate.
+    /// Sends puts from one client, at the pace of `limiter`, until the check ends.
     async fn send_rate_limited_puts(
         &self,
         client: &KvServerConnection,
-        pace: &RateLimiter,
-        found: &PutResults,
+        limiter: &RateLimiter,
+        results: &PutResults,
     ) {
         let value = vec![0; VALUE_BYTES];
-        while let Some(number) = pace.wait_for_next_slot().await {
-            // Scattered over the prefix: the golden ratio's multiples fill an interval evenly.
+        while let Some(number) = limiter.wait_for_next_slot().await {
+            // Scatter the keys over the prefix: multiples of the golden ratio fill an interval
+            // evenly.
             let scattered = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY_BYTES - 16);
             let request = pb::PutRequest {
@@ -151,9 +156,9 @@ impl CheckPerfArgs {
                 value: value.clone(),
                 ..pb::PutRequest::default()
             };
-            let begin = Instant::now();
+            let start = Instant::now();
             let outcome = call_rpc!(client.call_at_most_once(kv.put(request)));
-            found.record_result(begin.elapsed(), outcome.err());
+            results.record_result(start.elapsed(), outcome.err());
         }
     }
 
@@ -168,6 +173,7 @@ impl CheckPerfArgs {
             prev_kv: false,
         };
         let deleted = call_rpc!(remote.call_at_most_once(kv.delete_range(request)))?;
+
         if self.auto_compact {
             let revision = header_revision(deleted.header);
             let request = pb::CompactionRequest {
@@ -178,10 +184,11 @@ impl CheckPerfArgs {
             let text = format!("Compacted with revision {revision}");
             printer.out.print_line(&text);
         }
+
         if self.auto_defrag {
-            for one in remote.connect_each_endpoint().await? {
-                let text = format!("Defragmented {:?}", one.name);
-                defragment_endpoint(one.remote).await?;
+            for endpoint in remote.connect_each_endpoint().await? {
+                let text = format!("Defragmented {:?}", endpoint.name);
+                defragment_endpoint(endpoint.remote).await?;
                 printer.out.print_line(&text);
             }
         }
@@ -199,18 +206,19 @@ struct RateLimiter {
 }
 
 impl RateLimiter {
-    fn new(rate: u32, time: Duration) -> Self {
-        let begin = Instant::now();
+    fn new(rate: u32, duration: Duration) -> Self {
+        let start = Instant::now();
         Self {
-            begin,
-            end: begin + time,
+            begin: start,
+            end: start + duration,
             gap: Duration::from_secs(1) / rate,
-            next: Cell::new(begin),
+            next: Cell::new(start),
             count: Cell::new(0),
         }
     }
 
-    /// Waits until the next request is due; none after the end of the check.
+    /// Waits until the next request is due, and returns its number. Returns `None` once the check
+    /// is over.
     async fn wait_for_next_slot(&self) -> Option<u64> {
         let slot = self.next.get().max(Instant::now());
         if slot >= self.end {
@@ -223,7 +231,7 @@ impl RateLimiter {
     }
 }
 
-/// The durations of the puts, and the errors.
+/// The latency in seconds of each successful put, and the number of times each error occurred.
 #[derive(Default)]
 struct PutResults {
     took: RefCell<Vec<f64>>,
@@ -231,9 +239,9 @@ struct PutResults {
 }
 
 impl PutResults {
-    fn record_result(&self, time: Duration, error: Option<Error>) {
+    fn record_result(&self, duration: Duration, error: Option<Error>) {
         match error {
-            None => self.took.borrow_mut().push(time.as_secs_f64()),
+            None => self.took.borrow_mut().push(duration.as_secs_f64()),
             Some(error) => {
                 let mut errors = self.errors.borrow_mut();
                 *errors.entry(error.to_string()).or_default() += 1;
@@ -241,42 +249,53 @@ impl PutResults {
         }
     }
 
-    fn print_report(self, rate: u32, time: Duration, printer: ResponsePrinter<'_>) -> Result<()> {
-        let took = self.took.into_inner();
+    fn print_report(
+        self,
+        rate: u32,
+        duration: Duration,
+        printer: ResponsePrinter<'_>,
+    ) -> Result<()> {
+        let latencies = self.took.into_inner();
         let errors = self.errors.into_inner();
-        let rate_found = took.len() as f64 / time.as_secs_f64();
-        let slowest = took.iter().copied().fold(0.0, f64::max);
-        let deviation = standard_deviation(&took);
-        let say = |text: String| printer.out.print_line(&text);
+        let actual_rate = latencies.len() as f64 / duration.as_secs_f64();
+        let slowest = latencies.iter().copied().fold(0.0, f64::max);
+        let deviation = standard_deviation(&latencies);
+
+        let print = |text: String| printer.out.print_line(&text);
         if !errors.is_empty() {
-            say("FAIL: too many errors".into());
-            let each = errors.iter();
-            each.for_each(|(text, count)| say(format!("FAIL: ERROR({text}) -> {count}")));
+            print("FAIL: too many errors".into());
+            for (text, count) in &errors {
+                print(format!("FAIL: ERROR({text}) -> {count}"));
+            }
         }
-        let fast = rate_found / f64::from(rate) > 0.9;
-        say(if fast {
-            format!("PASS: Throughput is {rate_found:.0} writes/s")
+
+        let is_rate_ok = actual_rate / f64::from(rate) > 0.9;
+        print(if is_rate_ok {
+            format!("PASS: Throughput is {actual_rate:.0} writes/s")
         } else {
-            format!("FAIL: Throughput too low: {rate_found:.0} writes/s")
+            format!("FAIL: Throughput too low: {actual_rate:.0} writes/s")
         });
-        let quick = slowest <= MAX_PUT_LATENCY_SECS;
-        say(if quick {
+
+        let is_latency_ok = slowest <= MAX_PUT_LATENCY_SECS;
+        print(if is_latency_ok {
             format!("PASS: Slowest request took {slowest:.6}s")
         } else {
             format!("Slowest request took too long: {slowest:.6}s")
         });
-        let even = deviation <= MAX_STDDEV_SECS;
-        say(if even {
+
+        let is_stddev_ok = deviation <= MAX_STDDEV_SECS;
+        print(if is_stddev_ok {
             format!("PASS: Stddev is {deviation:.6}s")
         } else {
             format!("Stddev too high: {deviation:.6}s")
         });
-        let passed = errors.is_empty() && fast && quick && even;
-        say(if passed { "PASS" } else { "FAIL" }.into());
+
+        let passed = errors.is_empty() && is_rate_ok && is_latency_ok && is_stddev_ok;
+        print(if passed { "PASS" } else { "FAIL" }.into());
         let number = |value: f64| OrderedJson::Text(format!("{value:.6}"));
         printer.out.print_json(&json_object! {
-            "passed": passed, "puts": took.len() as u64, "errors": errors.values().sum::<u64>(),
-            "puts_per_second": number(rate_found), "slowest_seconds": number(slowest),
+            "passed": passed, "puts": latencies.len() as u64, "errors": errors.values().sum::<u64>(),
+            "puts_per_second": number(actual_rate), "slowest_seconds": number(slowest),
             "stddev_seconds": number(deviation),
         });
         if !passed {
@@ -286,7 +305,6 @@ impl PutResults {
     }
 }
 
-/// The standard deviation.
 fn standard_deviation(values: &[f64]) -> f64 {
     let count = values.len().max(1) as f64;
     let mean = values.iter().sum::<f64>() / count;

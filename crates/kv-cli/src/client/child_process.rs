@@ -1,4 +1,4 @@
-//! Programs that a verb runs, while its own business goes on.
+//! Runs child programs for a subcommand while the subcommand's own tasks continue.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -23,7 +23,7 @@ pub struct SpawnedCommand {
 }
 
 impl SpawnedCommand {
-    /// Starts the program that these words name, with the descriptors of this process and with more
+    /// Starts `program` with this process's file descriptors and with the additional environment
     /// `variables`.
     pub fn start(
         (program, arguments): (&OsString, &[OsString]),
@@ -39,11 +39,16 @@ impl SpawnedCommand {
             };
             Error::exec_failed(status, format!("cannot run `{name}`")).with_cause(cause)
         })?;
-        let id = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
-        Ok(Self { name, id, child })
+
+        let pid = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
+        Ok(Self {
+            name,
+            id: pid,
+            child,
+        })
     }
 
-    /// Waits for its end, without keeping other tasks from their work.
+    /// Waits for the program to exit, without blocking other async tasks.
     pub async fn wait_for_exit(self) -> Result<ExitStatus> {
         let Self {
             name, mut child, ..
@@ -66,14 +71,16 @@ impl SpawnedCommand {
     }
 }
 
-/// How long a program may take until it handles signals, and how often that is looked at: nothing tells it.
+/// How long to wait for a new program to install a signal handler. No event reports that, so it is
+/// polled.
 const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 const SIGNAL_HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A program whose end is one of the things that its caller waits for.
+/// A child program that can be signalled while its caller waits for it to exit, among other events.
 pub struct SignalableChild {
     id: Pid,
-    /// Whether a SIGINT of a terminal's was left to the terminal, which sends it to the program, too.
+    /// Whether a SIGINT has already been received. The first is not forwarded on a terminal,
+    /// because the terminal sends it to the program too.
     heard: Cell<bool>,
     end: Pin<Box<dyn Future<Output = Result<ExitStatus>>>>,
 }
@@ -91,26 +98,27 @@ impl SignalableChild {
         })
     }
 
-    /// Hands a signal on that this program has got.
+    /// Forwards a signal that this process has received to the child.
     pub fn forward_signal(&self, signal: Signal) {
-        let first = signal == Signal::SIGINT && !self.heard.replace(true);
-        if !(first && io::stdin().is_terminal()) {
-            // It may have ended just now.
+        let is_first_sigint = signal == Signal::SIGINT && !self.heard.replace(true);
+        if !(is_first_sigint && io::stdin().is_terminal()) {
+            // Ignore errors: the child may have just exited.
             let _ = kill(self.id, signal);
         }
     }
 
-    /// Sends a signal that would end a program which does not handle it: one that has just started has a
-    /// while to get there.
+    /// Sends a signal once the child handles it, or after a timeout. Without a handler, the signal
+    /// would kill a child that has just started.
     pub async fn send_signal_when_ready(&self, signal: Signal) {
-        let begun = Instant::now();
-        while !self.has_signal_handler(signal) && begun.elapsed() < SIGNAL_HANDLER_TIMEOUT {
+        let start = Instant::now();
+        while !self.has_signal_handler(signal) && start.elapsed() < SIGNAL_HANDLER_TIMEOUT {
             tokio::time::sleep(SIGNAL_HANDLER_POLL_INTERVAL).await;
         }
         let _ = kill(self.id, signal);
     }
 
-    /// Whether the program handles a signal (proc(5), `SigCgt`); one that has ended needs no care.
+    /// Returns whether the child has a handler for `signal` (proc(5), `SigCgt`). Also true if the
+    /// child has exited.
     fn has_signal_handler(&self, signal: Signal) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id));
         let status = status.unwrap_or_default();
@@ -124,7 +132,7 @@ impl SignalableChild {
         self.end.as_mut().await.map(exit_status_to_shell_code)
     }
 
-    /// The same, but waits forever if there is no program.
+    /// Like `wait_for_exit`, but waits forever if `program` is `None`.
     pub async fn wait_for_exit_if_started(program: &mut Option<Self>) -> Result<u8> {
         match program {
             Some(program) => program.wait_for_exit().await,
@@ -133,7 +141,8 @@ impl SignalableChild {
     }
 }
 
-/// The status that a shell would have of a program: its own, or 128 and the signal's number.
+/// Converts an exit status to the code that a shell reports: the program's exit code, or 128 plus
+/// the signal number.
 fn exit_status_to_shell_code(status: ExitStatus) -> u8 {
     let code = status
         .code()

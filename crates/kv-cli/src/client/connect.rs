@@ -1,4 +1,5 @@
-//! The connection to a server: etcdctl's options and environment variables, with their defaults.
+//! The options for connecting to a server: etcdctl's flags and environment variables, with their
+//! defaults.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -76,63 +77,74 @@ pub struct KvConnectionArgs {
 }
 
 impl KvConnectionArgs {
-    /// The endpoints and the credentials; none if the options name no server and this host has a
-    /// store.
+    /// Returns the endpoints and credentials to use. Returns `None` if the options name no server
+    /// and this host has an embedded store.
     pub fn resolve_client_config(&self, global: &GlobalOptions) -> Result<Option<KvClientConfig>> {
-        let mut access = match self.config_from_endpoint_flags()? {
-            Some(access) => access,
+        let mut config = match self.config_from_endpoint_flags()? {
+            Some(config) => config,
             None => match global.load_settings()? {
-                // A manager may do everything in its fabric's own store.
+                // On a manager, use the manager certificate, which has full access to the fabric's
+                // built-in store.
                 ResolvedHostOptions {
-                    membership: Some(own),
+                    membership: Some(membership),
                     state_dir,
                     ..
-                } if own.etcd.is_none()
+                } if membership.etcd.is_none()
                     && FabricFileName::ManagerCertificate.path(&state_dir).exists() =>
                 {
-                    own.shared_store_config(&state_dir, FabricFileName::ManagerCertificate)?
+                    membership
+                        .shared_store_config(&state_dir, FabricFileName::ManagerCertificate)?
                         .access
                 }
                 ResolvedHostOptions {
                     remote: Some(shared),
                     ..
                 } => shared.access,
-                own if own.state_dir.join(STORE_FILE_NAME).exists() => return Ok(None),
+                settings if settings.state_dir.join(STORE_FILE_NAME).exists() => return Ok(None),
                 _ => KvClientConfig::parse_endpoints(DEFAULT_ENDPOINT)?,
             },
         };
-        // Some commands ask one member, and no other may answer for it.
-        access.directory = None;
+
+        // Use only the given endpoints: some subcommands query one specific member, and no other
+        // member may answer instead.
+        config.directory = None;
         let files = [
-            (&self.cacert, &mut access.tls.ca),
-            (&self.cert, &mut access.tls.cert),
-            (&self.key, &mut access.tls.key),
+            (&self.cacert, &mut config.tls.ca),
+            (&self.cert, &mut config.tls.cert),
+            (&self.key, &mut config.tls.key),
         ];
-        for (given, file) in files {
-            if given.is_some() {
-                file.clone_from(given);
+        for (option, file) in files {
+            if option.is_some() {
+                file.clone_from(option);
             }
         }
+
         if let Some(user) = self.get_or_prompt_credentials()? {
-            access.user = Some(user);
+            config.user = Some(user);
         }
-        if let Some(patience) = self.dial_timeout {
-            access.dial_timeout = patience;
+        if let Some(timeout) = self.dial_timeout {
+            config.dial_timeout = timeout;
         }
-        if let Some(patience) = self.command_timeout {
-            access.request_timeout = patience;
+        if let Some(timeout) = self.command_timeout {
+            config.request_timeout = timeout;
         }
-        Ok(Some(access))
+        Ok(Some(config))
     }
 
     fn config_from_endpoint_flags(&self) -> Result<Option<KvClientConfig>> {
         if let Some(domain) = &self.discovery_srv {
-            let name = self.discovery_srv_name.iter();
-            let name: String = name.map(|name| format!("/{name}")).collect();
+            let name: String = self
+                .discovery_srv_name
+                .iter()
+                .map(|name| format!("/{name}"))
+                .collect();
             return KvClientConfig::parse_endpoints(&format!("srv:{domain}{name}")).map(Some);
         }
-        let endpoints = self.endpoints.iter().map(|url| url.trim().parse());
-        let endpoints = endpoints.collect::<Result<Vec<_>>>()?;
+        let endpoints = self
+            .endpoints
+            .iter()
+            .map(|url| url.trim().parse())
+            .collect::<Result<Vec<_>>>()?;
         Ok((!endpoints.is_empty()).then(|| KvClientConfig::new(endpoints)))
     }
 

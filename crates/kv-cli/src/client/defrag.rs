@@ -24,29 +24,32 @@ pub struct DefragArgs {
 
 impl DefragArgs {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
-        server.run_with_all_endpoints(self.cluster, |all| async move {
-            let mut done = Vec::new();
+        server.run_with_all_endpoints(self.cluster, |endpoints| async move {
+            let mut reports = Vec::new();
             let mut failed = 0;
-            for EndpointConnectResult { name, remote } in all {
-                let begin = Instant::now();
+            for EndpointConnectResult { name, remote } in endpoints {
+                let start = Instant::now();
                 let outcome = defragment_endpoint(remote).await;
-                let time = format_go_duration(begin.elapsed());
+                let elapsed = format_go_duration(start.elapsed());
                 match &outcome {
                     Ok(()) => {
-                        let what = "Finished defragmenting etcd member";
+                        let prefix = "Finished defragmenting etcd member";
                         printer
                             .out
-                            .print_line(&format!("{what}[{name}]. took {time}"));
+                            .print_line(&format!("{prefix}[{name}]. took {elapsed}"));
                     }
                     Err(error) => {
                         failed += 1;
-                        let text = format!("cannot defragment {name}, in {time}: {error}");
+                        let text = format!("cannot defragment {name}, in {elapsed}: {error}");
                         printer.out.print_warning(&text);
                     }
                 }
-                done.push(json_object! { "endpoint": name, "took": time, "done": outcome.is_ok() });
+                reports.push(
+                    json_object! { "endpoint": name, "took": elapsed, "done": outcome.is_ok() },
+                );
             }
-            printer.out.print_json(&OrderedJson::from_items(done));
+
+            printer.out.print_json(&OrderedJson::from_items(reports));
             match failed {
                 0 => Ok(()),
                 failed => Err(Error::failed(format!("{failed} of the endpoints failed"))),
@@ -64,7 +67,8 @@ pub async fn defragment_endpoint(remote: Result<KvServerConnection>) -> Result<(
             .defragment(pb::DefragmentRequest {})
             .await
     };
-    // After a timeout, the next member would stop answering while this one still does not.
+    // Apply no default timeout: after a timeout, the next member would stop responding while this
+    // member is still busy.
     remote
         .with_command_timeout_if_set(remote.call_at_most_once(call))
         .await

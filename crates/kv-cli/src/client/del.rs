@@ -45,16 +45,17 @@ impl KvDelArgs {
 impl PrintableResponse for pb::DeleteRangeResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(self.deleted.to_string());
-        self.prev_kvs
-            .iter()
-            .for_each(|kv| output.push_key_value(kv));
+        for kv in &self.prev_kvs {
+            output.push_key_value(kv);
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
         output.push_field("Deleted", self.deleted);
-        let kvs = self.prev_kvs.iter();
-        kvs.for_each(|kv| output.push_key_value_fields("Prev", kv));
+        for kv in &self.prev_kvs {
+            output.push_key_value_fields("Prev", kv);
+        }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

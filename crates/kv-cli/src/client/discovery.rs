@@ -31,8 +31,9 @@ impl ClusterDiscoverySubcommand {
         let urls: Vec<_> = urls
             .map(|url| url.format_url(server.client_config().tls.is_configured()))
             .collect();
-        let draw = || RandomState::new().hash_one(size);
-        let token = format!("{:016x}{:016x}", draw(), draw());
+
+        let random = || RandomState::new().hash_one(size);
+        let token = format!("{:016x}{:016x}", random(), random());
         let request = pb::PutRequest {
             key: format!("/_etcd/registry/{token}/_config/size").into(),
             value: size.to_string().into(),
@@ -41,16 +42,18 @@ impl ClusterDiscoverySubcommand {
         server.connect_and_run(|remote| async move {
             call_rpc!(remote.call_at_most_once(kv.put(request)))
         })?;
+
         let url = format!("{}/{token}", urls.join(","));
-        let is_here = |url: &String| {
+        let is_local = |url: &String| {
             let hosts = ["unix:", "://127.", "://localhost", "://[::1]"];
             hosts.iter().any(|host| url.contains(host))
         };
-        if urls.iter().any(is_here) {
+        if urls.iter().any(is_local) {
             let text =
                 "members on other hosts cannot use this URL: specify this store with --endpoints";
             printer.out.print_warning(text);
         }
+
         let fields = json_object! { "url": &url, "token": &token, "size": i64::from(size) };
         printer.print(&SuccessMessage::new(None, url, fields))
     }

@@ -45,19 +45,22 @@ impl ElectArgs {
         let Some(value) = self.value.map(os_string_into_bytes) else {
             return print_leader_changes(&remote, name, printer).await;
         };
-        let ask = |lease| {
+
+        let campaign = |lease| {
             let name = name.clone();
             let value = value.clone();
             let remote = &remote;
             let request = CampaignRequest { name, lease, value };
-            // Without a timeout: another client may be the leader.
+            // Use no timeout: the call blocks for as long as another client is the leader.
             async move { call_rpc!(remote.call_at_most_once(election.campaign(request))) }
         };
-        let (mut session, won) = LeaseSession::start_and_acquire(&remote, self.ttl, ask).await?;
-        let leader = won.leader.unwrap_or_default();
+
+        let (mut session, response) =
+            LeaseSession::start_and_acquire(&remote, self.ttl, campaign).await?;
+        let leader = response.leader.unwrap_or_default();
         let outcome = lead_until_signal_then_resign(&remote, &mut session, leader, printer).await;
-        let ended = session.revoke_lease().await;
-        outcome.and(ended)
+        let revoked = session.revoke_lease().await;
+        outcome.and(revoked)
     }
 }
 
@@ -85,40 +88,44 @@ async fn print_leader_changes(
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let request = LeaderRequest { name };
-    let mut newest = 0;
-    let mut observed = false;
+    let mut last_revision = 0;
+    let mut was_connected = false;
     loop {
         let mut leaders =
             match call_rpc!(remote.call_with_failover(election.observe(request.clone()))) {
                 Ok(leaders) => leaders,
-                Err(error) if observed && error.kind() == ErrorKind::Unreachable => {
+                Err(error) if was_connected && error.kind() == ErrorKind::Unreachable => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
                 Err(error) => return Err(error),
             };
-        observed = true;
+
+        was_connected = true;
         while let Some(leader) = leaders.next().await {
             let leader = match leader {
                 Ok(leader) => leader,
-                // The connection broke; a refusal of the server's has no cause.
+                // Reconnect if the connection broke. Unlike a server's refusal, a transport error
+                // has a source.
                 Err(status) if status.code() == Code::Unavailable => break,
                 Err(status) if std::error::Error::source(&status).is_some() => break,
                 Err(status) => return Err(remote.status_to_error(&status)),
             };
-            // Another server begins with the leader that there is.
+
+            // Skip duplicates: after a reconnect, the new server starts by reporting the current
+            // leader again.
             let revision = leader.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            if revision == newest {
+            if revision == last_revision {
                 continue;
             }
-            newest = revision;
-            let found = pb::RangeResponse {
+            last_revision = revision;
+            let response = pb::RangeResponse {
                 header: leader.header,
                 count: i64::from(leader.kv.is_some()),
                 kvs: leader.kv.into_iter().collect(),
                 more: false,
             };
-            printer.print_stream_item(&found)?;
+            printer.print_stream_item(&response)?;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -42,7 +42,7 @@ Example:
   netpipe kv endpoint hashkv --cluster --rev 1200")]
     Hashkv {
         #[command(flatten)]
-        which: AllMembersFlagArgs,
+        scope: AllMembersFlagArgs,
         /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,
@@ -52,23 +52,29 @@ Example:
 impl EndpointSubcommand {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
-            Self::Health(which) => server.run_with_all_endpoints(which.cluster, |all| async move {
-                let asked = all.into_iter().map(measure_endpoint_health);
-                print_health_report(&futures_util::future::join_all(asked).await, printer)
-            }),
-            Self::Status(which) => server.run_with_all_endpoints(which.cluster, |all| async move {
-                let ask = async |remote: KvServerConnection| {
-                    call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
-                };
-                query_and_print_endpoints(all, "status", ask, printer).await
-            }),
-            Self::Hashkv { which, rev } => {
-                server.run_with_all_endpoints(which.cluster, |all| async move {
+            Self::Health(scope) => {
+                server.run_with_all_endpoints(scope.cluster, |endpoints| async move {
+                    let checks = endpoints.into_iter().map(measure_endpoint_health);
+                    print_health_report(&futures_util::future::join_all(checks).await, printer)
+                })
+            }
+            Self::Status(scope) => {
+                server.run_with_all_endpoints(scope.cluster, |endpoints| async move {
+                    let query = async |remote: KvServerConnection| {
+                        call_rpc!(
+                            remote.call_with_failover(maintenance.status(pb::StatusRequest {}))
+                        )
+                    };
+                    query_and_print_endpoints(endpoints, "status", query, printer).await
+                })
+            }
+            Self::Hashkv { scope, rev } => {
+                server.run_with_all_endpoints(scope.cluster, |endpoints| async move {
                     let request = pb::HashKvRequest { revision: rev };
-                    let ask = async |remote: KvServerConnection| {
+                    let query = async |remote: KvServerConnection| {
                         call_rpc!(remote.call_with_failover(maintenance.hash_kv(request)))
                     };
-                    query_and_print_endpoints(all, "hash", ask, printer).await
+                    query_and_print_endpoints(endpoints, "hash", query, printer).await
                 })
             }
         }
@@ -77,31 +83,32 @@ impl EndpointSubcommand {
 
 /// Queries each endpoint, and prints all answers together.
 async fn query_and_print_endpoints<T>(
-    all: Vec<EndpointConnectResult>,
-    what: &str,
-    ask: impl AsyncFn(KvServerConnection) -> Result<T>,
+    endpoints: Vec<EndpointConnectResult>,
+    subject: &str,
+    query: impl AsyncFn(KvServerConnection) -> Result<T>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()>
 where
     Vec<(String, T)>: PrintableResponse,
 {
-    let mut found = Vec::new();
+    let mut responses = Vec::new();
     let mut failed = 0;
-    for EndpointConnectResult { name, remote } in all {
-        let told = match remote {
-            Ok(remote) => ask(remote).await,
+    for EndpointConnectResult { name, remote } in endpoints {
+        let result = match remote {
+            Ok(remote) => query(remote).await,
             Err(error) => Err(error),
         };
-        match told {
-            Ok(told) => found.push((name, told)),
+        match result {
+            Ok(response) => responses.push((name, response)),
             Err(error) => {
                 failed += 1;
-                let text = format!("cannot get the {what} of endpoint {name}: {error}");
+                let text = format!("cannot get the {subject} of endpoint {name}: {error}");
                 printer.out.print_warning(&text);
             }
         }
     }
-    printer.print(&found)?;
+
+    printer.print(&responses)?;
     match failed {
         0 => Ok(()),
         1 => Err(Error::failed("one endpoint did not answer")),
@@ -116,28 +123,30 @@ struct EndpointHealth {
     error: Option<String>,
 }
 
-async fn measure_endpoint_health(one: EndpointConnectResult) -> EndpointHealth {
-    let begin = Instant::now();
-    let error = check_read_and_alarms(one.remote).await.err();
+async fn measure_endpoint_health(endpoint: EndpointConnectResult) -> EndpointHealth {
+    let start = Instant::now();
+    let error = check_read_and_alarms(endpoint.remote).await.err();
     EndpointHealth {
-        endpoint: one.name,
-        took: begin.elapsed(),
+        endpoint: endpoint.name,
+        took: start.elapsed(),
         error: error.map(|error| error.to_string()),
     }
 }
 
-/// Fails if an endpoint does not answer a linearizable read, or has an alarm. "Permission denied"
-/// is an answer too.
-async fn check_read_and_alarms(one: Result<KvServerConnection>) -> Result<()> {
-    let one = one?;
+/// Fails if an endpoint does not answer a linearizable read, or has an alarm. A "permission denied"
+/// reply counts as an answer.
+async fn check_read_and_alarms(remote: Result<KvServerConnection>) -> Result<()> {
+    let remote = remote?;
     let request = pb::RangeRequest::from(RangeRequest::for_key(b"health".to_vec()));
-    if let Err(error) = call_rpc!(one.call_with_failover(kv.range(request)))
+    if let Err(error) = call_rpc!(remote.call_with_failover(kv.range(request)))
         && !error.to_string().contains("permission denied")
     {
         return Err(error);
     }
+
     let alarms =
-        call_rpc!(one.call_with_failover(maintenance.alarm(pb::AlarmRequest::default())))?.alarms;
+        call_rpc!(remote.call_with_failover(maintenance.alarm(pb::AlarmRequest::default())))?
+            .alarms;
     let names: Vec<_> = alarms
         .iter()
         .map(|alarm| match alarm.alarm() {
@@ -156,20 +165,21 @@ async fn check_read_and_alarms(one: Result<KvServerConnection>) -> Result<()> {
     }
 }
 
-fn print_health_report(found: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>) -> Result<()> {
+fn print_health_report(healths: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>) -> Result<()> {
     if printer.is_simple_format() {
-        for one in found {
-            if let Some(error) = &one.error {
-                let what = "is unhealthy: failed to commit proposal";
+        for health in healths {
+            if let Some(error) = &health.error {
+                let problem = "is unhealthy: failed to commit proposal";
                 printer
                     .out
-                    .print_warning(&format!("{} {what}: {error}", one.endpoint));
+                    .print_warning(&format!("{} {problem}: {error}", health.endpoint));
             }
         }
     }
-    let ill = found.iter().any(|one| one.error.is_some());
-    printer.print(found)?;
-    if ill {
+
+    let is_unhealthy = healths.iter().any(|health| health.error.is_some());
+    printer.print(healths)?;
+    if is_unhealthy {
         Err(Error::failed("the cluster is unhealthy"))
     } else {
         Ok(())
@@ -178,42 +188,42 @@ fn print_health_report(found: &Vec<EndpointHealth>, printer: ResponsePrinter<'_>
 
 impl PrintableResponse for Vec<EndpointHealth> {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        for one in self.iter().filter(|one| one.error.is_none()) {
+        for health in self.iter().filter(|health| health.error.is_none()) {
             output.push_line(format!(
                 "{} is healthy: successfully committed proposal: took = {}",
-                one.endpoint,
-                format_go_duration(one.took)
+                health.endpoint,
+                format_go_duration(health.took)
             ));
         }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
-        for one in self {
-            output.push_field("Endpoint", format_go_quoted(one.endpoint.as_bytes()));
-            output.push_field("Health", one.error.is_none());
-            output.push_field("Took", format_go_duration(one.took));
-            output.push_field("Error", one.error.as_deref().unwrap_or_default());
+        for health in self {
+            output.push_field("Endpoint", format_go_quoted(health.endpoint.as_bytes()));
+            output.push_field("Health", health.error.is_none());
+            output.push_field("Took", format_go_duration(health.took));
+            output.push_field("Error", health.error.as_deref().unwrap_or_default());
             output.push_line("");
         }
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
-        let rows = self.iter().map(|one| {
+        let rows = self.iter().map(|health| {
             vec![
-                one.endpoint.clone(),
-                one.error.is_none().to_string(),
-                format_go_duration(one.took),
-                one.error.clone().unwrap_or_default(),
+                health.endpoint.clone(),
+                health.error.is_none().to_string(),
+                format_go_duration(health.took),
+                health.error.clone().unwrap_or_default(),
             ]
         });
         Some(("ENDPOINT|HEALTH|TOOK|ERROR", rows.collect()))
     }
 
     fn to_json(&self) -> OrderedJson {
-        OrderedJson::from_items(self.iter().map(|one| {
-            let healthy = one.error.is_none();
-            json_object! { "endpoint": &one.endpoint, "health": healthy, "took": format_go_duration(one.took) }
-                .with_fields(json_object! { "error": one.error.as_deref() }.without_default_fields())
+        OrderedJson::from_items(self.iter().map(|health| {
+            let healthy = health.error.is_none();
+            json_object! { "endpoint": &health.endpoint, "health": healthy, "took": format_go_duration(health.took) }
+                .with_fields(json_object! { "error": health.error.as_deref() }.without_default_fields())
         }))
     }
 }
@@ -241,9 +251,9 @@ fn format_status_rows(statuses: &EndpointStatuses) -> Vec<Vec<String>> {
 
 impl PrintableResponse for EndpointStatuses {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        format_status_rows(self)
-            .iter()
-            .for_each(|row| output.push_line(row.join(", ")));
+        for row in format_status_rows(self) {
+            output.push_line(row.join(", "));
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
@@ -300,43 +310,44 @@ impl PrintableResponse for EndpointStatuses {
 
 impl PrintableResponse for Vec<(String, pb::HashKvResponse)> {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        for (endpoint, found) in self {
-            output.push_line(format!("{endpoint}, {}", found.hash));
+        for (endpoint, response) in self {
+            output.push_line(format!("{endpoint}, {}", response.hash));
         }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
-        for (endpoint, found) in self {
-            output.push_header_fields(found.header);
+        for (endpoint, response) in self {
+            output.push_header_fields(response.header);
             output.push_field("Endpoint", format_go_quoted(endpoint.as_bytes()));
-            output.push_field("Hash", found.hash);
+            output.push_field("Hash", response.hash);
             output.push_line("");
         }
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
         let rows = self.iter();
-        let rows = rows.map(|(endpoint, found)| vec![endpoint.clone(), found.hash.to_string()]);
+        let rows =
+            rows.map(|(endpoint, response)| vec![endpoint.clone(), response.hash.to_string()]);
         Some(("ENDPOINT|HASH", rows.collect()))
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
-        OrderedJson::from_items(self.iter().map(|(endpoint, found)| {
+        OrderedJson::from_items(self.iter().map(|(endpoint, response)| {
             let fields = json_object! {
-                "hash": found.hash, "compact_revision": found.compact_revision,
-                "hash_revision": found.hash_revision,
+                "hash": response.hash, "compact_revision": response.compact_revision,
+                "hash_revision": response.hash_revision,
             };
-            json_object! { "Endpoint": endpoint, "HashKV": json_with_header(found.header, fields) }
+            json_object! { "Endpoint": endpoint, "HashKV": json_with_header(response.header, fields) }
         }))
     }
 
     fn to_json(&self) -> OrderedJson {
-        OrderedJson::from_items(self.iter().map(|(endpoint, found)| {
-            let header = found.header.unwrap_or_default();
+        OrderedJson::from_items(self.iter().map(|(endpoint, response)| {
+            let header = response.header.unwrap_or_default();
             json_object! {
                 "endpoint": endpoint, "member": json::id_to_hex_json(header.member_id),
-                "revision": header.revision, "hash": found.hash,
-                "compact_revision": found.compact_revision,
+                "revision": header.revision, "hash": response.hash,
+                "compact_revision": response.compact_revision,
             }
         }))
     }

@@ -86,17 +86,18 @@ enum SortOrderArg {
 }
 
 impl KvGetArgs {
-    /// The request for the server.
+    /// Builds the range request from the options.
     pub fn to_request(&self) -> Result<pb::RangeRequest> {
-        for (name, least, most) in [
+        for (name, min, max) in [
             ("create", self.min_create_rev, self.max_create_rev),
             ("mod", self.min_mod_rev, self.max_mod_rev),
         ] {
-            if most > 0 && least > most {
-                let text = format!("--min-{name}-rev {least} is above --max-{name}-rev {most}");
+            if max > 0 && min > max {
+                let text = format!("--min-{name}-rev {min} is above --max-{name}-rev {max}");
                 return Err(Error::usage(text));
             }
         }
+
         let (key, range_end) = self.keys.clone().into_key_range();
         let order = match self.order {
             None => SortOrder::None,
@@ -110,6 +111,7 @@ impl KvGetArgs {
             Some(SortByArg::Value) => SortTarget::Value,
             Some(SortByArg::Version) => SortTarget::Version,
         };
+
         Ok(pb::RangeRequest {
             key,
             range_end,
@@ -140,14 +142,16 @@ impl KvGetArgs {
 
 impl PrintableResponse for pb::RangeResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        self.kvs.iter().for_each(|kv| output.push_key_value(kv));
+        for kv in &self.kvs {
+            output.push_key_value(kv);
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
-        self.kvs
-            .iter()
-            .for_each(|kv| output.push_key_value_fields("", kv));
+        for kv in &self.kvs {
+            output.push_key_value_fields("", kv);
+        }
         output.push_field("More", self.more);
         output.push_field("Count", self.count);
     }

@@ -1,4 +1,4 @@
-//! JSON objects whose fields stay in the order they were put in, as etcdctl's do.
+//! JSON values whose object fields keep their insertion order, as in etcdctl's output.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +19,7 @@ pub enum OrderedJson {
     Object(Vec<(&'static str, OrderedJson)>),
 }
 
-/// An object with these fields: `object! { "name": value, … }`.
+/// Builds an object from fields: `json_object! { "name": value, … }`.
 macro_rules! json_object {
     ($($name:literal: $value:expr),* $(,)?) => {
         $crate::client::json::OrderedJson::Object(vec![$(($name, $value.into())),*])
@@ -37,30 +37,35 @@ impl OrderedJson {
         }
     }
 
-    /// An array of what the items are.
+    /// Builds a JSON array from `items`.
     pub fn from_items<T: Into<Self>>(items: impl IntoIterator<Item = T>) -> Self {
         Self::List(items.into_iter().map(Into::into).collect())
     }
 
-    /// Bytes as text under `name`, or as base64 under `coded` if they are not UTF-8.
-    pub fn text_or_base64_field(name: &'static str, coded: &'static str, bytes: &[u8]) -> Self {
+    /// Builds an object with one field: `bytes` as text under `name`, or as base64 under
+    /// `base64_name` if they are not UTF-8.
+    pub fn text_or_base64_field(
+        name: &'static str,
+        base64_name: &'static str,
+        bytes: &[u8],
+    ) -> Self {
         Self::Object(vec![match std::str::from_utf8(bytes) {
             Ok(text) => (name, text.into()),
-            Err(_) => (coded, encode_base64(bytes).into()),
+            Err(_) => (base64_name, encode_base64(bytes).into()),
         }])
     }
 
-    /// An object with the fields of another one behind its own.
+    /// Appends the fields of the object `other` to this object.
     #[must_use]
-    pub fn with_fields(mut self, more: Self) -> Self {
-        if let (Self::Object(fields), Self::Object(more)) = (&mut self, more) {
-            fields.extend(more);
+    pub fn with_fields(mut self, other: Self) -> Self {
+        if let (Self::Object(fields), Self::Object(other)) = (&mut self, other) {
+            fields.extend(other);
         }
         self
     }
 
-    /// An object without the fields that are false, zero, empty or null: what protobuf leaves out,
-    /// etcd's JSON leaves out too.
+    /// Removes the fields that are false, zero, empty or null. etcd's JSON omits these defaults, as
+    /// protobuf does.
     #[must_use]
     pub fn without_default_fields(mut self) -> Self {
         if let Self::Object(fields) = &mut self {
@@ -112,7 +117,7 @@ pub fn header_revision(header: Option<ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// The fields of a header, as etcdctl writes them.
+/// Converts a response header to JSON, in etcdctl's format.
 pub fn header_to_json(header: Option<ResponseHeader>) -> OrderedJson {
     let header = header.unwrap_or_default();
     json_object! {
@@ -122,7 +127,7 @@ pub fn header_to_json(header: Option<ResponseHeader>) -> OrderedJson {
     .without_default_fields()
 }
 
-/// An answer that begins with its header, as etcdctl writes it.
+/// Builds a response object that starts with its header, in etcdctl's format.
 pub fn json_with_header(header: Option<ResponseHeader>, fields: OrderedJson) -> OrderedJson {
     let header = header.map(|_| header_to_json(header));
     json_object! { "header": header }
@@ -130,25 +135,26 @@ pub fn json_with_header(header: Option<ResponseHeader>, fields: OrderedJson) -> 
         .without_default_fields()
 }
 
-/// An answer about members that begins with its header, as etcdctl writes it: with `hex`, its ids
-/// are text in hexadecimal.
+/// Like `json_with_header`, for responses about members. With `hex`, the header's ids are
+/// hexadecimal strings.
 pub fn json_with_header_maybe_hex(
     hex: bool,
     header: Option<ResponseHeader>,
     fields: OrderedJson,
 ) -> OrderedJson {
-    let Some(of) = header.filter(|_| hex) else {
+    let Some(hex_header) = header.filter(|_| hex) else {
         return json_with_header(header, fields);
     };
-    let ids = json_object! { "cluster_id": id_to_hex_json(of.cluster_id), "member_id": id_to_hex_json(of.member_id) };
-    let rest = json_object! { "revision": of.revision, "raft_term": of.raft_term }
+
+    let ids = json_object! { "cluster_id": id_to_hex_json(hex_header.cluster_id), "member_id": id_to_hex_json(hex_header.member_id) };
+    let rest = json_object! { "revision": hex_header.revision, "raft_term": hex_header.raft_term }
         .without_default_fields();
     json_object! { "header": ids.with_fields(rest) }
         .with_fields(fields)
         .without_default_fields()
 }
 
-/// A key as etcdctl writes it.
+/// Converts a key-value pair to JSON, in etcdctl's format.
 pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
     json_object! {
         "key": encode_base64(&kv.key), "create_revision": kv.create_revision,
@@ -158,7 +164,7 @@ pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
     .without_default_fields()
 }
 
-/// A key as netpipe writes it.
+/// Converts a key-value pair to JSON, in netpipe's format.
 pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     let key = OrderedJson::text_or_base64_field("key", "key_base64", &kv.key);
     key.with_fields(OrderedJson::text_or_base64_field(
@@ -172,18 +178,18 @@ pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     })
 }
 
-/// A lease's id as netpipe writes it: in hexadecimal, for 64 bits are too many for the numbers
-/// of most JSON readers; null for none.
+/// Converts a lease id to a hexadecimal string, or to null for no lease. Most JSON parsers cannot
+/// represent 64-bit numbers.
 pub fn lease_id_to_hex_or_null_json(id: i64) -> OrderedJson {
     (id != 0).then(|| format!("{id:016x}")).into()
 }
 
-/// A member's or a cluster's id as netpipe writes it.
+/// Converts a member id or cluster id to a hexadecimal string.
 pub fn id_to_hex_json(id: u64) -> OrderedJson {
     OrderedJson::Text(format!("{id:x}"))
 }
 
-/// A member as etcdctl writes it.
+/// Converts a cluster member to JSON, in etcdctl's format.
 pub fn member_to_etcdctl_json(member: &Member, hex: bool) -> OrderedJson {
     json_object! {
         "ID": if hex { id_to_hex_json(member.id) } else { member.id.into() }, "name": &member.name,

@@ -1,4 +1,5 @@
-//! Keys that a verb waits for, also while members die.
+//! Helpers for subcommands that wait for keys to change, and keep working when a cluster member
+//! fails.
 
 use std::sync::Arc;
 
@@ -11,12 +12,12 @@ use netpipe_store::etcd::EtcdKv;
 use netpipe_store::watch::{WatchWaker, WatchableKv as _};
 use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, StoreLocation};
 
-/// The keys of a range, each time that they may have changed.
+/// Yields the keys of a range each time they may have changed.
 pub struct KeyRangeWatcher<'a> {
     remote: &'a KvServerConnection,
     request: RangeRequest,
     has_read: bool,
-    /// Started by the first wait, with the notice of its changes.
+    /// The watch cache and its change notification. The first wait starts the cache.
     cache: Option<(KvCache, Arc<Notify>)>,
 }
 
@@ -30,17 +31,18 @@ impl<'a> KeyRangeWatcher<'a> {
         }
     }
 
-    /// The keys as they are now; from the second call on, after the next change. Only the first call
-    /// fails if no server answers.
+    /// Returns the range's keys: immediately on the first call, and after the next change on later
+    /// calls. Only the first call fails if no server answers.
     pub async fn next_snapshot(&mut self) -> Result<pb::RangeResponse> {
         if !self.has_read {
             let remote = self.remote;
-            let found = call_rpc!(
+            let response = call_rpc!(
                 remote.call_with_failover(kv.range(pb::RangeRequest::from(self.request.clone())))
             )?;
             self.has_read = true;
-            return Ok(found);
+            return Ok(response);
         }
+
         let (cache, changed) = match &self.cache {
             Some(started) => started,
             None => self.cache.insert(self.start_watch_cache()?),
@@ -49,7 +51,8 @@ impl<'a> KeyRangeWatcher<'a> {
         Ok(cache.range(&self.request)?.into())
     }
 
-    /// Has the next call return the keys as they are then.
+    /// Makes the next call to `next_snapshot` read the keys immediately, without waiting for a
+    /// change.
     pub fn reset(&mut self) {
         (self.has_read, self.cache) = (false, None);
     }
@@ -62,29 +65,31 @@ impl<'a> KeyRangeWatcher<'a> {
         };
         let range = KeyRange::new(self.request.key.clone(), self.request.range_end.clone());
         let cache = KvCache::start(location, [range])?;
+
         let changed = Arc::new(Notify::new());
-        let tell = Arc::clone(&changed);
+        let notifier = Arc::clone(&changed);
         cache.subscribe(move |change, _| {
             if matches!(change, KvCacheEvent::Key { .. } | KvCacheEvent::Listed) {
-                tell.notify_one();
+                notifier.notify_one();
             }
         });
         Ok((cache, changed))
     }
 }
 
-/// Each change writes a key below this one, by which one that nobody answered for is looked up.
+/// The prefix of the marker key that each write also updates. If a write gets no reply, the marker
+/// shows whether it was applied.
 const WRITE_MARKER_PREFIX: &[u8] = b"netpipe/changes/";
 
-/// A store whose keys are changed in turns with others: each change is made once, whichever member
-/// dies meanwhile.
+/// A store for keys that several clients change concurrently. Each write is applied exactly once,
+/// even if a cluster member fails meanwhile.
 pub struct ExactlyOnceWriteStore {
     pub kv: Arc<dyn Kv>,
     server: Option<Arc<EtcdKv>>,
 }
 
 impl ExactlyOnceWriteStore {
-    /// The store for changes of what has this name.
+    /// Wraps `store` for writes to the queue or barrier called `name`.
     pub fn from_store(store: LocalOrRemoteStore, name: &[u8]) -> Result<Self> {
         let (kv, server): (Arc<dyn Kv>, _) = match store {
             LocalOrRemoteStore::Local(kv) => (Arc::new(*kv), None),
@@ -99,25 +104,29 @@ impl ExactlyOnceWriteStore {
         Ok(Self { kv, server })
     }
 
-    /// Returns when a key of the range has changed since a revision, or may have.
+    /// Blocks until a key in the range has changed after `revision`. May also return without a
+    /// change.
     pub fn wait_for_change(
         &self,
-        verb: &str,
+        command: &str,
         (key, end): (Vec<u8>, Vec<u8>),
         revision: i64,
     ) -> Result<()> {
         let server = self
             .server
             .clone()
-            .ok_or_else(|| server_required_error(verb))?;
+            .ok_or_else(|| server_required_error(command))?;
         let waker = WatchWaker::new().or_fail_with(|| "cannot watch the store".into())?;
+
         let watch = server.watch(&KeyRange::new(key, end), revision + 1, &waker);
-        let waited = watch.and_then(|mut watch| {
+        let result = watch.and_then(|mut watch| {
             while watch.next_batch()?.events.is_empty() {}
             Ok(())
         });
-        // Without a server, the next read says so; it has the patience for another leader.
-        if waited.is_err() {
+
+        // Do not report a failed watch: the next read reports an unreachable server, after waiting
+        // for a new leader.
+        if result.is_err() {
             std::thread::sleep(RETRY_INTERVAL);
         }
         Ok(())

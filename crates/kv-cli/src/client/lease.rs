@@ -9,7 +9,7 @@ use super::prelude::*;
 use super::store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 use super::value_format::{format_go_quoted, parse_lease_id};
 
-/// The pause before a server that did not answer is asked again.
+/// How long to wait before retrying a server that did not answer.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Manage leases, which delete their keys when they expire
@@ -65,7 +65,7 @@ Example:
 }
 
 impl LeaseSubcommand {
-    /// Whether it changes something.
+    /// Returns whether the subcommand needs the store for reading or for writing.
     pub fn required_open_mode(&self) -> StoreReadOrWriteMode {
         match self {
             Self::TimeToLive { .. } | Self::List => StoreReadOrWriteMode::Read,
@@ -103,8 +103,8 @@ impl LeaseSubcommand {
             Self::KeepAlive { lease, once: false } => store
                 .into_server("lease keep-alive")?
                 .connect_and_run(|remote| async move {
-                    run_keep_alive_loop(&remote, lease, |answer| {
-                        printer.print_stream_item(&answer)
+                    run_keep_alive_loop(&remote, lease, |response| {
+                        printer.print_stream_item(&response)
                     })
                     .await?;
                     if printer.is_simple_format() {
@@ -117,55 +117,60 @@ impl LeaseSubcommand {
     }
 }
 
-/// Renews a lease three times in its time, and hands each answer on; returns when the lease has
-/// ended. A server that does not answer is asked again while the lease can still be alive.
+/// Renews a lease three times per TTL, and passes each response to `on_renewal`. Returns once the
+/// lease has expired or been revoked. An unreachable server is retried for as long as the lease can
+/// still be alive.
 pub async fn run_keep_alive_loop(
     remote: &KvServerConnection,
     lease: i64,
-    mut heard: impl FnMut(pb::LeaseKeepAliveResponse) -> Result<()>,
+    mut on_renewal: impl FnMut(pb::LeaseKeepAliveResponse) -> Result<()>,
 ) -> Result<()> {
-    let mut ends: Option<Instant> = None;
-    let mut patience = remote.request_timeout();
+    let mut expiry: Option<Instant> = None;
+    let mut timeout = remote.request_timeout();
     loop {
-        let asked = Instant::now();
-        let renewed = remote.renew_lease_with_failover(lease, patience);
-        let renewed = match ends {
-            // A later answer is too late.
-            Some(ends) => tokio::time::timeout_at(ends.into(), renewed)
+        let sent_at = Instant::now();
+        let renewal = remote.renew_lease_with_failover(lease, timeout);
+        let renewal = match expiry {
+            // Give up when the lease expires, because a later response would be useless.
+            Some(expiry) => tokio::time::timeout_at(expiry.into(), renewal)
                 .await
                 .unwrap_or_else(|_| Err(Error::unreachable("no server renewed the lease in time"))),
-            None => renewed.await,
+            None => renewal.await,
         };
-        let pause = match renewed {
-            Ok(answer) => {
-                let time = Duration::from_secs(u64::try_from(answer.ttl).unwrap_or(0));
-                if time.is_zero() {
+
+        let pause = match renewal {
+            Ok(response) => {
+                let ttl = Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0));
+                if ttl.is_zero() {
                     return Ok(());
                 }
-                heard(answer)?;
-                ends = Some(asked + time);
-                patience = time / 3;
-                patience
+                on_renewal(response)?;
+                expiry = Some(sent_at + ttl);
+                timeout = ttl / 3;
+                timeout
             }
-            Err(_) if ends.is_some_and(|ends| Instant::now() < ends) => RETRY_INTERVAL,
+            Err(_) if expiry.is_some_and(|expiry| Instant::now() < expiry) => RETRY_INTERVAL,
             Err(error) => return Err(error),
         };
+
         tokio::time::sleep(pause).await;
     }
 }
 
 impl KvServerConnection {
-    /// Renews a lease once; each member has the given time to answer. Repeating it is harmless.
+    /// Renews a lease once, giving each member `timeout` to answer. Repeating a renewal is
+    /// harmless.
     pub async fn renew_lease_with_failover(
         &self,
         id: i64,
-        each: Duration,
+        timeout: Duration,
     ) -> Result<pb::LeaseKeepAliveResponse> {
-        self.call_with_failover(|| self.renew_lease(id, each)).await
+        self.call_with_failover(|| self.renew_lease(id, timeout))
+            .await
     }
 }
 
-/// A lease as netpipe's JSON has it.
+/// Converts a lease's id and TTL to JSON, in netpipe's format.
 fn lease_id_and_ttl_to_json(id: i64, ttl: i64) -> OrderedJson {
     json_object! { "lease": format!("{id:016x}"), "ttl": ttl }
 }
@@ -238,6 +243,7 @@ impl PrintableResponse for TimeToLiveOutput {
         if *granted == 0 && *ttl == -1 {
             return output.push_line(format!("lease {id:016x} already expired"));
         }
+
         let mut line =
             format!("lease {id:016x} granted with TTL({granted}s), remaining({ttl}s)").into_bytes();
         if self.keys {
@@ -249,27 +255,28 @@ impl PrintableResponse for TimeToLiveOutput {
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
-        let found = &self.response;
-        push_lease_fields(output, found.header, found.id, found.ttl);
-        output.push_field("GrantedTTL", found.granted_ttl);
-        let keys = found.keys.iter();
-        keys.for_each(|key| output.push_field("Key", format_go_quoted(key)));
+        let response = &self.response;
+        push_lease_fields(output, response.header, response.id, response.ttl);
+        output.push_field("GrantedTTL", response.granted_ttl);
+        for key in &response.keys {
+            output.push_field("Key", format_go_quoted(key));
+        }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
-        let found = &self.response;
-        let keys = found.keys.iter().map(|key| json::encode_base64(key));
-        let keys = (!found.keys.is_empty()).then(|| OrderedJson::from_items(keys));
-        header_to_json(found.header).with_fields(json_object! {
-            "id": found.id, "ttl": found.ttl, "granted-ttl": found.granted_ttl, "keys": keys,
+        let response = &self.response;
+        let keys = response.keys.iter().map(|key| json::encode_base64(key));
+        let keys = (!response.keys.is_empty()).then(|| OrderedJson::from_items(keys));
+        header_to_json(response.header).with_fields(json_object! {
+            "id": response.id, "ttl": response.ttl, "granted-ttl": response.granted_ttl, "keys": keys,
         })
     }
 
     fn to_json(&self) -> OrderedJson {
-        let found = &self.response;
-        let lease = lease_id_and_ttl_to_json(found.id, found.ttl)
-            .with_fields(json_object! { "granted_ttl": found.granted_ttl });
-        let keys = found.keys.iter();
+        let response = &self.response;
+        let lease = lease_id_and_ttl_to_json(response.id, response.ttl)
+            .with_fields(json_object! { "granted_ttl": response.granted_ttl });
+        let keys = response.keys.iter();
         let keys = keys.map(|key| OrderedJson::text_or_base64_field("key", "key_base64", key));
         if self.keys {
             lease.with_fields(json_object! { "keys": OrderedJson::from_items(keys) })
@@ -282,14 +289,16 @@ impl PrintableResponse for TimeToLiveOutput {
 impl PrintableResponse for pb::LeaseLeasesResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(format!("found {} leases", self.leases.len()));
-        let leases = self.leases.iter();
-        leases.for_each(|lease| output.push_line(format!("{:016x}", lease.id)));
+        for lease in &self.leases {
+            output.push_line(format!("{:016x}", lease.id));
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
-        let leases = self.leases.iter();
-        leases.for_each(|lease| output.push_lease_field("ID", lease.id));
+        for lease in &self.leases {
+            output.push_lease_field("ID", lease.id);
+        }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

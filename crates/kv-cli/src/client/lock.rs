@@ -35,20 +35,23 @@ pub struct KvLockArgs {
 impl KvLockArgs {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         let name = os_string_into_bytes(self.name);
-        let ask = |lease| {
+        let acquire = |lease| {
             let name = name.clone();
             let remote = &remote;
-            // Without a timeout: another client may hold it.
+            // Use no timeout: the call blocks for as long as another client holds the lock.
             async move { call_rpc!(remote.call_at_most_once(lock.lock(LockRequest { name, lease }))) }
         };
-        let (mut session, held) = LeaseSession::start_and_acquire(&remote, self.ttl, ask).await?;
-        let runs = !self.command.is_empty();
-        let outcome = hold_then_unlock(&self.command, held, &remote, &mut session, printer).await;
-        let ended = session.revoke_lease().await;
-        outcome.and(if runs {
-            warn_if_unlock_failed(ended, printer)
+
+        let (mut session, lock_response) =
+            LeaseSession::start_and_acquire(&remote, self.ttl, acquire).await?;
+        let has_command = !self.command.is_empty();
+        let outcome =
+            hold_then_unlock(&self.command, lock_response, &remote, &mut session, printer).await;
+        let released = session.revoke_lease().await;
+        outcome.and(if has_command {
+            warn_if_unlock_failed(released, printer)
         } else {
-            ended
+            released
         })
     }
 }
@@ -56,16 +59,19 @@ impl KvLockArgs {
 /// Holds the lock while the command runs or until a signal, then releases it.
 async fn hold_then_unlock(
     command: &[OsString],
-    held: LockResponse,
+    lock_response: LockResponse,
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let outcome = match command.split_first() {
-        Some(program) => run_command_under_lock(program, &held, session, printer).await,
-        None => print_key_and_wait_for_signal(&held, remote, session, printer).await,
+        Some(program) => run_command_under_lock(program, &lock_response, session, printer).await,
+        None => print_key_and_wait_for_signal(&lock_response, remote, session, printer).await,
     };
-    let request = UnlockRequest { key: held.key };
+
+    let request = UnlockRequest {
+        key: lock_response.key,
+    };
     let unlocked = call_rpc!(remote.call_at_most_once(lock.unlock(request))).map(drop);
     outcome.and(match command {
         [] => unlocked,
@@ -73,9 +79,10 @@ async fn hold_then_unlock(
     })
 }
 
-/// The exit status is the command's, so a failure to release the lock is only a warning.
-fn warn_if_unlock_failed(ended: Result<()>, printer: ResponsePrinter<'_>) -> Result<()> {
-    if let Err(error) = ended {
+/// Turns a failure to release the lock into a warning, because the exit status must be the
+/// command's.
+fn warn_if_unlock_failed(released: Result<()>, printer: ResponsePrinter<'_>) -> Result<()> {
+    if let Err(error) = released {
         let text = format!("cannot release the lock, which will expire automatically: {error}");
         printer.out.print_warning(&text);
     }
@@ -84,19 +91,20 @@ fn warn_if_unlock_failed(ended: Result<()>, printer: ResponsePrinter<'_>) -> Res
 
 /// Prints the key, and waits for a signal.
 async fn print_key_and_wait_for_signal(
-    held: &LockResponse,
+    lock_response: &LockResponse,
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let request = pb::RangeRequest::from(RangeRequest::for_key(held.key.clone()));
-    let found = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
-    if found.kvs.is_empty() {
+    let request = pb::RangeRequest::from(RangeRequest::for_key(lock_response.key.clone()));
+    let response = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
+    if response.kvs.is_empty() {
         return Err(Error::failed(
             "the lock was lost right after it was acquired",
         ));
     }
-    printer.print_stream_item(&found)?;
+
+    printer.print_stream_item(&response)?;
     match session.keep_alive_until_stopped().await {
         SessionStopReason::Signal(_) => Ok(()),
         SessionStopReason::Lost(error) => Err(error),
@@ -106,31 +114,33 @@ async fn print_key_and_wait_for_signal(
 /// Runs the program, and passes signals on to it.
 async fn run_command_under_lock(
     program: (&OsString, &[OsString]),
-    held: &LockResponse,
+    lock_response: &LockResponse,
     session: &mut LeaseSession<'_>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let revision = header_revision(held.header);
-    let key = OsString::from_vec(held.key.clone());
+    let revision = header_revision(lock_response.header);
+    let key = OsString::from_vec(lock_response.key.clone());
     let variables = [
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", revision.to_string().into()),
     ];
     let mut program = SignalableChild::start(program, &variables)?;
-    let mut lost = false;
+
+    let mut lock_lost = false;
     let status = loop {
         tokio::select! {
             status = program.wait_for_exit() => break status?,
             stop = session.keep_alive_until_stopped() => match stop {
                 SessionStopReason::Signal(signal) => program.forward_signal(signal),
                 SessionStopReason::Lost(error) => {
-                    lost = true;
+                    lock_lost = true;
                     printer.out.print_warning(&format!("lost the lock while the command runs: {error}"));
                 }
             },
         }
     };
-    // Another client may have acquired the lock before the command ended.
-    printer.out.set_exit_status(status.max(lost.into()));
+    // Exit with at least 1 if the lock was lost, because another client may have acquired it before
+    // the command ended.
+    printer.out.set_exit_status(status.max(lock_lost.into()));
     Ok(())
 }

@@ -73,7 +73,7 @@ Example:
 
 impl MemberSubcommand {
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
-        let (id, what, header, members) = match self {
+        let (id, action, header, members) = match self {
             Self::Add {
                 name,
                 peer_urls,
@@ -92,29 +92,35 @@ impl MemberSubcommand {
             }
             Self::Remove { member: id } => {
                 let request = pb::MemberRemoveRequest { id };
-                let done = call_rpc!(remote.call_at_most_once(cluster.member_remove(request)))?;
-                (id, "removed from", done.header, done.members)
+                let response = call_rpc!(remote.call_at_most_once(cluster.member_remove(request)))?;
+                (id, "removed from", response.header, response.members)
             }
             Self::Update {
                 member: id,
                 peer_urls: peer_ur_ls,
             } => {
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-                let done = call_rpc!(remote.call_at_most_once(cluster.member_update(request)))?;
-                (id, "updated in", done.header, done.members)
+                let response = call_rpc!(remote.call_at_most_once(cluster.member_update(request)))?;
+                (id, "updated in", response.header, response.members)
             }
             Self::Promote { member: id } => {
                 let request = pb::MemberPromoteRequest { id };
-                let done = call_rpc!(remote.call_at_most_once(cluster.member_promote(request)))?;
-                (id, "promoted in", done.header, done.members)
+                let response =
+                    call_rpc!(remote.call_at_most_once(cluster.member_promote(request)))?;
+                (id, "promoted in", response.header, response.members)
             }
         };
+
         let list = pb::MemberListResponse { header, members };
-        printer.print(&MemberChangeOutput { id, what, list })
+        printer.print(&MemberChangeOutput {
+            id,
+            what: action,
+            list,
+        })
     }
 }
 
-/// A new member, and the name given for it.
+/// The response to adding a member, with the name and peer URLs that the user gave.
 struct MemberAddOutput {
     response: pb::MemberAddResponse,
     name: String,
@@ -145,12 +151,12 @@ impl MemberAddOutput {
         self.response.member.clone().unwrap_or_default()
     }
 
-    /// The `--initial-cluster` option for the new member.
+    /// Formats the value of `--initial-cluster` for the new member.
     fn format_initial_cluster(&self) -> String {
-        let new = self.added_member().id;
+        let new_id = self.added_member().id;
         let members = self.response.members.iter();
-        let each = members.flat_map(|member| {
-            let name = if member.id == new {
+        let entries = members.flat_map(|member| {
+            let name = if member.id == new_id {
                 &self.name
             } else {
                 &member.name
@@ -158,7 +164,7 @@ impl MemberAddOutput {
             let urls = member.peer_ur_ls.iter();
             urls.map(move |url| format!("{name}={url}"))
         });
-        each.collect::<Vec<_>>().join(",")
+        entries.collect::<Vec<_>>().join(",")
     }
 }
 
@@ -168,11 +174,12 @@ impl PrintableResponse for MemberAddOutput {
         let cluster = header_cluster_id(self.response.header);
         output.push_line(format!("Member {id:16x} added to cluster {cluster:16x}"));
         output.push_line("");
-        let text = |text: &str| format_go_quoted(text.as_bytes());
-        output.push_line(format!("ETCD_NAME={}", text(&self.name)));
-        let cluster = text(&self.format_initial_cluster());
+
+        let quote = |text: &str| format_go_quoted(text.as_bytes());
+        output.push_line(format!("ETCD_NAME={}", quote(&self.name)));
+        let cluster = quote(&self.format_initial_cluster());
         output.push_line(format!("ETCD_INITIAL_CLUSTER={cluster}"));
-        let urls = text(&self.peer_urls.join(","));
+        let urls = quote(&self.peer_urls.join(","));
         output.push_line(format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}"));
         output.push_line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     }
@@ -185,20 +192,20 @@ impl PrintableResponse for MemberAddOutput {
         } = &self.response;
         let members = members.iter().filter(|_| member.is_some());
         let fields = json_object! {
-            "member": member.as_ref().map(|one| member_to_etcdctl_json(one, hex)),
-            "members": OrderedJson::from_items(members.map(|one| member_to_etcdctl_json(one, hex))),
+            "member": member.as_ref().map(|member| member_to_etcdctl_json(member, hex)),
+            "members": OrderedJson::from_items(members.map(|member| member_to_etcdctl_json(member, hex))),
         };
         json_with_header_maybe_hex(hex, *header, fields)
     }
 
     fn to_json(&self) -> OrderedJson {
-        let more =
+        let extra_fields =
             json_object! { "name": &self.name, "initial_cluster": self.format_initial_cluster() };
-        member_to_netpipe_json(&self.added_member()).with_fields(more)
+        member_to_netpipe_json(&self.added_member()).with_fields(extra_fields)
     }
 }
 
-/// A member in netpipe's JSON; a new one has no name until it starts.
+/// Converts a member to JSON, in netpipe's format. A new member has no name until it starts.
 fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
     let name = json_object! { "name": &member.name }.without_default_fields();
     json_object! { "id": json::id_to_hex_json(member.id) }
@@ -219,9 +226,9 @@ struct MemberChangeOutput {
 impl PrintableResponse for MemberChangeOutput {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         let id = self.id;
-        let what = self.what;
+        let action = self.what;
         let cluster = header_cluster_id(self.list.header);
-        output.push_line(format!("Member {id:16x} {what} cluster {cluster:16x}"));
+        output.push_line(format!("Member {id:16x} {action} cluster {cluster:16x}"));
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
@@ -236,9 +243,9 @@ impl PrintableResponse for MemberChangeOutput {
 
 impl PrintableResponse for pb::MemberListResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        format_member_rows(self)
-            .iter()
-            .for_each(|row| output.push_line(row.join(", ")));
+        for row in format_member_rows(self) {
+            output.push_line(row.join(", "));
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
@@ -246,12 +253,14 @@ impl PrintableResponse for pb::MemberListResponse {
         for member in &self.members {
             output.push_id_field("ID", member.id);
             output.push_field("Name", format_go_quoted(member.name.as_bytes()));
-            let urls = |output: &mut OutputBuffer, name, urls: &[String]| {
-                let urls = urls.iter();
-                urls.for_each(|url| output.push_field(name, format_go_quoted(url.as_bytes())));
-            };
-            urls(output, "PeerURL", &member.peer_ur_ls);
-            urls(output, "ClientURL", &member.client_ur_ls);
+            for (name, urls) in [
+                ("PeerURL", &member.peer_ur_ls),
+                ("ClientURL", &member.client_ur_ls),
+            ] {
+                for url in urls {
+                    output.push_field(name, format_go_quoted(url.as_bytes()));
+                }
+            }
             output.push_field("IsLearner", member.is_learner);
             output.push_line("");
         }
@@ -266,7 +275,7 @@ impl PrintableResponse for pb::MemberListResponse {
         let members = self
             .members
             .iter()
-            .map(|one| member_to_etcdctl_json(one, hex));
+            .map(|member| member_to_etcdctl_json(member, hex));
         json_with_header_maybe_hex(
             hex,
             self.header,
@@ -284,7 +293,7 @@ fn header_cluster_id(header: Option<pb::ResponseHeader>) -> u64 {
     header.map_or(0, |header| header.cluster_id)
 }
 
-fn format_member_rows(answer: &pb::MemberListResponse) -> Vec<Vec<String>> {
+fn format_member_rows(response: &pb::MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &pb::Member| {
         let status = if member.name.is_empty() {
             "unstarted"
@@ -300,5 +309,5 @@ fn format_member_rows(answer: &pb::MemberListResponse) -> Vec<Vec<String>> {
             member.is_learner.to_string(),
         ]
     };
-    answer.members.iter().map(row).collect()
+    response.members.iter().map(row).collect()
 }

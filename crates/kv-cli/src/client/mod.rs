@@ -1,4 +1,5 @@
-//! The verbs of etcdctl, for any etcd v3 and for this host's own store.
+//! The client subcommands, compatible with etcdctl. They work with any etcd v3 server and with this
+//! host's embedded store.
 
 mod alarm;
 mod auth;
@@ -50,7 +51,7 @@ use remote::KvServerConnector;
 pub use service::{ServiceSubcommand, TenantServiceListOutput, TenantServiceLister};
 use store::{LocalOrRemoteStore, StoreReadOrWriteMode};
 
-/// The names that the file of every verb imports.
+/// The names that every subcommand's module imports.
 mod prelude {
     pub(super) use super::json::{OrderedJson, header_revision, json_object, json_with_header};
     pub(super) use super::print::{
@@ -105,8 +106,8 @@ pub enum KvClientCommand {
     Check(check::KvCheckSubcommand),
 }
 
-/// Refuses `--kv-prefix` where keys are given: here they are whole, and without their prefix others
-/// would be meant.
+/// Rejects `--kv-prefix` for subcommands that take keys. These subcommands use full keys, so
+/// ignoring the prefix would silently address other keys.
 fn reject_kv_prefix_option(global: &GlobalOptions) -> Result<()> {
     match &global.remote.kv_prefix {
         Some(prefix) if !prefix.is_empty() => Err(Error::usage(
@@ -118,7 +119,7 @@ fn reject_kv_prefix_option(global: &GlobalOptions) -> Result<()> {
 }
 
 impl KvClientCommand {
-    /// Whether it is about keys.
+    /// Returns whether the subcommand takes keys as arguments.
     fn has_key_arguments(&self) -> bool {
         use KvClientCommand::{Barrier, Del, Elect, Get, Lock, Put, Queue, Txn, Watch};
         matches!(
@@ -148,58 +149,70 @@ impl KvClientCommand {
             hex: connect.hex,
             value_only: false,
         };
-        let is_named = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
+
+        let has_explicit_server = !connect.endpoints.is_empty() || connect.discovery_srv.is_some();
         let connect =
             &args_with_local_member_endpoint(connect, global, self.is_maintenance_command())?;
         if self.has_key_arguments() && connect.endpoints.is_empty() {
             reject_kv_prefix_option(global)?;
         }
-        let store = |need| LocalOrRemoteStore::open(connect, global, need);
-        let server = |verb| KvServerConnector::from_options(connect, global, verb);
+
+        let store = |mode| LocalOrRemoteStore::open(connect, global, mode);
+        let server = |name| KvServerConnector::from_options(connect, global, name);
         match self {
-            Self::Get(verb) => verb.run(&store(StoreReadOrWriteMode::Read)?, printer),
-            Self::Put(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Del(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Txn(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Compact(verb) => verb.run(&store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Lease(verb) => {
-                let store = store(verb.required_open_mode())?;
-                verb.run(store, printer)
+            Self::Get(command) => command.run(&store(StoreReadOrWriteMode::Read)?, printer),
+            Self::Put(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Del(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Txn(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Compact(command) => command.run(&store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Lease(command) => {
+                let store = store(command.required_open_mode())?;
+                command.run(store, printer)
             }
-            Self::Watch(verb) => {
-                server("watch")?.connect_and_run(|remote| verb.run(remote, printer))
+            Self::Watch(command) => {
+                server("watch")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Lock(verb) => server("lock")?.connect_and_run(|remote| verb.run(remote, printer)),
-            Self::Elect(verb) => {
-                server("elect")?.connect_and_run(|remote| verb.run(remote, printer))
+            Self::Lock(command) => {
+                server("lock")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Queue(verb) => verb.run(store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Barrier(verb) => verb.run(store(StoreReadOrWriteMode::Write)?, printer),
-            Self::Status(verb) => verb.run(server("status")?, printer),
-            Self::Discovery(verb) => verb.run(server("discovery")?, printer),
-            Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),
-            Self::Member(verb) => {
-                server("member")?.connect_and_run(|remote| verb.run(remote, printer))
+            Self::Elect(command) => {
+                server("elect")?.connect_and_run(|remote| command.run(remote, printer))
             }
-            Self::Endpoint(verb) => verb.run(server("endpoint")?, printer),
-            Self::MoveLeader(verb) => verb.run(server("move-leader")?, printer),
-            Self::Snapshot(verb) => verb.run(|| server("snapshot save"), printer),
-            Self::Defrag(verb) => verb.run(server("defrag")?, printer),
-            Self::Alarm(verb) => {
-                server("alarm")?.connect_and_run(|remote| verb.run(remote, printer))
+            Self::Queue(command) => command.run(store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Barrier(command) => command.run(store(StoreReadOrWriteMode::Write)?, printer),
+            Self::Status(command) => command.run(server("status")?, printer),
+            Self::Discovery(command) => command.run(server("discovery")?, printer),
+            Self::Service(command) => {
+                command.run(connect, global, has_explicit_server, printer, tenants)
             }
-            Self::Auth(verb) => server("auth")?.connect_and_run(|remote| verb.run(remote, printer)),
-            Self::User(verb) => server("user")?.connect_and_run(|remote| verb.run(remote, printer)),
-            Self::Role(verb) => server("role")?.connect_and_run(|remote| verb.run(remote, printer)),
-            Self::Check(verb) => {
-                server("check")?.connect_and_run(|remote| verb.run(remote, printer))
+            Self::Member(command) => {
+                server("member")?.connect_and_run(|remote| command.run(remote, printer))
+            }
+            Self::Endpoint(command) => command.run(server("endpoint")?, printer),
+            Self::MoveLeader(command) => command.run(server("move-leader")?, printer),
+            Self::Snapshot(command) => command.run(|| server("snapshot save"), printer),
+            Self::Defrag(command) => command.run(server("defrag")?, printer),
+            Self::Alarm(command) => {
+                server("alarm")?.connect_and_run(|remote| command.run(remote, printer))
+            }
+            Self::Auth(command) => {
+                server("auth")?.connect_and_run(|remote| command.run(remote, printer))
+            }
+            Self::User(command) => {
+                server("user")?.connect_and_run(|remote| command.run(remote, printer))
+            }
+            Self::Role(command) => {
+                server("role")?.connect_and_run(|remote| command.run(remote, printer))
+            }
+            Self::Check(command) => {
+                server("check")?.connect_and_run(|remote| command.run(remote, printer))
             }
         }
     }
 }
 
 impl KvClientCommand {
-    /// Whether it is about a server itself, and not about the keys that the host's records are among.
+    /// Returns whether the subcommand maintains a server, as opposed to working with its keys.
     fn is_maintenance_command(&self) -> bool {
         matches!(
             self,
@@ -214,12 +227,13 @@ impl KvClientCommand {
     }
 }
 
-/// Where to connect to if no server is named: the member that has taken over the store of this host,
-/// and the other members while it is down. To be maintained, any member that runs here will do.
+/// Fills in the endpoint if the options name no server. Uses the local server that has taken over
+/// this host's store, or the other cluster members while that server is down. A maintenance command
+/// may use any server that runs on this host.
 fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,
     global: &GlobalOptions,
-    maintains: bool,
+    is_maintenance: bool,
 ) -> Result<KvConnectionArgs> {
     let mut connect = connect.clone();
     if !connect.endpoints.is_empty() || connect.discovery_srv.is_some() {
@@ -229,28 +243,38 @@ fn args_with_local_member_endpoint(
     if settings.remote.is_some() {
         return Ok(connect);
     }
-    let is_taken = is_taken_over_by_member(&settings.state_dir);
-    let socket = match is_taken {
+
+    let is_taken_over = is_taken_over_by_member(&settings.state_dir);
+    let socket = match is_taken_over {
         true => local_member::host_store_socket_path(&settings.state_dir),
-        false if maintains => local_member::custom_data_dir_member_socket_path(&settings.state_dir),
+        false if is_maintenance => {
+            local_member::custom_data_dir_member_socket_path(&settings.state_dir)
+        }
         false => return Ok(connect),
     };
-    let runs = UnixStream::connect(&socket).is_ok();
-    let Some(mut access) =
-        local_member::client_config_for_member_socket(&socket).filter(|_| runs || is_taken)
+    let is_running = UnixStream::connect(&socket).is_ok();
+    let Some(mut client_config) = local_member::client_config_for_member_socket(&socket)
+        .filter(|_| is_running || is_taken_over)
     else {
         return Ok(connect);
     };
-    // Some verbs work on each endpoint that they are given.
-    if runs || access.endpoints.len() == 1 {
-        access.endpoints.truncate(1);
+
+    // Keep only the local endpoint if it is up, and otherwise drop it, because some subcommands act
+    // on every endpoint.
+    if is_running || client_config.endpoints.len() == 1 {
+        client_config.endpoints.truncate(1);
     } else {
-        access.endpoints.remove(0);
+        client_config.endpoints.remove(0);
     }
-    connect.endpoints = access.endpoints.iter().map(ToString::to_string).collect();
-    connect.cacert = connect.cacert.or(access.tls.ca);
+
+    connect.endpoints = client_config
+        .endpoints
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    connect.cacert = connect.cacert.or(client_config.tls.ca);
     if connect.cert.is_none() && connect.key.is_none() {
-        (connect.cert, connect.key) = (access.tls.cert, access.tls.key);
+        (connect.cert, connect.key) = (client_config.tls.cert, client_config.tls.key);
     }
     Ok(connect)
 }

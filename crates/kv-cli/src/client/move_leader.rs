@@ -25,19 +25,22 @@ pub struct MoveLeaderArgs {
 
 impl MoveLeaderArgs {
     pub fn run(self, server: KvServerConnector, printer: ResponsePrinter<'_>) -> Result<()> {
-        server.run_with_all_endpoints(self.cluster, |all| async move {
+        server.run_with_all_endpoints(self.cluster, |endpoints| async move {
             let target = self.member;
-            let mut unheard = None;
-            for one in all {
-                match transfer_if_leader(one.remote, target).await {
+            let mut unreachable_error = None;
+            for endpoint in endpoints {
+                match transfer_if_leader(endpoint.remote, target).await {
                     Ok(None) => {}
-                    Ok(Some(done)) => return printer.print(&done),
-                    // Another endpoint may be the leader.
-                    Err(error) if error.kind() == ErrorKind::Unreachable => unheard = Some(error),
+                    Ok(Some(message)) => return printer.print(&message),
+                    // Skip an unreachable endpoint, because another endpoint may be the leader.
+                    Err(error) if error.kind() == ErrorKind::Unreachable => {
+                        unreachable_error = Some(error)
+                    }
                     Err(error) => return Err(error),
                 }
             }
-            Err(unheard.unwrap_or_else(|| {
+
+            Err(unreachable_error.unwrap_or_else(|| {
                 Error::failed("no leader endpoint given")
                     .with_hint("pass --cluster, or the leader's endpoint")
             }))
@@ -45,7 +48,8 @@ impl MoveLeaderArgs {
     }
 }
 
-/// Asks an endpoint to hand the leadership over, if it is the leader.
+/// Transfers the leadership to `target` if this endpoint is the leader. Returns `None` if it is
+/// not.
 async fn transfer_if_leader(
     remote: Result<KvServerConnection>,
     target: u64,
@@ -56,10 +60,11 @@ async fn transfer_if_leader(
     if status.header.map_or(0, |header| header.member_id) != leader {
         return Ok(None);
     }
+
     let request = pb::MoveLeaderRequest { target_id: target };
-    let done = call_rpc!(remote.call_at_most_once(maintenance.move_leader(request)))?;
+    let response = call_rpc!(remote.call_at_most_once(maintenance.move_leader(request)))?;
     Ok(Some(SuccessMessage::new(
-        done.header,
+        response.header,
         format!("Leadership transferred from {leader:x} to {target:x}"),
         json_object! { "from": json::id_to_hex_json(leader), "to": json::id_to_hex_json(target) },
     )))

@@ -1,4 +1,4 @@
-//! Passwords, from the terminal or from stdin.
+//! Reads passwords from the terminal or from stdin.
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
@@ -14,6 +14,7 @@ pub fn read_from_stdin() -> Result<String> {
         .take(4096)
         .read_line(&mut line)
         .or_fail_with(|| "cannot read the password from stdin".into())?;
+
     let password = line.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
         Err(Error::usage("empty password"))
@@ -22,7 +23,7 @@ pub fn read_from_stdin() -> Result<String> {
     }
 }
 
-/// Asks for a password; what is typed is not shown.
+/// Prompts for a password on the terminal, without echoing it.
 pub fn prompt_without_echo(prompt: &str) -> Result<String> {
     if !io::stdin().is_terminal() {
         return Err(
@@ -30,11 +31,12 @@ pub fn prompt_without_echo(prompt: &str) -> Result<String> {
                 .with_hint("pass the password as NAME:PASSWORD, or with the password option"),
         );
     }
-    let hidden = EchoOffGuard::disable_echo()?;
+
+    let echo_off = EchoOffGuard::disable_echo()?;
     let _ = write!(io::stderr(), "{prompt}");
     let password = read_from_stdin();
     let _ = writeln!(io::stderr());
-    drop(hidden);
+    drop(echo_off);
     password
 }
 
@@ -50,17 +52,17 @@ pub fn prompt_and_confirm(account: &str) -> Result<String> {
     }
 }
 
-/// A terminal that shows nothing of what is typed, until this is dropped.
+/// Turns off the terminal's echo until dropped. Holds the settings to restore.
 struct EchoOffGuard(Termios);
 
 impl EchoOffGuard {
     fn disable_echo() -> Result<Self> {
-        let cannot = || "cannot hide what is typed".to_owned();
-        let before = tcgetattr(io::stdin()).or_fail_with(cannot)?;
-        let mut silent = before.clone();
-        silent.local_flags.remove(LocalFlags::ECHO);
-        tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &silent).or_fail_with(cannot)?;
-        Ok(Self(before))
+        let error_message = || "cannot hide what is typed".to_owned();
+        let original = tcgetattr(io::stdin()).or_fail_with(error_message)?;
+        let mut without_echo = original.clone();
+        without_echo.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &without_echo).or_fail_with(error_message)?;
+        Ok(Self(original))
     }
 }
 

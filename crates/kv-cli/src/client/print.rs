@@ -23,42 +23,44 @@ pub enum WriteOutFormat {
     Table,
 }
 
-/// The answer of a subcommand, in all formats.
+/// A subcommand's response, which can be printed in every output format.
 pub trait PrintableResponse {
-    /// etcdctl's lines.
+    /// Writes the response in etcdctl's `simple` format.
     fn write_simple_format(&self, output: &mut OutputBuffer);
 
-    /// etcdctl's fields, if it has any.
+    /// Writes the response in etcdctl's `fields` format. By default, marks that format as
+    /// unsupported.
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.has_no_form = true;
     }
 
-    /// etcdctl's table, if it has one.
+    /// Returns the response in etcdctl's `table` format, or `None` if that format is unsupported.
     fn to_table(&self) -> Option<ResponseTable> {
         None
     }
 
-    /// etcdctl's JSON; ids of members are text in hexadecimal if `hex` is set.
+    /// Returns the response in etcdctl's JSON format. With `hex`, member ids are hexadecimal
+    /// strings.
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         self.to_json()
     }
 
-    /// netpipe's JSON.
+    /// Returns the response in netpipe's JSON format, for `--json`.
     fn to_json(&self) -> OrderedJson;
 }
 
-/// A table: the names of the columns, with `|` between them, and the rows.
+/// A table: the column names separated by `|`, and the rows.
 pub type ResponseTable = (&'static str, Vec<Vec<String>>);
 
-/// Lines that may hold any bytes.
+/// A buffer of output lines, which may contain arbitrary bytes.
 #[derive(Debug, Default)]
 pub struct OutputBuffer {
     text: Vec<u8>,
     /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
-    /// Whether keys are left out.
+    /// Whether only values are printed, without their keys.
     pub value_only: bool,
-    /// Whether the answer lacks the requested format.
+    /// Whether the response does not support the requested format.
     has_no_form: bool,
 }
 
@@ -68,7 +70,7 @@ impl OutputBuffer {
         self.text.push(b'\n');
     }
 
-    /// Adds a key's line, and its value's.
+    /// Adds a line for the key, unless `value_only` is set, and a line for the value.
     pub fn push_key_value(&mut self, kv: &KeyValue) {
         if !self.value_only {
             self.push_raw_or_hex_line(&kv.key);
@@ -88,7 +90,7 @@ impl OutputBuffer {
         self.push_line(format!("\"{name}\" : {value}"));
     }
 
-    /// Adds a member's or a cluster's id.
+    /// Adds a field with a member id or cluster id.
     pub fn push_id_field(&mut self, name: &str, id: u64) {
         if self.hex {
             self.push_field(name, format_args!("{id:x}"))
@@ -97,7 +99,7 @@ impl OutputBuffer {
         }
     }
 
-    /// Adds a lease's id.
+    /// Adds a field with a lease id.
     pub fn push_lease_field(&mut self, name: &str, id: i64) {
         if self.hex {
             self.push_field(name, format_args!("{id:016x}"))
@@ -114,14 +116,14 @@ impl OutputBuffer {
         self.push_field("RaftTerm", header.raft_term);
     }
 
-    /// Adds the fields of a key; their names begin with `before`.
-    pub fn push_key_value_fields(&mut self, before: &str, kv: &KeyValue) {
-        self.push_field(&format!("{before}Key"), format_go_quoted(&kv.key));
-        self.push_field(&format!("{before}CreateRevision"), kv.create_revision);
-        self.push_field(&format!("{before}ModRevision"), kv.mod_revision);
-        self.push_field(&format!("{before}Version"), kv.version);
-        self.push_field(&format!("{before}Value"), format_go_quoted(&kv.value));
-        self.push_lease_field(&format!("{before}Lease"), kv.lease);
+    /// Adds the fields of a key-value pair, with `prefix` before each field name.
+    pub fn push_key_value_fields(&mut self, prefix: &str, kv: &KeyValue) {
+        self.push_field(&format!("{prefix}Key"), format_go_quoted(&kv.key));
+        self.push_field(&format!("{prefix}CreateRevision"), kv.create_revision);
+        self.push_field(&format!("{prefix}ModRevision"), kv.mod_revision);
+        self.push_field(&format!("{prefix}Version"), kv.version);
+        self.push_field(&format!("{prefix}Value"), format_go_quoted(&kv.value));
+        self.push_lease_field(&format!("{prefix}Lease"), kv.lease);
     }
 }
 
@@ -132,27 +134,27 @@ pub struct ResponsePrinter<'a> {
     pub form: WriteOutFormat,
     /// Whether keys, values and ids are in hexadecimal.
     pub hex: bool,
-    /// Whether the simple form has no keys.
+    /// Whether the `simple` format prints only values, without their keys.
     pub value_only: bool,
 }
 
 impl ResponsePrinter<'_> {
-    /// Prints a single answer.
-    pub fn print(&self, answer: &dyn PrintableResponse) -> Result<()> {
+    /// Prints a single response.
+    pub fn print(&self, response: &dyn PrintableResponse) -> Result<()> {
         if self.out.is_json() {
-            self.out.print_json(&answer.to_json());
+            self.out.print_json(&response.to_json());
             Ok(())
         } else {
-            self.print_etcdctl_format(answer)
+            self.print_etcdctl_format(response)
         }
     }
 
-    /// Prints one answer of many: JSON is a line each.
-    pub fn print_stream_item(&self, answer: &dyn PrintableResponse) -> Result<()> {
+    /// Prints one response of a stream. With `--json`, each response is one line.
+    pub fn print_stream_item(&self, response: &dyn PrintableResponse) -> Result<()> {
         if self.out.is_json() {
-            self.print_json_line(&answer.to_json())?
+            self.print_json_line(&response.to_json())?
         } else {
-            self.print_etcdctl_format(answer)?
+            self.print_etcdctl_format(response)?
         }
         self.out.check_stdout_open()
     }
@@ -163,42 +165,47 @@ impl ResponsePrinter<'_> {
         Ok(())
     }
 
-    /// Whether the output is for people: neither JSON nor fields.
+    /// Returns whether the output is in the `simple` format for people, and not JSON, fields or a
+    /// table.
     pub fn is_simple_format(&self) -> bool {
         self.form == WriteOutFormat::Simple && !self.out.is_json()
     }
 
-    fn print_etcdctl_format(&self, answer: &dyn PrintableResponse) -> Result<()> {
-        let mut page = OutputBuffer {
+    fn print_etcdctl_format(&self, response: &dyn PrintableResponse) -> Result<()> {
+        let mut output = OutputBuffer {
             hex: self.hex,
             value_only: self.value_only,
             ..OutputBuffer::default()
         };
+
         match self.form {
-            WriteOutFormat::Simple => answer.write_simple_format(&mut page),
-            WriteOutFormat::Fields => answer.write_fields_format(&mut page),
-            WriteOutFormat::Json => return self.print_json_line(&answer.to_etcdctl_json(self.hex)),
-            WriteOutFormat::Table => match answer.to_table() {
-                Some((head, rows)) => {
-                    let head: Vec<_> = head.split('|').collect();
-                    self.out.print_boxed_table(&head, rows);
+            WriteOutFormat::Simple => response.write_simple_format(&mut output),
+            WriteOutFormat::Fields => response.write_fields_format(&mut output),
+            WriteOutFormat::Json => {
+                return self.print_json_line(&response.to_etcdctl_json(self.hex));
+            }
+            WriteOutFormat::Table => match response.to_table() {
+                Some((header, rows)) => {
+                    let header: Vec<_> = header.split('|').collect();
+                    self.out.print_boxed_table(&header, rows);
                 }
-                None => page.has_no_form = true,
+                None => output.has_no_form = true,
             },
         }
-        if page.has_no_form {
-            let form = format!("{:?}", self.form).to_lowercase();
+
+        if output.has_no_form {
+            let format = format!("{:?}", self.form).to_lowercase();
             return Err(
-                Error::usage(format!("this subcommand has no output format `{form}`"))
+                Error::usage(format!("this subcommand has no output format `{format}`"))
                     .with_hint("use `--write-out simple`, `--write-out json` or `--json`"),
             );
         }
-        self.out.print_bytes(&page.text);
+        self.out.print_bytes(&output.text);
         Ok(())
     }
 }
 
-/// An answer that only reports success.
+/// A response that only reports success.
 #[derive(Debug)]
 pub struct SuccessMessage {
     header: Option<ResponseHeader>,
@@ -207,7 +214,7 @@ pub struct SuccessMessage {
 }
 
 impl SuccessMessage {
-    /// One with its line for people, and its fields for programs.
+    /// Creates a message with `text` for the `simple` format and `json` for `--json`.
     pub fn new(header: Option<ResponseHeader>, text: impl Into<String>, json: OrderedJson) -> Self {
         let text = text.into();
         Self { header, text, json }

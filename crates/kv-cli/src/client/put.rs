@@ -11,7 +11,8 @@ use super::store::LocalOrRemoteStore;
 use super::value_format::{os_string_into_bytes, parse_lease_id};
 use netpipe_base::file;
 
-/// The maximum size of a value: the largest request that a server can be set to accept.
+/// The maximum size of a value in bytes, which is the largest request that a server can be
+/// configured to accept.
 pub const MAX_VALUE_BYTES: u64 = 16 << 20;
 
 /// Set the value of a key
@@ -44,12 +45,15 @@ pub struct KvPutArgs {
 }
 
 impl KvPutArgs {
-    /// The request for the server. `missing` gives the value if there is no VALUE argument.
-    pub fn into_request(self, missing: impl FnOnce() -> Result<Vec<u8>>) -> Result<pb::PutRequest> {
+    /// Builds the put request. `read_value` supplies the value if there is no `VALUE` argument.
+    pub fn into_request(
+        self,
+        read_value: impl FnOnce() -> Result<Vec<u8>>,
+    ) -> Result<pb::PutRequest> {
         let value = match self.value {
             Some(value) => os_string_into_bytes(value),
             None if self.ignore_value => Vec::new(),
-            None => missing()?,
+            None => read_value()?,
         };
         Ok(pb::PutRequest {
             key: os_string_into_bytes(self.key),
@@ -83,23 +87,25 @@ pub fn read_value_from_stdin() -> Result<Vec<u8>> {
 impl PrintableResponse for pb::PutResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line("OK");
-        self.prev_kv.iter().for_each(|kv| output.push_key_value(kv));
+        if let Some(kv) = &self.prev_kv {
+            output.push_key_value(kv);
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
-        self.prev_kv
-            .iter()
-            .for_each(|kv| output.push_key_value_fields("Prev", kv));
+        if let Some(kv) = &self.prev_kv {
+            output.push_key_value_fields("Prev", kv);
+        }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
-        let before = self.prev_kv.as_ref().map(kv_to_etcdctl_json);
-        json_with_header(self.header, json_object! { "prev_kv": before })
+        let previous = self.prev_kv.as_ref().map(kv_to_etcdctl_json);
+        json_with_header(self.header, json_object! { "prev_kv": previous })
     }
 
     fn to_json(&self) -> OrderedJson {
-        let before = self.prev_kv.as_ref().map(kv_to_netpipe_json);
-        json_object! { "revision": header_revision(self.header), "prev_kv": before }
+        let previous = self.prev_kv.as_ref().map(kv_to_netpipe_json);
+        json_object! { "revision": header_revision(self.header), "prev_kv": previous }
     }
 }

@@ -13,7 +13,7 @@ use super::value_format::os_string_into_bytes;
 use netpipe_base::since_epoch;
 use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 
-/// How many entries can be taken at once: a transaction has room for so many.
+/// The maximum number of entries that one pop can remove, limited by the size of a transaction.
 const MAX_POP_ENTRIES: i64 = 100;
 
 /// Pass values between hosts through first-in, first-out queues
@@ -68,7 +68,8 @@ pub struct QueuePopArgs {
     no_wait: bool,
 }
 
-/// The keys of a queue: a number each, so that other names may begin with this one.
+/// Builds the request for a queue's entries. The range covers only keys whose suffix starts with a
+/// digit, so that other queues' names may begin with `name/`.
 fn all_entries_range_request(name: &[u8]) -> RangeRequest {
     RangeRequest::for_range([name, b"/0"].concat(), [name, b"/:"].concat())
 }
@@ -78,24 +79,25 @@ impl QueueSubcommand {
         let (Self::Push { name, .. } | Self::Pop(QueuePopArgs { name, .. }) | Self::Len { name }) =
             &self;
         let name = os_string_into_bytes(name.clone());
-        let turns = ExactlyOnceWriteStore::from_store(store, &name)?;
+        let store = ExactlyOnceWriteStore::from_store(store, &name)?;
+
         match self {
             Self::Push { value, .. } => {
                 let value = value.map_or_else(read_value_from_stdin, |value| {
                     Ok(os_string_into_bytes(value))
                 })?;
-                let revision = push_entry(&turns, &name, &value)?;
+                let revision = push_entry(&store, &name, &value)?;
                 printer.print(&SuccessMessage::new(
                     None,
                     "OK",
                     json_object! { "revision": revision },
                 ))
             }
-            Self::Pop(pop) => printer.print(&PoppedEntries(pop.pop_entries(&turns, &name)?)),
+            Self::Pop(pop) => printer.print(&PoppedEntries(pop.pop_entries(&store, &name)?)),
             Self::Len { .. } => {
                 let mut request = all_entries_range_request(&name);
                 request.count_only = true;
-                let count = turns.kv.range(&request)?.count;
+                let count = store.kv.range(&request)?.count;
                 printer.print(&SuccessMessage::new(
                     None,
                     count.to_string(),
@@ -106,70 +108,77 @@ impl QueueSubcommand {
     }
 }
 
-/// Adds an entry under a key that nobody has; returns the revision.
-fn push_entry(turns: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Result<i64> {
+/// Adds an entry under a new, unused key, and returns the revision of the write.
+fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Result<i64> {
     loop {
         let nanos = since_epoch().as_nanos().to_string();
         let key = [name, b"/", nanos.as_bytes()].concat();
-        let added = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
-        let done = turns.kv.txn(&added)?;
-        if done.succeeded {
-            return Ok(done.revision);
+        let txn = Txn::when([Compare::key_missing(key.clone())]).then([Op::put(key, value)]);
+        let response = store.kv.txn(&txn)?;
+        if response.succeeded {
+            return Ok(response.revision);
         }
     }
 }
 
 impl QueuePopArgs {
-    fn pop_entries(self, turns: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
+    fn pop_entries(self, store: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
         if let Some(key) = self.when_key.map(os_string_into_bytes) {
             loop {
-                let found = turns.kv.range(&RangeRequest::for_key(key.clone()))?;
-                if !found.kvs.is_empty() {
+                let response = store.kv.range(&RangeRequest::for_key(key.clone()))?;
+                if !response.kvs.is_empty() {
                     break;
                 }
                 if self.no_wait {
                     return Err(Error::not_found("the key of --when-key does not exist"));
                 }
-                turns.wait_for_change(
+                store.wait_for_change(
                     "queue pop --when-key",
                     (key.clone(), Vec::new()),
-                    found.revision,
+                    response.revision,
                 )?;
             }
         }
-        let all = all_entries_range_request(name);
-        let first = all.clone().sorted_by(SortTarget::Create, SortOrder::Ascend);
-        let first = first.with_limit(self.when_size);
+
+        let all_entries = all_entries_range_request(name);
+        let oldest_entries = all_entries
+            .clone()
+            .sorted_by(SortTarget::Create, SortOrder::Ascend);
+        let oldest_entries = oldest_entries.with_limit(self.when_size);
+
         loop {
-            let found = turns.kv.range(&first)?;
-            if found.count >= self.when_size {
-                let same = found.kvs.iter();
-                let same =
-                    same.map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
-                let taken = found.kvs.iter().map(|kv| Op::delete(kv.key.clone()));
-                // If somebody else was first, the next ones are looked at.
-                if turns.kv.txn(&Txn::when(same).then(taken))?.succeeded {
-                    return Ok(found.kvs);
+            let response = store.kv.range(&oldest_entries)?;
+            if response.count >= self.when_size {
+                let unchanged = response
+                    .kvs
+                    .iter()
+                    .map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
+                let deletes = response.kvs.iter().map(|kv| Op::delete(kv.key.clone()));
+                // If another client popped these entries first, the loop tries the next entries.
+                if store.kv.txn(&Txn::when(unchanged).then(deletes))?.succeeded {
+                    return Ok(response.kvs);
                 }
             } else if self.no_wait {
-                return Err(Error::not_found(match found.count {
+                return Err(Error::not_found(match response.count {
                     0 => "the queue is empty".to_owned(),
                     count => format!("the queue has only {count} of {} values", self.when_size),
                 }));
             } else {
-                let range = (all.key.clone(), all.range_end.clone());
-                turns.wait_for_change("queue pop", range, found.revision)?;
+                let range = (all_entries.key.clone(), all_entries.range_end.clone());
+                store.wait_for_change("queue pop", range, response.revision)?;
             }
         }
     }
 }
 
-/// What was taken from a queue.
+/// The entries that were removed from a queue.
 struct PoppedEntries(Vec<KeyValue>);
 
 impl PrintableResponse for PoppedEntries {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        self.0.iter().for_each(|kv| output.push_line(&kv.value));
+        for kv in &self.0 {
+            output.push_line(&kv.value);
+        }
     }
 
     fn to_json(&self) -> OrderedJson {

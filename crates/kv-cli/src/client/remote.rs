@@ -1,4 +1,4 @@
-//! A server that a verb talks to.
+//! The connection to the server that a subcommand sends its requests to.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -16,8 +16,9 @@ use netpipe_store::etcd::{EtcdConnection, KvClientConfig, was_not_sent};
 use netpipe_store::proto::etcdserverpb::MemberListRequest;
 use netpipe_sys::watch;
 
-/// Makes a call by [`KvServerConnection::call_at_most_once`] or [`KvServerConnection::call_with_failover`]:
-/// `rpc!(remote.call(auth.role_add(request)))`.
+/// Sends a gRPC request through [`KvServerConnection::call_at_most_once`] or
+/// [`KvServerConnection::call_with_failover`], as in
+/// `call_rpc!(remote.call_at_most_once(auth.role_add(request)))`.
 macro_rules! call_rpc {
     ($remote:ident.$how:ident($service:ident.$method:ident($request:expr))) => {{
         let request = $request;
@@ -27,7 +28,7 @@ macro_rules! call_rpc {
 }
 pub(super) use call_rpc;
 
-/// Where a server is, and who asks; not connected yet.
+/// A server's endpoints and the client's credentials, before connecting.
 #[derive(Debug, Clone)]
 pub struct KvServerConnector {
     access: KvClientConfig,
@@ -39,7 +40,7 @@ pub struct KvServerConnector {
 #[derive(Clone)]
 pub struct KvServerConnection {
     access: KvClientConfig,
-    /// How long the options say that an answer may take, if they say it.
+    /// The value of `--command-timeout`, if it was given.
     patience: Option<Duration>,
     connection: EtcdConnection,
 }
@@ -47,28 +48,29 @@ pub struct KvServerConnection {
 /// One endpoint, and the connection to it.
 pub struct EndpointConnectResult {
     pub name: String,
-    /// The connection, or why there is none.
+    /// The connection, or the error from connecting.
     pub remote: Result<KvServerConnection>,
 }
 
 impl KvServerConnector {
-    /// The server of these options, for what only a server can do.
+    /// Creates the connector for a `command` that needs a server. Fails if the options select the
+    /// embedded store.
     pub fn from_options(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
-        verb: &str,
+        command: &str,
     ) -> Result<Self> {
         match options.resolve_client_config(global)? {
-            None => Err(server_required_error(verb)),
-            Some(access) => Self::new(access, options.command_timeout),
+            None => Err(server_required_error(command)),
+            Some(client_config) => Self::new(client_config, options.command_timeout),
         }
     }
 
-    /// A server, and how long the options say that an answer may take.
-    pub fn new(client_config: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
+    /// Creates a connector. `command_timeout` is the value of `--command-timeout`, if it was given.
+    pub fn new(client_config: KvClientConfig, command_timeout: Option<Duration>) -> Result<Self> {
         Ok(Self {
             access: client_config,
-            patience,
+            patience: command_timeout,
             runtime: Rc::new(watch::new_current_thread_runtime()?),
         })
     }
@@ -77,7 +79,7 @@ impl KvServerConnector {
         &self.access
     }
 
-    /// Connects, and runs what talks to the server.
+    /// Connects to the server, and runs `work` with the connection.
     pub fn connect_and_run<T, F>(self, work: impl FnOnce(KvServerConnection) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -87,8 +89,8 @@ impl KvServerConnector {
             .block_on(async { work(connected.await?).await })
     }
 
-    /// Runs what talks to each endpoint by itself: those given, or with `cluster` those of all
-    /// members.
+    /// Connects to each endpoint separately, and runs `work` with the results. With `cluster`, uses
+    /// the endpoints of all members instead of the configured endpoints.
     pub fn run_with_all_endpoints<T, F>(
         self,
         cluster: bool,
@@ -97,11 +99,12 @@ impl KvServerConnector {
     where
         F: Future<Output = Result<T>>,
     {
-        let each = connect_all_endpoints(self.access, self.patience, cluster);
-        self.runtime.block_on(async { work(each.await?).await })
+        let endpoints = connect_all_endpoints(self.access, self.patience, cluster);
+        self.runtime
+            .block_on(async { work(endpoints.await?).await })
     }
 
-    /// The same with the endpoints of these names.
+    /// Like `run_with_all_endpoints`, for the endpoints with the URLs `names`.
     pub fn run_with_endpoint_urls<T, F>(
         self,
         names: Vec<String>,
@@ -110,21 +113,21 @@ impl KvServerConnector {
     where
         F: Future<Output = Result<T>>,
     {
-        let all = connect_to_each_url(self.access, self.patience, names);
-        self.runtime.block_on(async { work(all.await).await })
+        let endpoints = connect_to_each_url(self.access, self.patience, names);
+        self.runtime.block_on(async { work(endpoints.await).await })
     }
 }
 
 async fn connect_all_endpoints(
     client_config: KvClientConfig,
-    patience: Option<Duration>,
+    command_timeout: Option<Duration>,
     cluster: bool,
 ) -> Result<Vec<EndpointConnectResult>> {
     let names: Vec<String> = if cluster {
-        let remote = KvServerConnection::connect(client_config.clone(), patience).await?;
+        let remote = KvServerConnection::connect(client_config.clone(), command_timeout).await?;
         let request = MemberListRequest { linearizable: true };
         let members = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?.members;
-        let urls = members.into_iter().flat_map(|one| one.client_ur_ls);
+        let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
         urls.collect()
     } else {
         client_config
@@ -133,28 +136,28 @@ async fn connect_all_endpoints(
             .map(ToString::to_string)
             .collect()
     };
-    Ok(connect_to_each_url(client_config, patience, names).await)
+    Ok(connect_to_each_url(client_config, command_timeout, names).await)
 }
 
 async fn connect_to_each_url(
     client_config: KvClientConfig,
-    patience: Option<Duration>,
+    command_timeout: Option<Duration>,
     names: Vec<String>,
 ) -> Vec<EndpointConnectResult> {
-    let one = |name: String| {
-        let mut access = client_config.clone();
+    let connect = |name: String| {
+        let mut endpoint_config = client_config.clone();
         async move {
             let remote = match name.parse() {
                 Ok(url) => {
-                    access.endpoints = vec![url];
-                    KvServerConnection::connect(access, patience).await
+                    endpoint_config.endpoints = vec![url];
+                    KvServerConnection::connect(endpoint_config, command_timeout).await
                 }
                 Err(error) => Err(error),
             };
             EndpointConnectResult { name, remote }
         }
     };
-    futures_util::future::join_all(names.into_iter().map(one)).await
+    futures_util::future::join_all(names.into_iter().map(connect)).await
 }
 
 impl std::ops::Deref for KvServerConnection {
@@ -166,11 +169,14 @@ impl std::ops::Deref for KvServerConnection {
 }
 
 impl KvServerConnection {
-    async fn connect(client_config: KvClientConfig, patience: Option<Duration>) -> Result<Self> {
+    async fn connect(
+        client_config: KvClientConfig,
+        command_timeout: Option<Duration>,
+    ) -> Result<Self> {
         let connection = client_config.connect().await?;
         Ok(Self {
             access: client_config,
-            patience,
+            patience: command_timeout,
             connection,
         })
     }
@@ -179,7 +185,7 @@ impl KvServerConnection {
         &self.access
     }
 
-    /// Another connection to the same.
+    /// Opens another connection to the same endpoints.
     pub async fn open_new_connection(&self) -> Result<Self> {
         Self::connect(self.access.clone(), self.patience).await
     }
@@ -188,7 +194,8 @@ impl KvServerConnection {
         connect_all_endpoints(self.access.clone(), self.patience, false).await
     }
 
-    /// Waits for an answer. The call is made again only where nothing can have been done.
+    /// Sends a request that must not be applied twice. It is retried only if it cannot have reached
+    /// a server.
     pub async fn call_at_most_once<T, F>(&self, call: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -196,37 +203,38 @@ impl KvServerConnection {
         self.call_and_retry_if(call, was_not_sent).await
     }
 
-    /// Waits for an answer to what changes nothing: another member is asked where one fails.
+    /// Sends a request that is safe to repeat. If a member fails, the request is retried on another
+    /// member.
     pub async fn call_with_failover<T, F>(&self, call: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let failed = |status: &Status| {
+        let should_retry = |status: &Status| {
             was_not_sent(status)
                 || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
         };
-        self.call_and_retry_if(call, failed).await
+        self.call_and_retry_if(call, should_retry).await
     }
 
     async fn call_and_retry_if<T, F>(
         &self,
         call: impl Fn() -> F,
-        again: impl Fn(&Status) -> bool,
+        should_retry: impl Fn(&Status) -> bool,
     ) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut left = self.connection.transport().member_count();
+        let mut attempts_left = self.connection.transport().member_count();
         loop {
             let status = match call().await {
-                Ok(answer) => return Ok(answer.into_inner()),
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            left -= 1;
-            if left == 0 || !again(&status) {
+            attempts_left -= 1;
+            if attempts_left == 0 || !should_retry(&status) {
                 if self.connection.renew_token_if_rejected(&status).await? {
-                    let answer = call().await;
-                    return answer
+                    let response = call().await;
+                    return response
                         .map(Response::into_inner)
                         .map_err(|status| self.status_to_error(&status));
                 }
@@ -235,17 +243,17 @@ impl KvServerConnection {
         }
     }
 
-    /// How long one answer may take.
+    /// Returns the timeout for one response.
     pub fn request_timeout(&self) -> Duration {
         self.access.request_timeout
     }
 
-    /// Whether a user asks, who may need a new token.
+    /// Returns whether the client logs in as a user, whose auth token may need renewing.
     pub fn has_user(&self) -> bool {
         self.access.user.is_some()
     }
 
-    /// Waits for `work` as long as one answer may take.
+    /// Runs `work` with the timeout for one response.
     pub async fn with_request_timeout<T>(
         &self,
         work: impl Future<Output = Result<T>>,
@@ -253,23 +261,24 @@ impl KvServerConnection {
         run_with_timeout(self.access.request_timeout, work).await
     }
 
-    /// Waits for `work` as long as the options say; if they say nothing, as long as it takes.
+    /// Runs `work` with `--command-timeout` if that was given, and otherwise without a timeout.
     pub async fn with_command_timeout_if_set<T>(
         &self,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         match self.patience {
-            Some(patience) => run_with_timeout(patience, work).await,
+            Some(command_timeout) => run_with_timeout(command_timeout, work).await,
             None => work.await,
         }
     }
 
-    /// The server's refusal in its own words, or an error that no server answered.
+    /// Converts a gRPC status to an error, keeping the server's message.
     pub fn status_to_error(&self, status: &Status) -> Error {
         let text = match status.message() {
             "" => status.code().description().to_owned(),
             text => escape_and_truncate(text),
         };
+
         match status.code() {
             Code::InvalidArgument if text.contains("user name is empty") => {
                 Error::failed(text).with_hint("specify the user with --user")
@@ -290,11 +299,11 @@ async fn run_with_timeout<T>(
     timeout: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let over = |_| {
+    let timed_out = |_| {
         Err(Error::unreachable(format!("no answer within {timeout:?}"))
             .with_hint("increase --command-timeout"))
     };
     tokio::time::timeout(timeout, work)
         .await
-        .unwrap_or_else(over)
+        .unwrap_or_else(timed_out)
 }

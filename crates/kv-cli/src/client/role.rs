@@ -62,15 +62,16 @@ pub enum PermissionTypeArg {
     Readwrite,
 }
 
-/// The key range of a permission, which always has a first key.
+/// Returns the key range of a permission. An empty start key becomes the zero byte, because a
+/// permission must have a start key.
 fn keys_to_permission_range(keys: KeyRangeArgs) -> (Vec<u8>, Vec<u8>) {
     match keys.into_key_range() {
         (key, end) if key.is_empty() => (vec![0], end),
-        interval => interval,
+        range => range,
     }
 }
 
-/// The help texts for keys, as a permission needs them.
+/// Replaces the help text of the `key` argument with one that suits a permission.
 fn override_key_arg_help(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "key" => arg.help("The key, or the first of a range"),
@@ -136,6 +137,7 @@ async fn grant_permission(
         key,
         range_end,
     };
+
     let json = role_name_to_json(&role)
         .with_fields(json_object! { "permission": permission_to_json(&perm) });
     let request = pb::AuthRoleGrantPermissionRequest {
@@ -157,14 +159,15 @@ async fn revoke_permission(
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let (key, range_end) = keys_to_permission_range(keys);
-    let shown = String::from_utf8_lossy(&key).into_owned();
-    let of = match range_end.as_slice() {
-        [] => format!("key {shown}"),
-        [0] => format!("range [{shown}, <open ended>"),
-        end => format!("range [{shown}, {})", String::from_utf8_lossy(end)),
+    let key_text = String::from_utf8_lossy(&key).into_owned();
+    let description = match range_end.as_slice() {
+        [] => format!("key {key_text}"),
+        [0] => format!("range [{key_text}, <open ended>"),
+        end => format!("range [{key_text}, {})", String::from_utf8_lossy(end)),
     };
+
     let json = role_name_to_json(&role).with_fields(key_range_to_json(&key, &range_end));
-    let text = format!("Permission of {of} is revoked from role {role}");
+    let text = format!("Permission of {description} is revoked from role {role}");
     let request = pb::AuthRoleRevokePermissionRequest {
         role,
         key,
@@ -194,7 +197,7 @@ fn key_range_to_json(key: &[u8], end: &[u8]) -> OrderedJson {
     OrderedJson::text_or_base64_field("key", "key_base64", key).with_fields(end)
 }
 
-/// A permission as netpipe's JSON has it.
+/// Converts a permission to JSON, in netpipe's format.
 fn permission_to_json(permission: &Permission) -> OrderedJson {
     json_object! { "type": permission.perm_type().as_str_name().to_lowercase() }
         .with_fields(key_range_to_json(&permission.key, &permission.range_end))
@@ -238,7 +241,7 @@ impl PrintableResponse for RoleWithPermissions {
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.response.header);
         for permission in &self.response.perm {
-            // With two blanks, as etcdctl has it.
+            // The two spaces after the colon match etcdctl's output.
             output.push_line(format!(
                 "\"PermType\" :  {}",
                 permission.perm_type().as_str_name()
@@ -270,13 +273,16 @@ impl PrintableResponse for RoleWithPermissions {
 
 impl PrintableResponse for pb::AuthRoleListResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        self.roles.iter().for_each(|role| output.push_line(role));
+        for role in &self.roles {
+            output.push_line(role);
+        }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
-        let roles = self.roles.iter();
-        let roles: String = roles
+        let roles: String = self
+            .roles
+            .iter()
             .map(|role| format!(" {}", format_go_quoted(role.as_bytes())))
             .collect();
         output.push_line(format!("\"Roles\" :{roles}"));

@@ -26,7 +26,7 @@ use netpipe_store::types::prefix_range_end;
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
-/// A service at an address.
+/// An address that has been announced for a service name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct AnnouncedAddress {
     service: String,
@@ -142,10 +142,10 @@ pub struct ServiceRegisterArgs {
     command: Vec<OsString>,
 }
 
-/// Where the addresses are, and who uses them.
+/// The prefix of the keys that record which commands are using each announced address.
 const USAGE_KEY_PREFIX: &str = "service-uses/";
 
-/// The time after which a dead user of an address does not count any more, in seconds.
+/// The time after which a dead command no longer counts as using an address, in seconds.
 const USAGE_LEASE_TTL_SECS: i64 = 30;
 
 fn validate_service_name_chars(text: &str) -> Result<String, String> {
@@ -157,15 +157,16 @@ fn validate_service_name_chars(text: &str) -> Result<String, String> {
 }
 
 fn validate_address_chars(text: &str) -> Result<String, String> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
-    if (1..=253).contains(&text.len()) && text.chars().all(fits) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
+    if (1..=253).contains(&text.len()) && text.chars().all(is_allowed) {
         Ok(text.to_owned())
     } else {
         Err("write an address as HOST:PORT, such as 10.0.0.5:8080".into())
     }
 }
 
-/// An address that callers can use. Others may have announced more.
+/// Validates an address to announce, which must be `HOST:PORT`. Addresses that other programs
+/// announce need not have a port.
 fn validate_host_and_port(text: &str) -> Result<String, String> {
     let parts = text.rsplit_once(':');
     let has_port = parts.is_some_and(|(host, port)| {
@@ -174,12 +175,12 @@ fn validate_host_and_port(text: &str) -> Result<String, String> {
     validate_address_chars(if has_port { text } else { "" })
 }
 
-/// The addresses of a service, or of all.
+/// Returns the announced addresses in the watcher's next snapshot.
 async fn next_announced_address_set(
     changes: &mut KeyRangeWatcher<'_>,
 ) -> Result<BTreeSet<AnnouncedAddress>> {
-    let found = changes.next_snapshot().await?.kvs.into_iter();
-    let place = |key: &[u8]| {
+    let kvs = changes.next_snapshot().await?.kvs.into_iter();
+    let parse_key = |key: &[u8]| {
         let text = std::str::from_utf8(key)
             .ok()?
             .strip_prefix(SERVICES_KEY_PREFIX)?;
@@ -190,7 +191,7 @@ async fn next_announced_address_set(
             address: self::validate_address_chars(address).ok()?,
         })
     };
-    Ok(found.filter_map(|kv| place(&kv.key)).collect())
+    Ok(kvs.filter_map(|kv| parse_key(&kv.key)).collect())
 }
 
 fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
@@ -198,7 +199,8 @@ fn prefix_to_key_range(prefix: String) -> (Vec<u8>, Vec<u8>) {
     (prefix.into(), end)
 }
 
-/// The services of tenants. The program supplies them, so that the store's commands need not know tenants.
+/// Lists the services of tenants. The main program implements this, so that the store's commands
+/// need not know tenants.
 pub trait TenantServiceLister {
     fn list(
         &self,
@@ -216,24 +218,25 @@ pub trait TenantServiceLister {
 }
 
 pub struct TenantServiceListOutput {
-    /// One object for each service.
+    /// One JSON object for each service.
     pub json: Vec<serde_json::Value>,
     pub print_table: Box<dyn FnOnce(&ConsolePrinter)>,
 }
 
 impl ServiceSubcommand {
-    /// `is_named` tells whether the options name servers, which need not have this host's records.
+    /// Runs the subcommand. `has_explicit_server` is set if the options name servers, which may not
+    /// hold this host's records.
     pub fn run(
         self,
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
-        is_named: bool,
+        has_explicit_server: bool,
         printer: ResponsePrinter<'_>,
         tenants: &dyn TenantServiceLister,
     ) -> Result<()> {
         let server = || KvServerConnector::from_options(connect, global, "service");
         match self {
-            Self::List(list) if is_named && list.tenant.is_none() => {
+            Self::List(list) if has_explicit_server && list.tenant.is_none() => {
                 printer.print(&list.fetch_announced_addresses(connect, global)?)
             }
             Self::List(list) => list.run(connect, global, printer, tenants),
@@ -246,8 +249,8 @@ impl ServiceSubcommand {
                     tenants.print_details(ctx, &name, tenant.as_ref(), out)
                 })
             }
-            Self::Register(verb) => {
-                server()?.connect_and_run(|remote| async move { verb.run(&remote, printer).await })
+            Self::Register(args) => {
+                server()?.connect_and_run(|remote| async move { args.run(&remote, printer).await })
             }
             Self::Watch { name } => server()?.connect_and_run(|remote| async move {
                 print_address_changes(&remote, &name, printer).await
@@ -260,32 +263,36 @@ impl ServiceSubcommand {
 }
 
 impl ServiceListArgs {
-    /// A store without a server has none, because they need leases.
+    /// Fetches the announced addresses. The embedded store has none, because announcements need
+    /// leases.
     fn fetch_announced_addresses(
         &self,
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
     ) -> Result<Vec<AnnouncedAddress>> {
-        let Some(access) = connect.resolve_client_config(global)? else {
+        let Some(client_config) = connect.resolve_client_config(global)? else {
             return Ok(Vec::new());
         };
+
         let name = self.name.as_ref();
         let prefix = name.map_or_else(
             || SERVICES_KEY_PREFIX.into(),
             |name| format!("{SERVICES_KEY_PREFIX}{name}/"),
         );
-        let server = KvServerConnector::new(access, connect.command_timeout)?;
-        let found = server.connect_and_run(|remote| async move {
+
+        let server = KvServerConnector::new(client_config, connect.command_timeout)?;
+        let addresses = server.connect_and_run(|remote| async move {
             next_announced_address_set(&mut KeyRangeWatcher::new(
                 &remote,
                 prefix_to_key_range(prefix),
             ))
             .await
         })?;
-        Ok(found.into_iter().collect())
+        Ok(addresses.into_iter().collect())
     }
 
-    /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
+    /// Lists the announced addresses and the tenants' services. If there are no tenant services,
+    /// the output and errors are the same as for announced addresses alone.
     fn run(
         self,
         connect: &KvConnectionArgs,
@@ -296,7 +303,7 @@ impl ServiceListArgs {
         let out = printer.out;
         let tenant = self.tenant.as_ref();
         let ctx = global.build_context(StoreAccessMode::Report, Interrupt::default());
-        let found = ctx.and_then(|ctx| {
+        let tenant_services = ctx.and_then(|ctx| {
             ctx.run_final_operation(&|warning| out.print_warning(warning), |ctx| {
                 Ok((
                     tenants.list(ctx, self.name.as_deref(), tenant)?,
@@ -304,7 +311,8 @@ impl ServiceListArgs {
                 ))
             })
         });
-        let (places, services) = match found {
+
+        let (announced_addresses, services) = match tenant_services {
             Ok((services, is_offline))
                 if tenant.is_some() || is_offline && !services.json.is_empty() =>
             {
@@ -315,25 +323,26 @@ impl ServiceListArgs {
                 return Err(error);
             }
             Err(error) => {
-                let places = self.fetch_announced_addresses(connect, global)?;
+                let announced_addresses = self.fetch_announced_addresses(connect, global)?;
                 out.print_warning(&format!("the tenants' services are not listed: {error}"));
-                return printer.print(&places);
+                return printer.print(&announced_addresses);
             }
         };
         if services.json.is_empty() {
-            return printer.print(&places);
+            return printer.print(&announced_addresses);
         }
-        let announced = places
+
+        let announced_json = announced_addresses
             .iter()
-            .map(|one| serde_json::json!(announced_address_to_json(one)));
-        let all = Vec::from_iter(announced.chain(services.json));
+            .map(|announced| serde_json::json!(announced_address_to_json(announced)));
+        let entries = Vec::from_iter(announced_json.chain(services.json));
         if out.is_json() {
-            out.print_json(&all);
+            out.print_json(&entries);
         } else if printer.form == WriteOutFormat::Json {
-            ConsolePrinter::new(true).print_json_line(&all);
+            ConsolePrinter::new(true).print_json_line(&entries);
         } else {
-            if !places.is_empty() {
-                printer.print(&places)?;
+            if !announced_addresses.is_empty() {
+                printer.print(&announced_addresses)?;
                 out.print_line("");
             }
             (services.print_table)(out);
@@ -350,17 +359,18 @@ impl ServiceRegisterArgs {
         let mut program = None;
         let announce = self.keep_address_announced(remote, &lease, &announced);
         tokio::pin!(announce);
+
         let outcome = loop {
             tokio::select! {
-                ended = &mut announce => break ended.map(|()| 0),
+                result = &mut announce => break result.map(|()| 0),
                 () = announced.notified() => match self.command.split_first() {
                     Some(command) => match SignalableChild::start(command, &[]) {
                         Ok(started) => program = Some(started),
                         Err(error) => break Err(error),
                     },
                     None => {
-                        let place = AnnouncedAddress { service: self.name.clone(), address: self.address.clone() };
-                        if let Err(error) = printer.print_stream_item(&vec![place]) {
+                        let address = AnnouncedAddress { service: self.name.clone(), address: self.address.clone() };
+                        if let Err(error) = printer.print_stream_item(&vec![address]) {
                             break Err(error);
                         }
                     }
@@ -373,6 +383,7 @@ impl ServiceRegisterArgs {
                 status = SignalableChild::wait_for_exit_if_started(&mut program) => break status,
             }
         };
+
         if lease.get() != 0 {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
             if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
@@ -387,8 +398,8 @@ impl ServiceRegisterArgs {
         Ok(())
     }
 
-    /// Announces the address under a lease, and again under another one if it was lost. Fails only if the
-    /// first time does.
+    /// Announces the address under a lease, and announces it again under a new lease whenever the
+    /// lease is lost. Fails only if the first announcement fails.
     async fn keep_address_announced(
         &self,
         remote: &KvServerConnection,
@@ -398,12 +409,12 @@ impl ServiceRegisterArgs {
         loop {
             match self.grant_lease_and_announce(remote).await {
                 Ok(granted) => {
-                    let again = lease.replace(granted) != 0;
-                    if !again {
+                    let is_reannouncement = lease.replace(granted) != 0;
+                    if !is_reannouncement {
                         announced.notify_one();
                     }
-                    let ended = run_keep_alive_loop(remote, granted, |_| Ok(())).await;
-                    tracing::info!("the address is announced again: {ended:?}");
+                    let result = run_keep_alive_loop(remote, granted, |_| Ok(())).await;
+                    tracing::info!("the address is announced again: {result:?}");
                 }
                 Err(error) if lease.get() == 0 => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -422,7 +433,7 @@ impl ServiceRegisterArgs {
     }
 }
 
-/// Announces an address under a lease, as etcd's naming/endpoints has it.
+/// Announces an address under a lease, in the format of etcd's `naming/endpoints` package.
 async fn put_service_address_with_lease(
     remote: &KvServerConnection,
     service: &str,
@@ -447,24 +458,24 @@ async fn print_address_changes(
         remote,
         prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
     );
-    let mut before = BTreeSet::new();
+    let mut previous = BTreeSet::new();
     loop {
-        let now = next_announced_address_set(&mut changes).await?;
-        for (event, mark, places) in [
-            ("removed", '-', before.difference(&now)),
-            ("added", '+', now.difference(&before)),
+        let current = next_announced_address_set(&mut changes).await?;
+        for (event, sign, announced_addresses) in [
+            ("removed", '-', previous.difference(&current)),
+            ("added", '+', current.difference(&previous)),
         ] {
-            for AnnouncedAddress { service, address } in places {
+            for AnnouncedAddress { service, address } in announced_addresses {
                 let fields =
                     json_object! { "event": event, "service": service, "address": address };
                 printer.print_stream_item(&SuccessMessage::new(
                     None,
-                    format!("{mark} {address}"),
+                    format!("{sign} {address}"),
                     fields,
                 ))?;
             }
         }
-        before = now;
+        previous = current;
     }
 }
 
@@ -474,25 +485,28 @@ async fn pick_address_and_print_or_run(
     command: &[OsString],
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let found = next_announced_address_set(&mut KeyRangeWatcher::new(
+    let addresses = next_announced_address_set(&mut KeyRangeWatcher::new(
         remote,
         prefix_to_key_range(format!("{SERVICES_KEY_PREFIX}{name}/")),
     ))
     .await?;
-    let mut found: Vec<AnnouncedAddress> = found.into_iter().collect();
-    if found.is_empty() {
+    let mut addresses: Vec<AnnouncedAddress> = addresses.into_iter().collect();
+    if addresses.is_empty() {
         let text = format!("there is no address of the service `{name}`");
         return Err(Error::not_found(text).with_hint("see `netpipe service list`"));
     }
-    let any = RandomState::new().hash_one(name) % found.len() as u64;
-    found.rotate_left(usize::try_from(any).unwrap_or(0));
+
+    let random_index = RandomState::new().hash_one(name) % addresses.len() as u64;
+    addresses.rotate_left(usize::try_from(random_index).unwrap_or(0));
     let Some(command) = command.split_first() else {
-        found.truncate(1);
-        return printer.print(&ResolvedAddressOutput(found.remove(0)));
+        addresses.truncate(1);
+        return printer.print(&ResolvedAddressOutput(addresses.remove(0)));
     };
+
     let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
     let outcome = async {
-        let address = claim_least_used_address(remote, name, &found, session.lease_id()).await?;
+        let address =
+            claim_least_used_address(remote, name, &addresses, session.lease_id()).await?;
         let mut program = Some(SignalableChild::start(
             command,
             &[("SERVICE_ADDRESS", address.into())],
@@ -506,40 +520,52 @@ async fn pick_address_and_print_or_run(
             }
         }
     };
+
     let outcome = outcome.await;
-    // If it cannot be told now, it is known after the lease's time.
+    // Ignore errors: the lease expires by itself if it cannot be revoked now.
     let _ = session.revoke_lease().await;
     printer.out.set_exit_status(outcome?);
     Ok(())
 }
 
-/// Notes the use of the address with the fewest, and returns it. All who choose write one key, so that two
-/// at the same time see each other.
+/// Picks the address with the fewest users, records this use under `lease`, and returns the
+/// address. Every client also writes one shared key in the transaction, so that concurrent choices
+/// conflict and retry.
 async fn claim_least_used_address(
     remote: &KvServerConnection,
     name: &str,
-    found: &[AnnouncedAddress],
+    addresses: &[AnnouncedAddress],
     lease: i64,
 ) -> Result<String> {
-    let turn = format!("{USAGE_KEY_PREFIX}{name}");
+    let shared_key = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
-        let key = turn.clone().into_bytes();
-        let range_end = prefix_to_key_range(format!("{turn}/")).1;
+        let key = shared_key.clone().into_bytes();
+        let range_end = prefix_to_key_range(format!("{shared_key}/")).1;
         let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
         let uses = call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs;
-        let used = |place: &&AnnouncedAddress| {
-            let prefix = format!("{turn}/{}/", place.address);
+
+        let use_count = |announced: &&AnnouncedAddress| {
+            let prefix = format!("{shared_key}/{}/", announced.address);
             let uses = uses.iter();
             uses.filter(|kv| kv.key.starts_with(prefix.as_bytes()))
                 .count()
         };
-        let least = found.iter().min_by_key(used);
-        let address = least.map(|place| place.address.clone()).unwrap_or_default();
-        let last = uses.iter().find(|kv| kv.key == turn.as_bytes());
-        let same = Compare::mod_revision_equals(turn.clone(), last.map_or(0, |kv| kv.mod_revision));
-        let own = format!("{turn}/{address}/{lease:016x}");
-        let note = [Op::put(turn.clone(), ""), Op::put_leased(own, "", lease)];
-        let request: pb::TxnRequest = Txn::when([same]).then(note).into();
+        let least_used = addresses.iter().min_by_key(use_count);
+        let address = least_used
+            .map(|announced| announced.address.clone())
+            .unwrap_or_default();
+
+        let last_write = uses.iter().find(|kv| kv.key == shared_key.as_bytes());
+        let is_unchanged = Compare::mod_revision_equals(
+            shared_key.clone(),
+            last_write.map_or(0, |kv| kv.mod_revision),
+        );
+        let usage_key = format!("{shared_key}/{address}/{lease:016x}");
+        let puts = [
+            Op::put(shared_key.clone(), ""),
+            Op::put_leased(usage_key, "", lease),
+        ];
+        let request: pb::TxnRequest = Txn::when([is_unchanged]).then(puts).into();
         if call_rpc!(remote.call_with_failover(kv.txn(request)))?.succeeded {
             return Ok(address);
         }
@@ -548,13 +574,14 @@ async fn claim_least_used_address(
 
 impl PrintableResponse for Vec<AnnouncedAddress> {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        let places = self.iter();
-        places.for_each(|one| output.push_line(format!("{} {}", one.service, one.address)));
+        for announced in self {
+            output.push_line(format!("{} {}", announced.service, announced.address));
+        }
     }
 
     fn to_table(&self) -> Option<ResponseTable> {
         let rows = self.iter();
-        let rows = rows.map(|one| vec![one.service.clone(), one.address.clone()]);
+        let rows = rows.map(|announced| vec![announced.service.clone(), announced.address.clone()]);
         Some(("SERVICE|ADDRESS", rows.collect()))
     }
 
@@ -563,11 +590,11 @@ impl PrintableResponse for Vec<AnnouncedAddress> {
     }
 }
 
-fn announced_address_to_json(place: &AnnouncedAddress) -> OrderedJson {
-    json_object! { "service": &place.service, "address": &place.address }
+fn announced_address_to_json(announced: &AnnouncedAddress) -> OrderedJson {
+    json_object! { "service": &announced.service, "address": &announced.address }
 }
 
-/// One address, for a script to use.
+/// The single address that `service resolve` prints for a script.
 struct ResolvedAddressOutput(AnnouncedAddress);
 
 impl PrintableResponse for ResolvedAddressOutput {

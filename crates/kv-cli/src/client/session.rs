@@ -1,4 +1,4 @@
-//! A lease that is kept alive while a lock or an office is held.
+//! A session: a lease that is kept alive while a lock or an election's leadership is held.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use super::lease::{RETRY_INTERVAL, run_keep_alive_loop};
 use super::prelude::*;
 use netpipe_base::ErrorKind;
 
-/// The signals that end a verb.
+/// The signals that stop a subcommand: SIGINT, SIGTERM and SIGHUP.
 pub struct TerminationSignals {
     interrupted: SignalStream,
     terminated: SignalStream,
@@ -18,7 +18,7 @@ pub struct TerminationSignals {
 }
 
 impl TerminationSignals {
-    /// Takes them over.
+    /// Installs handlers for the signals, so that they no longer kill the process.
     pub fn install_handlers() -> Result<Self> {
         let handle = |kind| signal(kind).or_fail_with(|| "cannot handle signals".into());
         Ok(Self {
@@ -37,7 +37,8 @@ impl TerminationSignals {
     }
 }
 
-/// A lease that lives as long as this is asked for what happens, and the signals that end it.
+/// A lease, and the signals that end the session. The lease is renewed only while a method such as
+/// `keep_alive_until_stopped` is being awaited.
 pub struct LeaseSession<'a> {
     remote: &'a KvServerConnection,
     lease: i64,
@@ -49,16 +50,16 @@ pub struct LeaseSession<'a> {
 #[derive(Debug)]
 pub enum SessionStopReason {
     Signal(Signal),
-    /// The lease has ended, and all that was held with it.
+    /// The lease has expired, and everything that was held with it is lost.
     Lost(Error),
 }
 
 impl<'a> LeaseSession<'a> {
-    /// Grants the lease, and takes the signals over.
+    /// Grants the lease, and installs the signal handlers.
     pub async fn start(remote: &'a KvServerConnection, ttl: i64) -> Result<Self> {
         let signals = TerminationSignals::install_handlers()?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
-        // One that was granted without an answer ends by itself.
+        // Retrying is safe: a lease whose grant got no reply expires by itself.
         let lease = call_rpc!(remote.call_with_failover(lease.lease_grant(request)))?.id;
         Ok(Self {
             remote,
@@ -69,15 +70,15 @@ impl<'a> LeaseSession<'a> {
         })
     }
 
-    /// The same once there has been a session: behind one address there may be a cluster that has just
-    /// lost its leader.
+    /// Like `start`, but retries while the server is unreachable. Used after an earlier session,
+    /// because the cluster behind the address may have just lost its leader.
     async fn start_with_retries(remote: &'a KvServerConnection, ttl: i64) -> Result<Self> {
         loop {
             match Self::start(remote, ttl).await {
                 Err(error) if error.kind() == ErrorKind::Unreachable => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                begun => return begun,
+                result => return result,
             }
         }
     }
@@ -86,13 +87,13 @@ impl<'a> LeaseSession<'a> {
         self.lease
     }
 
-    /// Takes a place in a queue, which `ask` does for a lease, and waits for its turn. If the member
-    /// that was asked goes away, another one is asked for a place with another lease: the first may
-    /// still clear the old place away.
+    /// Starts a session, and waits until `acquire` gets a lock or leadership with its lease. If the
+    /// member becomes unreachable, tries again with a new lease, because the first member may still
+    /// delete the old lease's key.
     pub async fn start_and_acquire<T, F>(
         remote: &'a KvServerConnection,
         ttl: i64,
-        ask: impl Fn(i64) -> F,
+        acquire: impl Fn(i64) -> F,
     ) -> Result<(Self, T)>
     where
         F: Future<Output = Result<T>>,
@@ -100,13 +101,14 @@ impl<'a> LeaseSession<'a> {
         let mut signals = TerminationSignals::install_handlers()?;
         let mut session = Self::start(remote, ttl).await?;
         loop {
-            let turn = ask(session.lease);
-            let mut error = match session.run_with_keep_alive(turn).await {
-                Ok(held) => return Ok((session, held)),
+            let acquisition = acquire(session.lease);
+            let mut error = match session.run_with_keep_alive(acquisition).await {
+                Ok(acquired) => return Ok((session, acquired)),
                 Err(error) => error,
             };
-            let again = error.kind() == ErrorKind::Unreachable;
-            if again {
+
+            let should_retry = error.kind() == ErrorKind::Unreachable;
+            if should_retry {
                 let pause = session.run_with_keep_alive(async {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     Ok(())
@@ -115,26 +117,28 @@ impl<'a> LeaseSession<'a> {
                     error = signal;
                 }
             }
+
             let _ = session.revoke_lease().await;
-            if !again || matches!(error.kind(), ErrorKind::Interrupted(_)) {
+            if !should_retry || matches!(error.kind(), ErrorKind::Interrupted(_)) {
                 return Err(error);
             }
+
             tracing::info!("rejoining the queue: {error}");
             session = tokio::select! {
-                begun = Self::start_with_retries(remote, ttl) => begun?,
+                result = Self::start_with_retries(remote, ttl) => result?,
                 signal = signals.wait_for_signal() => return Err(Error::interrupted(signal as i32)),
             };
         }
     }
 
-    /// Waits for a reason to stop, and keeps the lease alive meanwhile; once it is lost, for a
-    /// signal.
+    /// Keeps the lease alive until a signal arrives or the lease is lost. Once the lease is lost,
+    /// later calls wait only for a signal.
     pub async fn keep_alive_until_stopped(&mut self) -> SessionStopReason {
         tokio::select! {
             signal = self.signals.wait_for_signal() => SessionStopReason::Signal(signal),
-            ended = &mut self.alive, if !self.lost => {
+            result = &mut self.alive, if !self.lost => {
                 self.lost = true;
-                SessionStopReason::Lost(match ended {
+                SessionStopReason::Lost(match result {
                     Ok(()) => Error::failed("the session expired"),
                     Err(error) => error,
                 })
@@ -148,7 +152,7 @@ impl<'a> LeaseSession<'a> {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         tokio::select! {
-            done = work => done,
+            result = work => result,
             stop = self.keep_alive_until_stopped() => Err(match stop {
                 SessionStopReason::Signal(signal) => Error::interrupted(signal as i32),
                 SessionStopReason::Lost(error) => error,
@@ -156,7 +160,7 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    /// Ends the lease, and with it all that is held: at once, and not when its time is over.
+    /// Revokes the lease, which immediately releases everything that is held with it.
     pub async fn revoke_lease(self) -> Result<()> {
         let Self { remote, lease, .. } = self;
         match call_rpc!(

@@ -47,7 +47,7 @@ Example:
 }
 
 impl SnapshotSubcommand {
-    /// Runs `restore`, in the program `netpipe-member`.
+    /// Runs `snapshot restore`. Called only in the `netpipe-member` program.
     #[cfg(feature = "cluster")]
     pub fn restore(self, out: &ConsolePrinter) -> Result<()> {
         match self {
@@ -58,7 +58,7 @@ impl SnapshotSubcommand {
         }
     }
 
-    /// Runs the subcommand; `server` gives the server, where one is needed.
+    /// Runs the subcommand. `server` is called only if the subcommand needs a server.
     pub fn run(
         self,
         server: impl FnOnce() -> Result<KvServerConnector>,
@@ -86,33 +86,39 @@ struct SnapshotSaveOutput {
 }
 
 async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<SnapshotSaveOutput> {
-    let mut new = AtomicFile::create(path, FileMode::Private).or_file_error("write", path)?;
-    let mut sum = SnapshotChecksumVerifier::default();
+    let mut atomic_file =
+        AtomicFile::create(path, FileMode::Private).or_file_error("write", path)?;
+    let mut checksum = SnapshotChecksumVerifier::default();
     let mut size = 0;
     let mut version = String::new();
+
     let receive = async {
-        let mut pieces =
+        let mut chunks =
             call_rpc!(remote.call_at_most_once(maintenance.snapshot(pb::SnapshotRequest {})))?;
-        while let Some(piece) = pieces.next().await {
-            let piece: pb::SnapshotResponse =
-                piece.map_err(|status| remote.status_to_error(&status))?;
-            new.file
-                .write_all(&piece.blob)
+        while let Some(chunk) = chunks.next().await {
+            let chunk: pb::SnapshotResponse =
+                chunk.map_err(|status| remote.status_to_error(&status))?;
+            atomic_file
+                .file
+                .write_all(&chunk.blob)
                 .or_file_error("write", path)?;
-            sum.update(&piece.blob);
-            size += piece.blob.len() as u64;
-            version = piece.version;
+            checksum.update(&chunk.blob);
+            size += chunk.blob.len() as u64;
+            version = chunk.version;
         }
         Ok::<(), Error>(())
     };
     remote.with_command_timeout_if_set(receive).await?;
-    if !sum.matches_trailer() {
+
+    if !checksum.matches_trailer() {
         return Err(Error::failed(
             "the snapshot arrived damaged: its checksum is wrong",
         ));
     }
-    new.commit(Durability::Synced)
+    atomic_file
+        .commit(Durability::Synced)
         .or_file_error("write", path)?;
+
     let file = path.to_owned();
     Ok(SnapshotSaveOutput {
         file,
@@ -121,45 +127,49 @@ async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<Snapsh
     })
 }
 
-/// Saves a snapshot in a directory of them, and removes the oldest ones.
+/// Saves a snapshot into `directory`, and deletes the oldest snapshots so that `count` remain.
 async fn save_and_rotate(
     remote: &KvServerConnection,
     directory: &Path,
     count: usize,
 ) -> Result<SnapshotSaveOutput> {
-    let cannot = || format!("cannot use the directory `{}`", directory.display());
-    create_private_dir(directory).or_fail_with(cannot)?;
-    let lock = File::open(directory).or_fail_with(cannot)?;
+    let error_message = || format!("cannot use the directory `{}`", directory.display());
+    create_private_dir(directory).or_fail_with(error_message)?;
+    let lock = File::open(directory).or_fail_with(error_message)?;
     if lock.try_lock().is_err() {
         let text = format!("another backup to `{}` is running", directory.display());
         return Err(Error::conflict(text));
     }
-    let new = directory.join("new.db");
-    let mut saved = save_to_file(remote, &new).await?;
-    let SnapshotFileStatus { revision, hash, .. } = SnapshotFileStatus::read_from_file(&new)?;
-    // A store that was restored has the same revisions with other contents.
+
+    let temporary_path = directory.join("new.db");
+    let mut saved = save_to_file(remote, &temporary_path).await?;
+    let SnapshotFileStatus { revision, hash, .. } =
+        SnapshotFileStatus::read_from_file(&temporary_path)?;
+    // Include the hash in the name: after a restore, the same revision can have different contents.
     saved.file = directory.join(format!("revision-{revision}-{hash:08x}.db"));
-    fs::rename(&new, &saved.file).or_fail_with(cannot)?;
-    file::sync_dir(directory).or_fail_with(cannot)?;
-    let mut all = Vec::new();
-    for entry in fs::read_dir(directory).or_fail_with(cannot)? {
-        let entry = entry.or_fail_with(cannot)?;
+    fs::rename(&temporary_path, &saved.file).or_fail_with(error_message)?;
+    file::sync_dir(directory).or_fail_with(error_message)?;
+
+    let mut older_snapshots = Vec::new();
+    for entry in fs::read_dir(directory).or_fail_with(error_message)? {
+        let entry = entry.or_fail_with(error_message)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if is_revision_hash_db_file_name(&name) && entry.path() != saved.file {
-            let written = entry.metadata().and_then(|about| about.modified());
-            all.push((written.or_fail_with(cannot)?, entry.path()));
+            let modified = entry.metadata().and_then(|metadata| metadata.modified());
+            older_snapshots.push((modified.or_fail_with(error_message)?, entry.path()));
         }
     }
-    all.sort_unstable();
-    let old = (all.len() + 1).saturating_sub(count);
-    for (_, path) in all.drain(..old) {
+
+    older_snapshots.sort_unstable();
+    let excess = (older_snapshots.len() + 1).saturating_sub(count);
+    for (_, path) in older_snapshots.drain(..excess) {
         fs::remove_file(&path).or_file_error("remove", &path)?;
     }
     Ok(saved)
 }
 
-/// Whether it is `revision-REVISION-HASH.db`, as [`save_and_rotate`] names files.
+/// Returns whether `name` has the form `revision-REVISION-HASH.db`, which [`save_and_rotate`] uses.
 fn is_revision_hash_db_file_name(name: &str) -> bool {
     let parts = name
         .strip_prefix("revision-")
@@ -172,7 +182,7 @@ fn is_revision_hash_db_file_name(name: &str) -> bool {
         })
 }
 
-/// The contents of a snapshot file.
+/// A summary of a snapshot file, for `snapshot status`.
 struct SnapshotFileStatus {
     hash: u32,
     revision: i64,
@@ -184,12 +194,13 @@ impl SnapshotFileStatus {
     fn read_from_file(path: &Path) -> Result<Self> {
         let database = BoltReader::open(path)?;
         bolt::verify_snapshot_sha256_if_present(path)?;
+
         let mut hash = !0;
         let mut revision = 0;
         let mut keys = 0;
         let mut is_history = false;
-        database.for_each_row(&mut |found| {
-            match found {
+        database.for_each_row(&mut |row| {
+            match row {
                 BucketNameOrKeyValue::Bucket(name) => {
                     is_history = name == b"key";
                     hash = update_crc32c(hash, name);
@@ -197,7 +208,8 @@ impl SnapshotFileStatus {
                 BucketNameOrKeyValue::Pair(key, value) => {
                     keys += 1;
                     hash = update_crc32c(update_crc32c(hash, key), value);
-                    // A revision is its main number, `_`, and which change of it this is.
+                    // A key in this bucket is a revision: the 8-byte main revision, `_`, and the
+                    // sub-revision.
                     if let Some(main) = key.first_chunk().filter(|_| is_history) {
                         revision = i64::from_be_bytes(*main);
                     }
@@ -205,6 +217,7 @@ impl SnapshotFileStatus {
             }
             Ok(())
         })?;
+
         Ok(Self {
             hash: !hash,
             revision,
@@ -214,8 +227,8 @@ impl SnapshotFileStatus {
     }
 }
 
-/// CRC-32C (Castagnoli, RFC 3720 appendix B.4), which etcd hashes a snapshot with; to be begun
-/// with all bits set and inverted at the end.
+/// Updates a CRC-32C (Castagnoli, RFC 3720 appendix B.4), the hash that etcd uses for snapshots.
+/// Start with all bits set, and invert the final result.
 fn update_crc32c(sum: u32, bytes: &[u8]) -> u32 {
     const CRC32C_TABLE: [u32; 256] = {
         let mut table = [0; 256];

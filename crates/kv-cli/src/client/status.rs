@@ -23,27 +23,30 @@ pub struct KvStatusArgs {}
 
 const TABLE_HEADER: &str = "NAME|ID|ROLE|BEHIND|SIZE|IN USE|VERSION|URL";
 
-/// How many entries a member may be behind before that is told.
+/// A member is reported as lagging if it is more than this many Raft entries behind.
 const LAG_ADVICE_THRESHOLD_ENTRIES: u64 = 5_000;
 
-/// From how many unused bytes on they are worth a defragmentation, if they are half of all.
+/// Defragmentation is suggested if more than this many bytes, and more than half of the database,
+/// are unused.
 const DEFRAG_ADVICE_THRESHOLD_BYTES: i64 = 100 << 20;
 
-/// A member, and its answer or why there is none.
+/// A cluster member, and its status or the reason why it has none.
 struct MemberStatusRow {
     member: pb::Member,
     told: Result<pb::StatusResponse, StatusQueryError>,
 }
 
 enum StatusQueryError {
-    /// The member runs, but refuses this client. Some releases of etcd give their status only to root.
+    /// The member is running, but refuses this client. Some etcd releases give their status only to
+    /// root.
     Refused(String),
     Silent(String),
 }
 
 impl From<Error> for StatusQueryError {
     fn from(error: Error) -> Self {
-        // Only a member uses these prefixes. A proxy in front of a dead one causes other errors.
+        // Only a member's own errors have these prefixes. A proxy in front of a dead member causes
+        // other errors.
         let text = error.to_string();
         let is_answer = ["etcdserver: ", "auth: "]
             .iter()
@@ -58,9 +61,9 @@ impl From<Error> for StatusQueryError {
 
 struct ClusterHealthReport {
     rows: Vec<MemberStatusRow>,
-    /// What is wrong, each with what to do.
+    /// The problems found, each with its remedy.
     wrong: Vec<String>,
-    /// What could be better.
+    /// Suggestions that do not count as problems.
     advice: Vec<String>,
 }
 
@@ -69,28 +72,48 @@ impl KvStatusArgs {
         let ClusterOverview {
             members,
             has_majority,
-            own,
+            own: first_member_status,
             alarms,
         } = server.clone().connect_and_run(fetch_cluster_overview)?;
-        let urls = members.iter().flat_map(|one| one.client_ur_ls.clone());
-        let mut told = server.run_with_endpoint_urls(urls.collect(), |all| async {
-            let asked =
-                futures_util::future::join_all(all.into_iter().map(fetch_endpoint_status)).await;
-            Ok(asked.into_iter().collect::<HashMap<_, _>>())
+
+        let urls = members
+            .iter()
+            .flat_map(|member| member.client_ur_ls.clone());
+        let mut statuses = server.run_with_endpoint_urls(urls.collect(), |endpoints| async {
+            let results =
+                futures_util::future::join_all(endpoints.into_iter().map(fetch_endpoint_status))
+                    .await;
+            Ok(results.into_iter().collect::<HashMap<_, _>>())
         })?;
+
         let rows = members.into_iter().map(|member| {
             let urls = member.client_ur_ls.iter();
-            let mut answers: Vec<_> = urls.filter_map(|url| told.remove(url)).collect();
-            let is_own = |own: &&pb::StatusResponse| {
-                let header = own.header.as_ref();
+            let mut answers: Vec<_> = urls.filter_map(|url| statuses.remove(url)).collect();
+            let is_this_member = |status: &&pb::StatusResponse| {
+                let header = status.header.as_ref();
                 header.is_some_and(|header| header.member_id == member.id)
             };
-            answers.extend(own.iter().filter(is_own).cloned().map(Ok));
-            answers.sort_by_key(|it| (it.is_err(), matches!(it, Err(StatusQueryError::Silent(_)))));
-            let none = || Err(StatusQueryError::Silent("it has not started yet".into()));
-            let told = answers.into_iter().next().unwrap_or_else(none);
-            MemberStatusRow { member, told }
+            answers.extend(
+                first_member_status
+                    .iter()
+                    .filter(is_this_member)
+                    .cloned()
+                    .map(Ok),
+            );
+            answers.sort_by_key(|answer| {
+                (
+                    answer.is_err(),
+                    matches!(answer, Err(StatusQueryError::Silent(_))),
+                )
+            });
+            let not_started = || Err(StatusQueryError::Silent("it has not started yet".into()));
+            let status = answers.into_iter().next().unwrap_or_else(not_started);
+            MemberStatusRow {
+                member,
+                told: status,
+            }
         });
+
         let report = ClusterHealthReport::from_statuses(rows.collect(), has_majority, &alarms);
         report.print(printer)?;
         match report.wrong.len() {
@@ -100,56 +123,61 @@ impl KvStatusArgs {
     }
 }
 
-/// What the first member that answers knows, also without a leader.
+/// The cluster's state according to the first member that answers. Available even without a leader.
 struct ClusterOverview {
     members: Vec<pb::Member>,
     has_majority: bool,
-    /// Its own status: it may have been reached at a socket, and refuse this client at its URLs.
+    /// The status of the member that answered. It is kept because that member may have been reached
+    /// through a Unix socket, and may refuse this client at its URLs.
     own: Option<pb::StatusResponse>,
     alarms: pb::AlarmResponse,
 }
 
 async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOverview> {
-    let ask = async |linearizable| {
+    let list_members = async |linearizable| {
         let request = pb::MemberListRequest { linearizable };
-        let found = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?;
-        Ok::<_, Error>(found.members)
+        let response = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?;
+        Ok::<_, Error>(response.members)
     };
-    let (members, has_majority) = match ask(true).await {
-        Ok(found) => (found, true),
-        Err(_) => (ask(false).await?, false),
+    let (members, has_majority) = match list_members(true).await {
+        Ok(members) => (members, true),
+        Err(_) => (list_members(false).await?, false),
     };
-    let own = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
+
+    let status = call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
         .map_err(StatusQueryError::from);
-    // etcd 3.4 lists its members without asking the others.
-    let has_leader = match &own {
-        Ok(own) => own.leader != 0,
-        Err(why) => matches!(why, StatusQueryError::Refused(_)),
+    // Check for a leader separately: etcd 3.4 lists its members without contacting the other
+    // members.
+    let has_leader = match &status {
+        Ok(status) => status.leader != 0,
+        Err(reason) => matches!(reason, StatusQueryError::Refused(_)),
     };
-    // Without a status, the alarms need a request of their own.
-    let alarms = match own {
+
+    // If the status was refused, fetch the alarms with a separate request.
+    let alarms = match status {
         Err(StatusQueryError::Refused(_)) if has_majority => {
             call_rpc!(remote.call_with_failover(maintenance.alarm(pb::AlarmRequest::default())))
                 .ok()
         }
         _ => None,
     };
+
     Ok(ClusterOverview {
         members,
         has_majority: has_majority && has_leader,
-        own: own.ok(),
+        own: status.ok(),
         alarms: alarms.unwrap_or_default(),
     })
 }
 
 async fn fetch_endpoint_status(
-    one: EndpointConnectResult,
+    endpoint: EndpointConnectResult,
 ) -> (String, Result<pb::StatusResponse, StatusQueryError>) {
-    let told = async {
-        let remote = one.remote?;
+    let status = async {
+        let remote = endpoint.remote?;
         call_rpc!(remote.call_with_failover(maintenance.status(pb::StatusRequest {})))
     };
-    (one.name, told.await.map_err(StatusQueryError::from))
+    (endpoint.name, status.await.map_err(StatusQueryError::from))
 }
 
 impl MemberStatusRow {
@@ -167,33 +195,33 @@ impl MemberStatusRow {
     fn raft_role(&self) -> &'static str {
         match &self.told {
             _ if self.member.is_learner => "learner",
-            Ok(told) if told.leader == self.member.id => "leader",
+            Ok(status) if status.leader == self.member.id => "leader",
             Ok(_) => "follower",
             Err(_) => "-",
         }
     }
 
-    /// How many entries it has not applied that the leader has.
-    fn entries_behind(&self, newest: u64) -> Option<u64> {
-        let told = self.told.as_ref().ok()?;
-        Some(newest.saturating_sub(told.raft_applied_index))
+    /// Returns how many Raft entries this member has yet to apply to reach `max_index`.
+    fn entries_behind(&self, max_index: u64) -> Option<u64> {
+        let status = self.told.as_ref().ok()?;
+        Some(max_index.saturating_sub(status.raft_applied_index))
     }
 
-    fn to_table_row(&self, newest: u64) -> Vec<String> {
-        let of =
+    fn to_table_row(&self, max_index: u64) -> Vec<String> {
+        let status_cell =
             |cell: fn(&pb::StatusResponse) -> String| self.told.as_ref().map_or("-".into(), cell);
         let behind = self
-            .entries_behind(newest)
-            .map_or("-".into(), |one| one.to_string());
+            .entries_behind(max_index)
+            .map_or("-".into(), |count| count.to_string());
         let url = self.member.client_ur_ls.first();
         vec![
             self.name_or_id(),
             format!("{:x}", self.member.id),
             self.raft_role().to_owned(),
             behind,
-            of(|told| format_byte_size(told.db_size)),
-            of(|told| format_byte_size(told.db_size_in_use)),
-            of(|told| told.version.clone()),
+            status_cell(|status| format_byte_size(status.db_size)),
+            status_cell(|status| format_byte_size(status.db_size_in_use)),
+            status_cell(|status| status.version.clone()),
             url.cloned().unwrap_or_default(),
         ]
     }
@@ -210,8 +238,9 @@ impl ClusterHealthReport {
             wrong: Vec::new(),
             advice: Vec::new(),
         };
-        let (there, voters) = report.reachable_and_total_voters();
-        if has_majority && there <= voters / 2 {
+
+        let (reachable, voters) = report.reachable_and_total_voters();
+        if has_majority && reachable <= voters / 2 {
             report.advice.push(
                 "the store works, but not all members answer this client: see the URLs that they \
                  advertise, and --cacert, --cert and --key"
@@ -226,26 +255,31 @@ impl ClusterHealthReport {
     }
 
     fn max_applied_index(&self) -> u64 {
-        let told = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
-        told.map(|told| told.raft_applied_index).max().unwrap_or(0)
+        let statuses = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
+        statuses
+            .map(|status| status.raft_applied_index)
+            .max()
+            .unwrap_or(0)
     }
 
-    /// How many voting members answer, and how many there are.
+    /// Returns the number of reachable voting members, and the total number of voting members.
     fn reachable_and_total_voters(&self) -> (usize, usize) {
         let voters = self.rows.iter().filter(|row| !row.member.is_learner);
-        let there = voters.clone().filter(|row| row.is_reachable()).count();
-        (there, voters.count())
+        let reachable = voters.clone().filter(|row| row.is_reachable()).count();
+        (reachable, voters.count())
     }
 
     fn add_quorum_findings(&mut self, has_majority: bool) {
-        let (there, voters) = self.reachable_and_total_voters();
+        let (reachable, voters) = self.reachable_and_total_voters();
         let needed = voters / 2 + 1;
-        let led = |row: &MemberStatusRow| row.told.as_ref().is_ok_and(|told| told.leader != 0);
-        if there < needed {
+        let knows_leader =
+            |row: &MemberStatusRow| row.told.as_ref().is_ok_and(|status| status.leader != 0);
+
+        if reachable < needed {
             self.wrong.push(format!(
-                "only {there} of {voters} voting members answer: nothing can be changed until {needed} do"
+                "only {reachable} of {voters} voting members answer: nothing can be changed until {needed} do"
             ));
-        } else if !has_majority && !self.rows.iter().any(led) {
+        } else if !has_majority && !self.rows.iter().any(knows_leader) {
             self.wrong
                 .push("there is no leader: look at the members' logs".into());
         } else if voters == 2 {
@@ -255,7 +289,7 @@ impl ClusterHealthReport {
     }
 
     fn add_member_findings(&mut self) {
-        let newest = self.max_applied_index();
+        let max_index = self.max_applied_index();
         for row in &self.rows {
             let name = row.name_or_id();
             let id = row.member.id;
@@ -263,20 +297,20 @@ impl ClusterHealthReport {
                 Err(_) if row.member.name.is_empty() => self.wrong.push(format!(
                     "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"
                 )),
-                Err(StatusQueryError::Refused(why)) => self.advice.push(format!(
-                    "{name} does not give this client its status: try --user root ({why})"
+                Err(StatusQueryError::Refused(reason)) => self.advice.push(format!(
+                    "{name} does not give this client its status: try --user root ({reason})"
                 )),
-                Err(StatusQueryError::Silent(why)) => {
+                Err(StatusQueryError::Silent(reason)) => {
                     let start = "start it; if its disk is lost, remove it and add it again";
-                    let remedy = hint_for_tls_error_text(why).unwrap_or(start);
-                    self.wrong.push(format!("{name} does not answer: {remedy} ({why})"));
+                    let remedy = hint_for_tls_error_text(reason).unwrap_or(start);
+                    self.wrong.push(format!("{name} does not answer: {remedy} ({reason})"));
                 }
-                Ok(told) => {
-                    if let Some(behind) = row.entries_behind(newest).filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES) {
+                Ok(status) => {
+                    if let Some(behind) = row.entries_behind(max_index).filter(|behind| *behind > LAG_ADVICE_THRESHOLD_ENTRIES) {
                         self.advice.push(format!("{name} is {behind} entries behind"));
                     }
-                    let unused = told.db_size - told.db_size_in_use;
-                    if unused > DEFRAG_ADVICE_THRESHOLD_BYTES && unused > told.db_size_in_use {
+                    let unused = status.db_size - status.db_size_in_use;
+                    if unused > DEFRAG_ADVICE_THRESHOLD_BYTES && unused > status.db_size_in_use {
                         self.advice.push(format!(
                             "{name} can free {}: `netpipe kv defrag --cluster`",
                             format_byte_size(unused)
@@ -287,21 +321,27 @@ impl ClusterHealthReport {
         }
     }
 
-    fn add_alarm_findings(&mut self, listed: &pb::AlarmResponse) {
-        let told = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
-        let headers = told
+    fn add_alarm_findings(&mut self, alarm_response: &pb::AlarmResponse) {
+        let statuses = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
+        let headers = statuses
             .clone()
-            .flat_map(|told| &told.header)
-            .chain(&listed.header);
+            .flat_map(|status| &status.header)
+            .chain(&alarm_response.header);
         let revision = headers.map(|header| header.revision).max().unwrap_or(0);
 
-        let mut errors: Vec<_> = told
-            .flat_map(|told| &told.errors)
+        let mut errors: Vec<_> = statuses
+            .flat_map(|status| &status.errors)
             .map(String::as_str)
             .collect();
-        errors.extend(listed.alarms.iter().map(|it| it.alarm().as_str_name()));
+        errors.extend(
+            alarm_response
+                .alarms
+                .iter()
+                .map(|alarm| alarm.alarm().as_str_name()),
+        );
         errors.sort_unstable();
         errors.dedup();
+
         for error in errors {
             if error.contains("NOSPACE") {
                 self.wrong.push(format!(
@@ -320,11 +360,13 @@ impl ClusterHealthReport {
         if !printer.is_simple_format() {
             return printer.print(self);
         }
-        let newest = self.max_applied_index();
-        let rows = self.rows.iter().map(|row| row.to_table_row(newest));
+
+        let max_index = self.max_applied_index();
+        let rows = self.rows.iter().map(|row| row.to_table_row(max_index));
         printer
             .out
             .print_table(&Vec::from_iter(TABLE_HEADER.split('|')), rows);
+
         for text in &self.wrong {
             printer.out.print_line(&format!("wrong: {text}"));
         }
@@ -336,25 +378,25 @@ impl ClusterHealthReport {
 }
 
 impl PrintableResponse for ClusterHealthReport {
-    fn write_simple_format(&self, _page: &mut OutputBuffer) {}
+    fn write_simple_format(&self, _output: &mut OutputBuffer) {}
 
     fn to_table(&self) -> Option<ResponseTable> {
-        let newest = self.max_applied_index();
-        let rows = self.rows.iter().map(|row| row.to_table_row(newest));
+        let max_index = self.max_applied_index();
+        let rows = self.rows.iter().map(|row| row.to_table_row(max_index));
         Some((TABLE_HEADER, rows.collect()))
     }
 
     fn to_json(&self) -> OrderedJson {
-        let newest = self.max_applied_index();
+        let max_index = self.max_applied_index();
         let members = self.rows.iter().map(|row| {
-            let told = row.told.as_ref().ok();
-            let behind = row.entries_behind(newest).and_then(|one| i64::try_from(one).ok());
+            let status = row.told.as_ref().ok();
+            let behind = row.entries_behind(max_index).and_then(|count| i64::try_from(count).ok());
             json_object! {
                 "name": row.name_or_id(), "id": json::id_to_hex_json(row.member.id), "role": row.raft_role(),
                 "answers": row.is_reachable(), "behind": behind,
-                "db_size": told.map(|told| told.db_size),
-                "db_size_in_use": told.map(|told| told.db_size_in_use),
-                "version": told.map(|told| told.version.as_str()),
+                "db_size": status.map(|status| status.db_size),
+                "db_size_in_use": status.map(|status| status.db_size_in_use),
+                "version": status.map(|status| status.version.as_str()),
                 "client_urls": OrderedJson::from_items(&row.member.client_ur_ls),
             }
         });

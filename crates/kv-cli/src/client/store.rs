@@ -1,4 +1,4 @@
-//! The store that a verb works on: a server's, or this host's own.
+//! The store that a subcommand works on: a server's store, or this host's embedded store.
 
 use super::connect::KvConnectionArgs;
 use super::prelude::*;
@@ -8,9 +8,9 @@ use netpipe_store::local::LocalKv;
 use netpipe_store::proto_convert::revision_to_header;
 use netpipe_store::{Kv, Op, OpResponse, Txn};
 
-/// Where keys are.
+/// The store that holds the keys.
 pub enum LocalOrRemoteStore {
-    /// In this host's own store, without a server.
+    /// This host's embedded store, accessed without a server.
     Local(Box<LocalKv>),
     Remote(Box<KvServerConnector>),
 }
@@ -21,7 +21,8 @@ pub enum StoreReadOrWriteMode {
     Write,
 }
 
-/// Asks a server, or this host's store; both answer as a server does.
+/// Sends a request to a server, or runs it on the embedded store. Both return the server's response
+/// type.
 macro_rules! call_local_or_remote {
     ($self:ident, $how:ident $service:ident.$method:ident($request:expr), $kv:ident => $local:expr) => {
         match $self {
@@ -38,21 +39,23 @@ macro_rules! call_local_or_remote {
 }
 
 impl LocalOrRemoteStore {
-    /// The store that the options name, or this host's.
+    /// Opens the store that the options name, or else this host's embedded store.
     pub fn open(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
-        need: StoreReadOrWriteMode,
+        mode: StoreReadOrWriteMode,
     ) -> Result<Self> {
-        if let Some(access) = options.resolve_client_config(global)? {
-            let server = KvServerConnector::new(access, options.command_timeout)?;
+        if let Some(client_config) = options.resolve_client_config(global)? {
+            let server = KvServerConnector::new(client_config, options.command_timeout)?;
             return Ok(Self::Remote(Box::new(server)));
         }
+
         let state_dir = global.with_settings_file_defaults()?.state_dir_or_default();
-        Ok(Self::Local(Box::new(match need {
+        Ok(Self::Local(Box::new(match mode {
             StoreReadOrWriteMode::Read => LocalKv::open_read_only(&state_dir),
             StoreReadOrWriteMode::Write => {
-                // A write would hide that the store is from a backup, so the records come back first.
+                // Recover the host's records before writing: a write would hide that the store was
+                // restored from a backup.
                 if let Ok(ctx) = global.build_context(
                     StoreAccessMode::Claim,
                     netpipe_sys::signal::Interrupt::default(),
@@ -64,9 +67,9 @@ impl LocalOrRemoteStore {
         })))
     }
 
-    pub fn into_server(self, verb: &str) -> Result<KvServerConnector> {
+    pub fn into_server(self, command: &str) -> Result<KvServerConnector> {
         match self {
-            Self::Local(_) => Err(server_required_error(verb)),
+            Self::Local(_) => Err(server_required_error(command)),
             Self::Remote(server) => Ok(*server),
         }
     }
@@ -79,9 +82,9 @@ impl LocalOrRemoteStore {
 
     pub fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse> {
         call_local_or_remote!(self, call_at_most_once kv.put(request), kv => {
-            let done = kv.txn(&Txn::unconditional([Op::Put(request.into())]))?;
-            match done.responses.into_iter().next() {
-                Some(OpResponse::Put(done)) => Ok(done.into()),
+            let txn_response = kv.txn(&Txn::unconditional([Op::Put(request.into())]))?;
+            match txn_response.responses.into_iter().next() {
+                Some(OpResponse::Put(response)) => Ok(response.into()),
                 _ => Err(missing_result_error()),
             }
         })
@@ -91,7 +94,7 @@ impl LocalOrRemoteStore {
         call_local_or_remote!(self, call_at_most_once kv.delete_range(request), kv => {
             let delete = Op::DeleteRange(request.into());
             match kv.txn(&Txn::unconditional([delete]))?.responses.into_iter().next() {
-                Some(OpResponse::Delete(done)) => Ok(done.into()),
+                Some(OpResponse::Delete(response)) => Ok(response.into()),
                 _ => Err(missing_result_error()),
             }
         })
@@ -142,7 +145,7 @@ impl LocalOrRemoteStore {
         })
     }
 
-    /// Renews a lease; the answer's TTL is 0 if there is none.
+    /// Renews a lease. The response's TTL is 0 if the lease does not exist.
     pub fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse> {
         match self {
             Self::Local(kv) => Ok(pb::LeaseKeepAliveResponse {
@@ -166,10 +169,10 @@ fn missing_result_error() -> Error {
     Error::failed("the store did not report the result")
 }
 
-/// The error for a request that this host's store cannot answer, because it has no server.
-pub fn server_required_error(verb: &str) -> Error {
+/// Returns the error for a subcommand that needs a server but was given the embedded store.
+pub fn server_required_error(command: &str) -> Error {
     Error::usage(format!(
-        "`netpipe kv {verb}` needs a server, and this host's store has none"
+        "`netpipe kv {command}` needs a server, and this host's store has none"
     ))
     .with_hint("specify a server with --endpoints, such as --endpoints 127.0.0.1:2379")
 }

@@ -18,7 +18,7 @@ use netpipe_store::proto::etcdserverpb::request_op::Request;
 use netpipe_store::proto::etcdserverpb::response_op::Response;
 use netpipe_store::proto::etcdserverpb::{Compare, RequestOp};
 
-/// The maximum size of the input; servers accept less.
+/// The maximum size of the input in bytes. Servers accept less than this.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
 /// Run several requests as one transaction, depending on conditions
@@ -43,20 +43,23 @@ pub struct KvTxnArgs {
 impl KvTxnArgs {
     pub fn run(self, store: &LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         let mut input = io::stdin().lock().take(MAX_INPUT_BYTES);
-        let ask = |what: &str| {
+        let prompt = |text: &str| {
             if self.interactive {
-                printer.out.print_line(what);
+                printer.out.print_line(text);
             }
         };
-        ask("compares:");
+
+        prompt("compares:");
         let compare = parse_lines_until_blank::<pb::Compare>(&mut input, parse_compare_line)?;
-        ask("success requests (get, put, del):");
+        prompt("success requests (get, put, del):");
         let success = parse_lines_until_blank::<pb::RequestOp>(&mut input, parse_request_line)?;
-        ask("failure requests (get, put, del):");
+        prompt("failure requests (get, put, del):");
         let failure = parse_lines_until_blank::<pb::RequestOp>(&mut input, parse_request_line)?;
+
         if input.limit() == 0 {
             return Err(Error::usage("the transaction is longer than 16 MiB"));
         }
+
         let request = pb::TxnRequest {
             compare,
             success,
@@ -66,35 +69,36 @@ impl KvTxnArgs {
     }
 }
 
-/// Reads lines up to an empty one, or the end.
+/// Parses lines up to the next empty line or the end of the input.
 fn parse_lines_until_blank<T>(
     input: &mut impl BufRead,
     parse: fn(&str) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let mut found = Vec::new();
+    let mut items = Vec::new();
     loop {
         let mut line = String::new();
-        let read = input.read_line(&mut line);
-        read.or_fail_with(|| "cannot read the transaction from stdin".into())?;
+        input
+            .read_line(&mut line)
+            .or_fail_with(|| "cannot read the transaction from stdin".into())?;
         match line.trim() {
-            "" => return Ok(found),
-            line => found.push(parse(line)?),
+            "" => return Ok(items),
+            line => items.push(parse(line)?),
         }
-        if found.len() > 100_000 {
+        if items.len() > 100_000 {
             return Err(Error::usage("the transaction has more than 100,000 lines"));
         }
     }
 }
 
-/// An answer, with the names of its kind in netpipe's JSON and in etcd's.
+/// Returns an operation's name in netpipe's JSON, its name in etcd's JSON, and its response.
 fn pair_response_with_op_names(
     response: &Response,
 ) -> (&'static str, &'static str, &dyn PrintableResponse) {
     match response {
-        Response::ResponseRange(answer) => ("get", "response_range", answer),
-        Response::ResponsePut(answer) => ("put", "response_put", answer),
-        Response::ResponseDeleteRange(answer) => ("del", "response_delete_range", answer),
-        Response::ResponseTxn(answer) => ("txn", "response_txn", answer),
+        Response::ResponseRange(op_response) => ("get", "response_range", op_response),
+        Response::ResponsePut(op_response) => ("put", "response_put", op_response),
+        Response::ResponseDeleteRange(op_response) => ("del", "response_delete_range", op_response),
+        Response::ResponseTxn(op_response) => ("txn", "response_txn", op_response),
     }
 }
 
@@ -108,22 +112,24 @@ fn responses_with_op_names(
 impl PrintableResponse for pb::TxnResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
-        for (.., answer) in responses_with_op_names(self) {
+        for (.., op_response) in responses_with_op_names(self) {
             output.push_line("");
-            answer.write_simple_format(output);
+            op_response.write_simple_format(output);
         }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
         output.push_field("Succeeded", self.succeeded);
-        responses_with_op_names(self).for_each(|(.., answer)| answer.write_fields_format(output));
+        for (.., op_response) in responses_with_op_names(self) {
+            op_response.write_fields_format(output);
+        }
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
-        let responses = responses_with_op_names(self).map(|(_, kind, answer)| {
-            let one = OrderedJson::Object(vec![(kind, answer.to_etcdctl_json(hex))]);
-            json_object! { "Response": one }
+        let responses = responses_with_op_names(self).map(|(_, kind, op_response)| {
+            let response_json = OrderedJson::Object(vec![(kind, op_response.to_etcdctl_json(hex))]);
+            json_object! { "Response": response_json }
         });
         let responses = OrderedJson::from_items(responses);
         json_with_header(
@@ -134,8 +140,8 @@ impl PrintableResponse for pb::TxnResponse {
 
     fn to_json(&self) -> OrderedJson {
         let responses = responses_with_op_names(self);
-        let responses =
-            responses.map(|(kind, _, answer)| OrderedJson::Object(vec![(kind, answer.to_json())]));
+        let responses = responses
+            .map(|(kind, _, op_response)| OrderedJson::Object(vec![(kind, op_response.to_json())]));
         json_object! {
             "revision": header_revision(self.header), "succeeded": self.succeeded,
             "responses": OrderedJson::from_items(responses),
@@ -162,24 +168,26 @@ enum TxnOperation {
     Del(KvDelArgs),
 }
 
-/// Reads a line such as `put key "a value" --prev-kv`.
+/// Parses a request line such as `put key "a value" --prev-kv`.
 fn parse_request_line(line: &str) -> Result<RequestOp> {
-    let wrong = |why: String| {
+    let syntax_error = |reason: String| {
         let hint = "a line is `put KEY VALUE`, `get KEY` or `del KEY`, with their options";
         Error::usage(format!(
-            "cannot read `{}`: {why}",
+            "cannot read `{}`: {reason}",
             escape_and_truncate(line)
         ))
         .with_hint(hint)
     };
-    let words =
-        split_quoted_args(line).ok_or_else(|| wrong("a quoted word is malformed".into()))?;
-    let parsed =
-        TxnRequestLine::try_parse_from(words).map_err(|error| wrong(format_clap_error(&error)))?;
+
+    let args =
+        split_quoted_args(line).ok_or_else(|| syntax_error("a quoted word is malformed".into()))?;
+    let parsed = TxnRequestLine::try_parse_from(args)
+        .map_err(|error| syntax_error(format_clap_error(&error)))?;
+
     let request = match parsed.operation {
         TxnOperation::Get(get) => Request::RequestRange(get.to_request()?),
         TxnOperation::Put(put) => {
-            Request::RequestPut(put.into_request(|| Err(wrong("it has no value".into())))?)
+            Request::RequestPut(put.into_request(|| Err(syntax_error("it has no value".into())))?)
         }
         TxnOperation::Del(del) => Request::RequestDeleteRange(del.into_request()),
     };
@@ -188,8 +196,9 @@ fn parse_request_line(line: &str) -> Result<RequestOp> {
     })
 }
 
-/// Splits a line into words. A word in double quotes has Go's escapes, one in single quotes is
-/// as it stands; other words end with a blank. None if an escape is wrong.
+/// Splits a line into words. A word in double quotes may contain Go's escapes, a word in single
+/// quotes is literal, and other words end at whitespace. Returns `None` for an invalid escape or an
+/// unclosed quote.
 pub fn split_quoted_args(line: &str) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
@@ -212,8 +221,8 @@ pub fn split_quoted_args(line: &str) -> Option<Vec<OsString>> {
     Some(words)
 }
 
-fn parse_compare_operator(sign: &str) -> Option<CompareResult> {
-    match sign {
+fn parse_compare_operator(operator: &str) -> Option<CompareResult> {
+    match operator {
         "=" => Some(CompareResult::Equal),
         "!=" => Some(CompareResult::NotEqual),
         "<" => Some(CompareResult::Less),
@@ -222,7 +231,7 @@ fn parse_compare_operator(sign: &str) -> Option<CompareResult> {
     }
 }
 
-/// The compared field of a key, and the value that it is compared with.
+/// Parses the field of a key that a condition compares, and the value that it is compared with.
 fn parse_compare_target(name: &str, value: Vec<u8>) -> Option<(CompareTarget, TargetUnion)> {
     let number = |radix| {
         let text = std::str::from_utf8(&value).ok()?;
@@ -241,26 +250,31 @@ fn parse_compare_target(name: &str, value: Vec<u8>) -> Option<(CompareTarget, Ta
     })
 }
 
-/// Reads a condition such as `mod("key") > "3"`.
+/// Parses a condition such as `mod("key") > "3"`.
 fn parse_compare_line(line: &str) -> Result<Compare> {
-    let wrong = || {
+    let syntax_error = || {
         Error::usage(format!(
             "cannot read the condition `{}`",
             escape_and_truncate(line)
         ))
         .with_hint("conditions look like mod(\"key\") > \"3\" and value(\"key\") = \"text\"")
     };
-    let (target, rest) = line.split_once('(').ok_or_else(wrong)?;
-    let (key, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(wrong)?;
-    let rest = rest.strip_prefix(')').ok_or_else(wrong)?.trim_start();
-    let end = rest.find([' ', '\t', '"', '`']).ok_or_else(wrong)?;
-    let (sign, rest) = rest.split_at(end);
-    let (value, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(wrong)?;
+
+    let (target, rest) = line.split_once('(').ok_or_else(syntax_error)?;
+    let (key, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(syntax_error)?;
+    let rest = rest
+        .strip_prefix(')')
+        .ok_or_else(syntax_error)?
+        .trim_start();
+    let end = rest.find([' ', '\t', '"', '`']).ok_or_else(syntax_error)?;
+    let (operator, rest) = rest.split_at(end);
+    let (value, rest) = parse_go_quoted_string(rest.trim_start()).ok_or_else(syntax_error)?;
     if !rest.trim().is_empty() {
-        return Err(wrong());
+        return Err(syntax_error());
     }
-    let result = parse_compare_operator(sign).ok_or_else(wrong)?;
-    let (target, union) = parse_compare_target(target.trim(), value).ok_or_else(wrong)?;
+
+    let result = parse_compare_operator(operator).ok_or_else(syntax_error)?;
+    let (target, union) = parse_compare_target(target.trim(), value).ok_or_else(syntax_error)?;
     Ok(Compare {
         result: result.into(),
         target: target.into(),
@@ -270,36 +284,40 @@ fn parse_compare_line(line: &str) -> Result<Compare> {
     })
 }
 
-/// Reads a string as Go quotes it, in double quotes or backquotes; with what follows it.
+/// Parses a Go string literal in double quotes or backquotes. Returns its bytes and the text after
+/// it.
 fn parse_go_quoted_string(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         let (word, after) = raw.split_once('`')?;
         return Some((word.as_bytes().to_vec(), after));
     }
+
     let mut rest = text.strip_prefix('"')?;
     let mut word = Vec::new();
     loop {
         let end = rest.find(['"', '\\'])?;
-        let (plain, more) = rest.split_at(end);
+        let (plain, remainder) = rest.split_at(end);
         word.extend_from_slice(plain.as_bytes());
-        rest = match more.strip_prefix('\\') {
-            None => return Some((word, more.get(1..)?)),
+        rest = match remainder.strip_prefix('\\') {
+            None => return Some((word, remainder.get(1..)?)),
             Some(escape) => append_decoded_escape(escape, &mut word)?,
         };
     }
 }
 
-/// Adds what an escape stands for, and returns what follows it.
+/// Decodes the escape sequence after a backslash, appends it to `word`, and returns the text after
+/// it.
 fn append_decoded_escape<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a str> {
     let kind = escape.chars().next()?;
     let rest = escape.get(kind.len_utf8()..)?;
-    let coded = |text: &'a str, length: usize, radix| {
+    let parse_digits = |text: &'a str, length: usize, radix| {
         let (digits, rest) = text.split_at_checked(length)?;
-        let good = digits.chars().all(|c| c.is_digit(radix));
+        let is_valid = digits.chars().all(|c| c.is_digit(radix));
         let number = u32::from_str_radix(digits, radix).ok()?;
-        good.then_some((number, rest))
+        is_valid.then_some((number, rest))
     };
-    let simple = match kind {
+
+    let byte = match kind {
         'a' => 7,
         'b' => 8,
         'f' => 12,
@@ -310,21 +328,22 @@ fn append_decoded_escape<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a 
         '\\' | '"' | '\'' => u8::try_from(kind).ok()?,
         'x' | '0'..='7' => {
             let (number, rest) = match kind {
-                'x' => coded(rest, 2, 16)?,
-                _ => coded(escape, 3, 8)?,
+                'x' => parse_digits(rest, 2, 16)?,
+                _ => parse_digits(escape, 3, 8)?,
             };
             word.push(u8::try_from(number).ok()?);
             return Some(rest);
         }
         'u' | 'U' => {
-            let (number, rest) = coded(rest, if kind == 'u' { 4 } else { 8 }, 16)?;
+            let (number, rest) = parse_digits(rest, if kind == 'u' { 4 } else { 8 }, 16)?;
             let c = char::from_u32(number)?;
             word.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
             return Some(rest);
         }
         _ => return None,
     };
-    word.push(simple);
+
+    word.push(byte);
     Some(rest)
 }
 
@@ -335,18 +354,21 @@ mod tests {
 
     #[test]
     fn conditions_are_etcdctls() {
-        let found = parse_compare_line(r#"mod("a\x00\"b") > "12""#).unwrap();
-        assert_eq!(found.key, b"a\0\"b");
-        assert_eq!((found.result, found.target), (1, 2));
-        assert_eq!(found.target_union, Some(TargetUnion::ModRevision(12)));
-        let found = parse_compare_line("val(`k`)!= \"é\\u00e9\\101\"").unwrap();
+        let compare = parse_compare_line(r#"mod("a\x00\"b") > "12""#).unwrap();
+        assert_eq!(compare.key, b"a\0\"b");
+        assert_eq!((compare.result, compare.target), (1, 2));
+        assert_eq!(compare.target_union, Some(TargetUnion::ModRevision(12)));
+
+        let compare = parse_compare_line("val(`k`)!= \"é\\u00e9\\101\"").unwrap();
         assert_eq!(
-            found.target_union,
+            compare.target_union,
             Some(TargetUnion::Value("ééA".as_bytes().to_vec()))
         );
+
         let lease = parse_compare_line(r#"lease("k") = "ff""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(255)));
-        for wrong in [
+
+        for invalid in [
             "",
             "mod",
             r#"mod("k")"#,
@@ -359,7 +381,7 @@ mod tests {
             r#"mod("k\q") = "3""#,
             r#"mod("k\xé") = "3""#,
         ] {
-            assert!(parse_compare_line(wrong).is_err(), "{wrong}");
+            assert!(parse_compare_line(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -375,13 +397,15 @@ mod tests {
         assert_eq!(put.key, b"a key");
         assert_eq!(put.value, b"a\nvalue");
         assert!(put.prev_kv);
+
         let Some(Request::RequestDeleteRange(del)) =
             parse_request_line("del a --prefix").unwrap().request
         else {
             panic!("no del");
         };
         assert_eq!(del.range_end, b"b");
-        for wrong in [
+
+        for invalid in [
             "put",
             "put k",
             "steal k",
@@ -389,13 +413,13 @@ mod tests {
             "put \"k v",
             "get k --sideways",
         ] {
-            assert!(parse_request_line(wrong).is_err(), "{wrong}");
+            assert!(parse_request_line(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn words_end_with_blanks_and_quotes() {
-        let found = split_quoted_args(r#"watch  a"b "c d"'e f'"#).unwrap();
-        assert_eq!(found, ["watch", "a\"b", "c d", "e f"]);
+        let words = split_quoted_args(r#"watch  a"b "c d"'e f'"#).unwrap();
+        assert_eq!(words, ["watch", "a\"b", "c d", "e f"]);
     }
 }

@@ -30,7 +30,7 @@ Examples:
         #[arg(long)]
         no_password: bool,
         #[command(flatten)]
-        how: PasswordSourceArgs,
+        password_source: PasswordSourceArgs,
     },
     /// Delete a user
     Delete {
@@ -52,7 +52,7 @@ Examples:
         /// The user
         name: String,
         #[command(flatten)]
-        how: PasswordSourceArgs,
+        password_source: PasswordSourceArgs,
     },
     /// Grant a role to a user
     #[command(after_long_help = "\
@@ -102,12 +102,12 @@ impl UserSubcommand {
                 name,
                 new_user_password,
                 no_password,
-                how,
+                password_source,
             } => {
                 let (name, password) = match (no_password, new_user_password) {
                     (true, _) => (name, String::new()),
                     (false, Some(password)) => (name, password),
-                    (false, None) => split_or_prompt_password(name, &how)?,
+                    (false, None) => split_or_prompt_password(name, &password_source)?,
                 };
                 let request = pb::AuthUserAddRequest {
                     name: name.clone(),
@@ -119,9 +119,12 @@ impl UserSubcommand {
                 let text = format!("User {name} created");
                 printer.print(&SuccessMessage::new(header, text, user_name_to_json(&name)))
             }
-            Self::Passwd { name, how } => {
+            Self::Passwd {
+                name,
+                password_source,
+            } => {
                 let request = pb::AuthUserChangePasswordRequest {
-                    password: how.read_password(&name)?,
+                    password: password_source.read_password(&name)?,
                     name: name.clone(),
                     hashed_password: String::new(),
                 };
@@ -185,13 +188,17 @@ fn user_name_to_json(user: &str) -> OrderedJson {
     json_object! { "user": user }
 }
 
-/// The name and the password of NAME:PASSWORD; asks for the password of a NAME alone.
-fn split_or_prompt_password(account: String, how: &PasswordSourceArgs) -> Result<(String, String)> {
+/// Splits `NAME:PASSWORD` into name and password. For a bare `NAME`, reads the password from
+/// `password_source`.
+fn split_or_prompt_password(
+    account: String,
+    password_source: &PasswordSourceArgs,
+) -> Result<(String, String)> {
     match account.split_once(':') {
         Some(("", _)) => Err(Error::usage("the user's name is empty")),
         Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
         None => {
-            let password = how.read_password(&account)?;
+            let password = password_source.read_password(&account)?;
             Ok((account, password))
         }
     }
@@ -205,12 +212,14 @@ async fn fetch_and_print_user(
 ) -> Result<()> {
     let request = pb::AuthUserGetRequest { name: name.clone() };
     let response = call_rpc!(remote.call_at_most_once(auth.user_get(request)))?;
+
     let mut roles = Vec::new();
     if detail {
         for role in &response.roles {
             roles.push(role::fetch_with_permissions(remote, role.clone()).await?);
         }
     }
+
     printer.print(&UserWithRoles {
         name,
         response,
@@ -218,7 +227,7 @@ async fn fetch_and_print_user(
     })
 }
 
-/// A user, with its roles if they were requested.
+/// A user, with the permissions of its roles if `--detail` was given.
 struct UserWithRoles {
     name: String,
     response: pb::AuthUserGetResponse,
@@ -235,8 +244,12 @@ impl PrintableResponse for UserWithRoles {
             }
             return;
         }
-        let names = self.response.roles.iter();
-        let names: String = names.map(|role| format!(" {role}")).collect();
+        let names: String = self
+            .response
+            .roles
+            .iter()
+            .map(|role| format!(" {role}"))
+            .collect();
         output.push_line(format!("Roles:{names}"));
     }
 
@@ -256,7 +269,9 @@ impl PrintableResponse for UserWithRoles {
 
 impl PrintableResponse for pb::AuthUserListResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
-        self.users.iter().for_each(|user| output.push_line(user));
+        for user in &self.users {
+            output.push_line(user);
+        }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {

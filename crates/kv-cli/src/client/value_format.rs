@@ -1,5 +1,5 @@
-//! How arguments are read and values are written, as etcdctl does: key ranges, hexadecimal ids, quoted bytes, times,
-//! sizes.
+//! Parses arguments and formats values as etcdctl does: key ranges, hexadecimal ids, quoted bytes,
+//! durations and sizes.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -21,7 +21,7 @@ pub fn os_string_into_bytes(argument: OsString) -> Vec<u8> {
     argument.into_vec()
 }
 
-/// Reads a time in Go's notation, such as `1m30s` or `500ms`; a bare number is in seconds.
+/// Parses a duration in Go's notation, such as `1m30s` or `500ms`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(seconds.into()));
@@ -30,9 +30,9 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "a time is a number with a unit, such as 5s, 500ms or 1m30s".to_owned())
 }
 
-/// A time as Go writes it, such as `3.407645ms` or `1m2.5s`.
-pub fn format_go_duration(time: Duration) -> String {
-    let nanos = time.as_nanos();
+/// Formats a duration as Go does, such as `3.407645ms` or `1m2.5s`.
+pub fn format_go_duration(duration: Duration) -> String {
+    let nanos = duration.as_nanos();
     let decimal = |unit: u128| {
         let fraction = format!("{:0>1$}", nanos % unit, unit.ilog10() as usize);
         match fraction.trim_end_matches('0') {
@@ -40,16 +40,19 @@ pub fn format_go_duration(time: Duration) -> String {
             fraction => format!("{}.{fraction}", nanos / unit),
         }
     };
+
     match nanos {
         0 => "0s".to_owned(),
         1..1_000 => format!("{nanos}ns"),
         1_000..1_000_000 => format!("{}µs", decimal(1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", decimal(1_000_000)),
         _ => {
-            let minutes = time.as_secs() / 60;
-            let seconds = time.as_secs() % 60;
-            let whole = decimal(1_000_000_000);
-            let fraction = whole.split_once('.').map_or("", |(_, fraction)| fraction);
+            let minutes = duration.as_secs() / 60;
+            let seconds = duration.as_secs() % 60;
+            let total_seconds = decimal(1_000_000_000);
+            let fraction = total_seconds
+                .split_once('.')
+                .map_or("", |(_, fraction)| fraction);
             let point = if fraction.is_empty() { "" } else { "." };
             let seconds = format!("{seconds}{point}{fraction}s");
             match (minutes / 60, minutes % 60) {
@@ -61,32 +64,33 @@ pub fn format_go_duration(time: Duration) -> String {
     }
 }
 
-/// A size as etcdctl writes it, such as `20 kB`.
+/// Formats a size as etcdctl does, such as `20 kB`.
 pub fn format_byte_size(bytes: i64) -> String {
     const SIZE_UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");
     }
+
     #[allow(clippy::cast_precision_loss)]
     let (mut value, mut unit) = (bytes as f64, 0);
     while value >= 1000.0 && unit + 1 < SIZE_UNITS.len() {
         value /= 1000.0;
         unit += 1;
     }
-    // Rounded to one digit after the point before that is left out, as etcdctl's library does.
+
+    // Round to one decimal first, even if the decimal is then dropped, as etcdctl's library does.
     let value = (value * 10.0 + 0.5).floor() / 10.0;
     let digits = usize::from(value < 10.0);
     format!("{value:.digits$} {}", SIZE_UNITS[unit])
 }
 
-/// Bytes as Go's `%q` writes them: quoted, what cannot be shown escaped.
+/// Quotes bytes as Go's `%q` does, escaping anything that is not printable.
 pub fn format_go_quoted(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
-        chunk
-            .valid()
-            .chars()
-            .for_each(|c| push_go_escaped_char(c, &mut out));
+        for c in chunk.valid().chars() {
+            push_go_escaped_char(c, &mut out);
+        }
         for byte in chunk.invalid() {
             out.push_str(&format!("\\x{byte:02x}"));
         }
@@ -106,7 +110,7 @@ fn push_go_escaped_char(c: char, out: &mut String) {
         '\u{b}' => 'v',
         '"' | '\\' => c,
         '\'' => return out.push(c),
-        // Shown as it is unless Rust would escape it too.
+        // Print a character unescaped unless Rust's `escape_debug` would escape it too.
         _ if c.escape_debug().len() == 1 => return out.push(c),
         '\0'..' ' | '\u{7f}' => return out.push_str(&format!("\\x{:02x}", c as u32)),
         '\u{80}'..='\u{ffff}' => return out.push_str(&format!("\\u{:04x}", c as u32)),
@@ -115,7 +119,7 @@ fn push_go_escaped_char(c: char, out: &mut String) {
     out.extend(['\\', short]);
 }
 
-/// Bytes in hexadecimal as `--hex` writes them: `\x66\x6f`.
+/// Formats bytes in hexadecimal for `--hex`, as in `\x66\x6f`.
 pub fn format_hex_escaped(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
@@ -136,7 +140,7 @@ pub struct KeyRangeArgs {
 }
 
 impl KeyRangeArgs {
-    /// The key and the range end of a request for them.
+    /// Returns the key and the range end for a request that selects these keys.
     pub fn into_key_range(self) -> (Vec<u8>, Vec<u8>) {
         let end = self.range_end.map(os_string_into_bytes);
         build_key_range(
@@ -148,21 +152,22 @@ impl KeyRangeArgs {
     }
 }
 
-/// The key and the range end of a request: one key, `[key, end)`, all keys with the prefix, or all
-/// from the key on. An empty key means the first.
+/// Returns the key and the range end of a request for one key, for `[key, end)`, for all keys with
+/// a prefix, or for all keys from `key` on. In the last two cases, an empty key means the start of
+/// the key space.
 pub fn build_key_range(
     key: Vec<u8>,
     end: Option<Vec<u8>>,
     prefix: bool,
     from_key: bool,
 ) -> (Vec<u8>, Vec<u8>) {
-    let first = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
+    let start_key = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
     match end {
         Some(end) => (key, end),
-        None if from_key => (first(key), vec![0]),
+        None if from_key => (start_key(key), vec![0]),
         None if prefix => {
             let end = prefix_range_end(&key);
-            (first(key), end)
+            (start_key(key), end)
         }
         None => (key, Vec::new()),
     }
@@ -187,12 +192,13 @@ mod tests {
             ("1h0m2.5s", 3_602_500_000_000),
             ("0s", 0),
         ] {
-            let time = Duration::from_nanos(nanos);
-            assert_eq!(parse_duration(text), Ok(time));
-            assert_eq!(format_go_duration(time), text);
+            let duration = Duration::from_nanos(nanos);
+            assert_eq!(parse_duration(text), Ok(duration));
+            assert_eq!(format_go_duration(duration), text);
         }
+
         assert_eq!(parse_duration("7"), Ok(Duration::from_secs(7)));
-        for wrong in [
+        for invalid in [
             "",
             "s",
             "5x",
@@ -201,7 +207,7 @@ mod tests {
             "1..2s",
             "99999999999999999999h",
         ] {
-            assert!(parse_duration(wrong).is_err(), "{wrong}");
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -230,12 +236,13 @@ mod tests {
 
     #[test]
     fn an_empty_key_is_the_first_of_a_prefix_and_nothing_alone() {
-        let of = |key: &str, prefix, from| build_key_range(key.into(), None, prefix, from);
-        assert_eq!(of("a", false, false), (b"a".to_vec(), vec![]));
-        assert_eq!(of("a", true, false), (b"a".to_vec(), b"b".to_vec()));
-        assert_eq!(of("a", false, true), (b"a".to_vec(), vec![0]));
-        assert_eq!(of("", true, false), (vec![0], vec![0]));
-        assert_eq!(of("", false, true), (vec![0], vec![0]));
-        assert_eq!(of("", false, false), (vec![], vec![]));
+        let range =
+            |key: &str, prefix, from_key| build_key_range(key.into(), None, prefix, from_key);
+        assert_eq!(range("a", false, false), (b"a".to_vec(), vec![]));
+        assert_eq!(range("a", true, false), (b"a".to_vec(), b"b".to_vec()));
+        assert_eq!(range("a", false, true), (b"a".to_vec(), vec![0]));
+        assert_eq!(range("", true, false), (vec![0], vec![0]));
+        assert_eq!(range("", false, true), (vec![0], vec![0]));
+        assert_eq!(range("", false, false), (vec![], vec![]));
     }
 }

@@ -31,10 +31,11 @@ use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::mvccpb::{Event, KeyValue};
 
-/// The pause before a reconnection, which grows from the first value to the last.
+/// The minimum and maximum delay before reconnecting. The delay doubles while the watch makes no
+/// progress.
 const RECONNECT_DELAY_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
-/// The maximum number of new tokens for a watch.
+/// How many times a watch may retry with a new auth token.
 const MAX_TOKEN_REFRESHES: u32 = 5;
 
 /// Print the changes of a key, or of the keys of a range, as they happen
@@ -55,7 +56,7 @@ Environment:
                             the defaults of KEY and RANGE_END")]
 pub struct KvWatchArgs {
     #[command(flatten)]
-    what: WatchRequestArgs,
+    args: WatchRequestArgs,
     /// Read commands from stdin, one per line: `watch [OPTION]... KEY [RANGE_END] [-- COMMAND]` and
     /// `progress`
     #[arg(short, long, conflicts_with = "key")]
@@ -94,7 +95,7 @@ struct WatchRequestArgs {
 #[command(no_binary_name = true, disable_help_flag = true)]
 struct InteractiveWatchLine {
     #[command(flatten)]
-    what: WatchRequestArgs,
+    args: WatchRequestArgs,
     /// Never set: it has `key` required here too.
     #[arg(long, hide = true)]
     interactive: bool,
@@ -115,7 +116,8 @@ impl WatchRequestArgs {
             start_revision: self.rev,
             progress_notify: self.progress_notify,
             prev_kv: self.prev_kv,
-            // Without it, the changes of one transaction may exceed the size of a message.
+            // Allow fragments, or the events of one transaction could exceed the maximum message
+            // size.
             fragment: true,
             ..pb::WatchCreateRequest::default()
         }
@@ -123,24 +125,24 @@ impl WatchRequestArgs {
 }
 
 impl KvWatchArgs {
-    /// Prints changes until the server or a signal ends it.
+    /// Prints changes until the server or a signal ends the watch.
     pub async fn run(self, remote: KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         match (self.render.output_path(), self.interactive) {
             (Some(file), _) => {
-                let range = self.what.to_request();
+                let range = self.args.to_request();
                 let range = (range.key, range.range_end);
                 let rendered = self.render.keep_file_updated(
                     file,
                     &remote,
                     range,
-                    &self.what.command,
+                    &self.args.command,
                     printer,
                 );
                 printer.out.set_exit_status(rendered.await?);
                 Ok(())
             }
             (None, false) => {
-                watch_with_reconnect(&remote, &self.what, mpsc::channel(1).1, printer).await
+                watch_with_reconnect(&remote, &self.args, mpsc::channel(1).1, printer).await
             }
             (None, true) => run_interactive_watches(&remote, printer).await,
         }
@@ -165,30 +167,32 @@ async fn run_interactive_watches(
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let mut lines = spawn_stdin_reader();
-    let mut asking = Vec::new();
+    let mut progress_senders = Vec::new();
     let mut watches = futures_util::stream::FuturesUnordered::new();
+
     loop {
         let line = tokio::select! {
             line = lines.recv() => line,
-            Some(ended) = watches.next(), if !watches.is_empty() => {
-                ended?;
+            Some(result) = watches.next(), if !watches.is_empty() => {
+                result?;
                 continue;
             }
         };
         let Some(line) = line else { break };
         let line = line.or_fail_with(|| "cannot read stdin".into())?;
-        let words = split_quoted_args(line.trim()).unwrap_or_default();
-        match words.split_first() {
+
+        let line_words = split_quoted_args(line.trim()).unwrap_or_default();
+        match line_words.split_first() {
             Some((word, [])) if word == "progress" => {
-                asking.retain(|ask: &mpsc::Sender<()>| ask.try_send(()).is_ok());
+                progress_senders.retain(|sender: &mpsc::Sender<()>| sender.try_send(()).is_ok());
             }
             Some((word, rest)) if word == "watch" => {
                 match InteractiveWatchLine::try_parse_from(rest) {
-                    Ok(InteractiveWatchLine { what, .. }) => {
-                        let (sender, asked) = mpsc::channel(1);
-                        asking.push(sender);
+                    Ok(InteractiveWatchLine { args, .. }) => {
+                        let (sender, progress_requests) = mpsc::channel(1);
+                        progress_senders.push(sender);
                         watches.push(async move {
-                            watch_with_reconnect(remote, &what, asked, printer).await
+                            watch_with_reconnect(remote, &args, progress_requests, printer).await
                         });
                     }
                     Err(error) => printer.out.print_warning(&format_clap_error(&error)),
@@ -203,58 +207,71 @@ async fn run_interactive_watches(
             }
         }
     }
-    while let Some(ended) = watches.next().await {
-        ended?;
+
+    while let Some(result) = watches.next().await {
+        result?;
     }
     Ok(())
 }
 
-/// Watches until the server ends the watch; each message on `asked` requests the revision.
+/// Runs a watch, and reconnects whenever the connection is lost. Each message on
+/// `progress_requests` asks the server for its current revision.
 async fn watch_with_reconnect(
     remote: &KvServerConnection,
-    what: &WatchRequestArgs,
-    mut asked: mpsc::Receiver<()>,
+    args: &WatchRequestArgs,
+    mut progress_requests: mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let mut request = what.to_request();
-    let mut pause = RECONNECT_DELAY_RANGE[0];
-    let mut tried = false;
-    let mut shown = PrintedEventCount::default();
-    let mut refused = 0;
+    let mut request = args.to_request();
+    let mut delay = RECONNECT_DELAY_RANGE[0];
+    let mut has_connected = false;
+    let mut printed = PrintedEventCount::default();
+    let mut token_refreshes = 0;
+
     loop {
-        let seen = request.start_revision;
-        let ended =
-            watch_until_disconnected(remote, what, &mut request, &mut shown, &mut asked, printer)
-                .await?;
-        let broken = match ended {
-            StreamEndReason::Unreached(error) if !tried => return Err(error),
-            StreamEndReason::Refused(error) if refused == MAX_TOKEN_REFRESHES => return Err(error),
+        let previous_revision = request.start_revision;
+        let end_reason = watch_until_disconnected(
+            remote,
+            args,
+            &mut request,
+            &mut printed,
+            &mut progress_requests,
+            printer,
+        )
+        .await?;
+        let cause = match end_reason {
+            StreamEndReason::Unreached(error) if !has_connected => return Err(error),
+            StreamEndReason::Refused(error) if token_refreshes == MAX_TOKEN_REFRESHES => {
+                return Err(error);
+            }
             StreamEndReason::Refused(error) => {
-                refused += 1;
+                token_refreshes += 1;
                 error
             }
             StreamEndReason::Unreached(error) | StreamEndReason::Lost(error) => error,
         };
-        tried = true;
-        tracing::info!("the watch continues on another endpoint: {broken}");
-        pause = if request.start_revision == seen {
-            (pause * 2).min(RECONNECT_DELAY_RANGE[1])
+
+        has_connected = true;
+        tracing::info!("the watch continues on another endpoint: {cause}");
+        delay = if request.start_revision == previous_revision {
+            (delay * 2).min(RECONNECT_DELAY_RANGE[1])
         } else {
             RECONNECT_DELAY_RANGE[0]
         };
-        tokio::time::sleep(pause).await;
-        // A server that was started anew may not know the token; what is wrong, the watch says.
+        tokio::time::sleep(delay).await;
+        // Authenticate again, because a restarted server may not know the token. Ignore errors: the
+        // next watch attempt reports them.
         let _ = remote.authenticate().await;
     }
 }
 
-/// The reason why a stream ended, if a new one can replace it.
+/// Why a watch stream ended, in the cases where a new stream can replace it.
 enum StreamEndReason {
-    /// There was no connection.
+    /// The connection could not be established.
     Unreached(Error),
     /// The connection was lost.
     Lost(Error),
-    /// The token is no longer valid.
+    /// The auth token is no longer valid.
     Refused(Error),
 }
 
@@ -264,8 +281,8 @@ impl StreamEndReason {
     }
 }
 
-/// The number of shown events of the last revision: after an interruption within a revision, the
-/// next server sends all of it again.
+/// How many events of the latest revision have been printed. If the connection breaks within a
+/// revision, the next server sends that whole revision again.
 #[derive(Debug, Default)]
 struct PrintedEventCount {
     revision: i64,
@@ -273,7 +290,7 @@ struct PrintedEventCount {
 }
 
 impl PrintedEventCount {
-    /// How many of the first events from a revision on were shown already.
+    /// Returns how many events of `revision` have already been printed.
     fn count_at_revision(&self, revision: i64) -> usize {
         if self.revision == revision {
             self.events
@@ -295,7 +312,8 @@ impl PrintedEventCount {
     }
 }
 
-/// Opens a stream with this as the first request; more can be sent.
+/// Opens a watch stream with `request` as its first message. Returns the sender for further
+/// requests, and the responses.
 async fn open_watch_stream(
     remote: &KvServerConnection,
     request: &pb::WatchCreateRequest,
@@ -308,50 +326,57 @@ async fn open_watch_stream(
         let opened = service.watch(requests).await;
         opened.map_err(|status| remote.status_to_error(&status))
     };
-    let answers = remote.with_request_timeout(opened).await?;
-    Ok((sender, answers.into_inner()))
+    let responses = remote.with_request_timeout(opened).await?;
+    Ok((sender, responses.into_inner()))
 }
 
-/// Watches on one stream, and keeps in `request` the revision at which the next one must start.
+/// Watches on one stream until it ends. Keeps `request.start_revision` at the revision where the
+/// next stream must resume.
 async fn watch_until_disconnected(
     remote: &KvServerConnection,
-    what: &WatchRequestArgs,
+    args: &WatchRequestArgs,
     request: &mut pb::WatchCreateRequest,
-    shown: &mut PrintedEventCount,
-    asked: &mut mpsc::Receiver<()>,
+    printed: &mut PrintedEventCount,
+    progress_requests: &mut mpsc::Receiver<()>,
     printer: ResponsePrinter<'_>,
 ) -> Result<StreamEndReason> {
-    let mut again = shown.count_at_revision(request.start_revision);
-    let (sender, mut answers) = match open_watch_stream(remote, request).await {
+    let mut events_to_skip = printed.count_at_revision(request.start_revision);
+    let (sender, mut responses) = match open_watch_stream(remote, request).await {
         Ok(opened) => opened,
         Err(error) => return Ok(StreamEndReason::Unreached(error)),
     };
+
     loop {
-        let answer = tokio::select! {
-            answer = answers.next() => answer,
-            Some(()) = asked.recv() => {
+        let response = tokio::select! {
+            response = responses.next() => response,
+            Some(()) = progress_requests.recv() => {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                 let _ = sender.send(union_to_watch_request(progress)).await;
                 continue;
             }
         };
-        let mut answer = match answer {
-            Some(Ok(answer)) => answer,
+        let mut response = match response {
+            Some(Ok(response)) => response,
             Some(Err(status)) => return Ok(StreamEndReason::Lost(remote.status_to_error(&status))),
             None => return Ok(StreamEndReason::closed_by_server()),
         };
-        if answer.canceled && remote.has_user() && is_auth_token_error_text(&answer.cancel_reason) {
+
+        if response.canceled
+            && remote.has_user()
+            && is_auth_token_error_text(&response.cancel_reason)
+        {
             return Ok(StreamEndReason::Refused(Error::failed(
-                answer.cancel_reason,
+                response.cancel_reason,
             )));
         }
-        let tells = advance_resume_revision(&answer, request)?;
-        let known = again.min(answer.events.len());
-        answer.events.drain(..known);
-        again -= known;
-        shown.record_events(&answer.events);
-        if tells && (known == 0 || !answer.events.is_empty()) {
-            print_events_and_run_command(what, &answer, printer).await?;
+
+        let has_output = advance_resume_revision(&response, request)?;
+        let duplicates = events_to_skip.min(response.events.len());
+        response.events.drain(..duplicates);
+        events_to_skip -= duplicates;
+        printed.record_events(&response.events);
+        if has_output && (duplicates == 0 || !response.events.is_empty()) {
+            print_events_and_run_command(args, &response, printer).await?;
         }
     }
 }
@@ -362,15 +387,16 @@ fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// Records the progress of a watch; returns whether there is something to show.
+/// Advances `request.start_revision` past a response. Returns whether the response has something to
+/// print.
 fn advance_resume_revision(
-    answer: &pb::WatchResponse,
+    response: &pb::WatchResponse,
     request: &mut pb::WatchCreateRequest,
 ) -> Result<bool> {
-    let revision = header_revision(answer.header);
-    if answer.canceled {
+    let revision = header_revision(response.header);
+    if response.canceled {
         return Err(
-            match (answer.compact_revision, answer.cancel_reason.as_str()) {
+            match (response.compact_revision, response.cancel_reason.as_str()) {
                 (0, reason) => Error::failed(format!(
                     "the server ended the watch: {}",
                     escape_and_truncate(reason)
@@ -384,17 +410,24 @@ fn advance_resume_revision(
             },
         );
     }
-    if answer.created {
-        // Events between this answer and a broken connection are not to be missed.
+
+    if response.created {
+        // Pin the start revision, so that no event is missed if the connection breaks after this
+        // response.
         if request.start_revision <= 0 {
             request.start_revision = revision + 1;
         }
         return Ok(false);
     }
-    let newest = answer.events.iter().filter_map(|event| event.kv.as_ref());
-    let newest = newest.map(|kv| kv.mod_revision).max();
-    // The rest of a fragmented revision starts with that revision again.
-    let next = match (newest, answer.fragment) {
+    let newest = response
+        .events
+        .iter()
+        .filter_map(|event| event.kv.as_ref())
+        .map(|kv| kv.mod_revision)
+        .max();
+    // After a fragment, resume at the same revision, because the rest of that revision is still to
+    // come.
+    let next = match (newest, response.fragment) {
         (Some(newest), true) => newest,
         (Some(newest), false) => newest + 1,
         (None, _) => revision + 1,
@@ -403,24 +436,25 @@ fn advance_resume_revision(
     Ok(true)
 }
 
-/// Prints an answer, and runs the command for each change in it.
+/// Prints a response, and runs the command once for each event in it.
 async fn print_events_and_run_command(
-    what: &WatchRequestArgs,
-    answer: &pb::WatchResponse,
+    args: &WatchRequestArgs,
+    response: &pb::WatchResponse,
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
-    let revision = header_revision(answer.header);
-    if answer.events.is_empty() && printer.is_simple_format() {
+    let revision = header_revision(response.header);
+    if response.events.is_empty() && printer.is_simple_format() {
         printer
             .out
             .print_line(&format!("progress notify: {revision}"));
         return printer.out.check_stdout_open();
     }
-    printer.print_stream_item(answer)?;
-    let Some(program) = what.command.split_first() else {
+
+    printer.print_stream_item(response)?;
+    let Some(program) = args.command.split_first() else {
         return Ok(());
     };
-    for event in &answer.events {
+    for event in &response.events {
         let (key, value) = match &event.kv {
             Some(kv) => (format_go_quoted(&kv.key), format_go_quoted(&kv.value)),
             None => (format_go_quoted(b""), format_go_quoted(b"")),
@@ -452,8 +486,9 @@ impl PrintableResponse for pb::WatchResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         for event in &self.events {
             output.push_line(event_type_name(event));
-            let kvs = event.prev_kv.iter().chain(&event.kv);
-            kvs.for_each(|kv| output.push_key_value(kv));
+            for kv in event.prev_kv.iter().chain(&event.kv) {
+                output.push_key_value(kv);
+            }
         }
     }
 
@@ -461,18 +496,20 @@ impl PrintableResponse for pb::WatchResponse {
         output.push_header_fields(self.header);
         for event in &self.events {
             output.push_line(format!("\"Type\" : {}", event_type_name(event)));
-            let before = event.prev_kv.iter();
-            before.for_each(|kv| output.push_key_value_fields("Prev", kv));
-            let now = event.kv.iter();
-            now.for_each(|kv| output.push_key_value_fields("", kv));
+            if let Some(kv) = &event.prev_kv {
+                output.push_key_value_fields("Prev", kv);
+            }
+            if let Some(kv) = &event.kv {
+                output.push_key_value_fields("", kv);
+            }
         }
     }
 
     fn to_etcdctl_json(&self, _hex: bool) -> OrderedJson {
         let events = self.events.iter().map(|event| {
-            let [kv, before] =
+            let [kv, prev_kv] =
                 [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_etcdctl_json));
-            json_object! { "type": i64::from(event.r#type), "kv": kv, "prev_kv": before }
+            json_object! { "type": i64::from(event.r#type), "kv": kv, "prev_kv": prev_kv }
                 .without_default_fields()
         });
         json_object! {
@@ -484,9 +521,9 @@ impl PrintableResponse for pb::WatchResponse {
 
     fn to_json(&self) -> OrderedJson {
         let events = self.events.iter().map(|event| {
-            let [kv, before] =
+            let [kv, prev_kv] =
                 [&event.kv, &event.prev_kv].map(|kv| kv.as_ref().map(kv_to_netpipe_json));
-            json_object! { "type": event_type_name(event), "kv": kv, "prev_kv": before }
+            json_object! { "type": event_type_name(event), "kv": kv, "prev_kv": prev_kv }
         });
         json_object! { "revision": header_revision(self.header), "events": OrderedJson::from_items(events) }
     }
@@ -518,7 +555,8 @@ impl RenderToFileArgs {
         self.render.as_deref()
     }
 
-    /// Goes on until the program ends, and returns its status; without one, until a signal.
+    /// Keeps `file` up to date until `command` exits, and returns its exit status. Without a
+    /// command, runs until a signal arrives.
     pub async fn keep_file_updated(
         &self,
         file: &Path,
@@ -532,19 +570,19 @@ impl RenderToFileArgs {
         let mut reader = None;
         loop {
             tokio::select! {
-                found = changes.next_snapshot() => {
-                    let renewed = match found {
-                        Ok(found) => self.write_file_and_notify_command(file, &found.kvs, &mut reader, command).await,
+                snapshot = changes.next_snapshot() => {
+                    let result = match snapshot {
+                        Ok(snapshot) => self.write_file_and_notify_command(file, &snapshot.kvs, &mut reader, command).await,
                         Err(error) => Err(error),
                     };
-                    match renewed {
-                        // The program goes on with what it has.
+                    match result {
+                        // Only warn: the command keeps running with the old file.
                         Err(error) if reader.is_some() => {
                             printer.out.print_warning(&format!("{} is not updated: {error}", file.display()));
                             changes.reset();
                             tokio::time::sleep(RETRY_INTERVAL).await;
                         }
-                        renewed => renewed?,
+                        result => result?,
                     }
                 }
                 signal = signals.wait_for_signal() => match &reader {
@@ -556,7 +594,8 @@ impl RenderToFileArgs {
         }
     }
 
-    /// Writes the file, and starts the program that reads it, or tells it.
+    /// Writes the file, and then starts the command that reads it, or signals the running command
+    /// if the file changed.
     async fn write_file_and_notify_command(
         &self,
         file: &Path,
@@ -567,6 +606,7 @@ impl RenderToFileArgs {
         if kvs.is_empty() {
             return Ok(());
         }
+
         let changed = replace_file_if_changed(file, &join_values_as_lines(kvs));
         let changed = changed.or_fail_with(|| format!("cannot write {}", file.display()))?;
         match (reader.as_ref(), command.split_first()) {
@@ -578,7 +618,7 @@ impl RenderToFileArgs {
     }
 }
 
-/// The values, each with a line break at its end.
+/// Concatenates the values, making sure that each ends with a line break.
 fn join_values_as_lines(kvs: &[KeyValue]) -> Vec<u8> {
     let mut text = Vec::new();
     for kv in kvs {
@@ -590,23 +630,31 @@ fn join_values_as_lines(kvs: &[KeyValue]) -> Vec<u8> {
     text
 }
 
-/// Puts a new file in the place of one that holds something else, so that whoever reads it has either
-/// whole; returns whether there was anything to do.
+/// Atomically replaces the file if its content differs from `text`, so that a reader sees either
+/// version whole. Returns whether the file was replaced.
 fn replace_file_if_changed(path: &Path, text: &[u8]) -> io::Result<bool> {
-    let before = fs::read(path);
-    if before.as_ref().is_ok_and(|before| before == text) {
+    let old_text = fs::read(path);
+    if old_text.as_ref().is_ok_and(|old_text| old_text == text) {
         return Ok(false);
     }
-    // What a link names is replaced, and not the link.
+
+    // If `path` is a symlink, replace its target and not the symlink itself.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    // Nobody else can read the new file until it has the owner and the mode of the old one.
-    let mut new = AtomicFile::create(&path, FileMode::Private)?;
-    new.file.write_all(text)?;
-    let old = fs::metadata(&path);
-    if let Ok(old) = &old {
-        std::os::unix::fs::fchown(&new.file, Some(old.uid()), Some(old.gid()))?;
+    // Keep the new file private until it has the old file's owner and mode.
+    let mut atomic_file = AtomicFile::create(&path, FileMode::Private)?;
+    atomic_file.file.write_all(text)?;
+
+    let old_metadata = fs::metadata(&path);
+    if let Ok(old_metadata) = &old_metadata {
+        std::os::unix::fs::fchown(
+            &atomic_file.file,
+            Some(old_metadata.uid()),
+            Some(old_metadata.gid()),
+        )?;
     }
-    let mode = old.map_or(0o644, |old| old.mode() & 0o7777);
-    new.file.set_permissions(fs::Permissions::from_mode(mode))?;
-    new.commit(Durability::Synced).map(|()| true)
+    let mode = old_metadata.map_or(0o644, |old_metadata| old_metadata.mode() & 0o7777);
+    atomic_file
+        .file
+        .set_permissions(fs::Permissions::from_mode(mode))?;
+    atomic_file.commit(Durability::Synced).map(|()| true)
 }

@@ -54,22 +54,23 @@ pub struct CertsArgs {
 
 impl CertsArgs {
     pub fn run(self, out: &ConsolePrinter) -> Result<()> {
-        let made = certs::create_certificates(&CertGenerationOptions {
+        let certificates = certs::create_certificates(&CertGenerationOptions {
             directory: self.directory,
             hosts: self.hosts,
             users: self.users,
             days: self.days,
             force: self.force,
         })?;
-        out.print_json(&made);
+
+        out.print_json(&certificates);
         let header = ["FOR", "NAME", "CERTIFICATE", "KEY", "UNTIL", "HOSTS"];
-        out.print_table(&header, made.iter().map(cert_to_table_row));
+        out.print_table(&header, certificates.iter().map(cert_to_table_row));
         Ok(())
     }
 }
 
-fn cert_to_table_row(made: &CertSummary) -> Vec<String> {
-    let purpose = match made.purpose {
+fn cert_to_table_row(certificate: &CertSummary) -> Vec<String> {
+    let purpose = match certificate.purpose {
         CertPurpose::Ca => "ca",
         CertPurpose::Server => "server",
         CertPurpose::Peer => "peer",
@@ -77,10 +78,13 @@ fn cert_to_table_row(made: &CertSummary) -> Vec<String> {
     };
     vec![
         purpose.to_owned(),
-        made.name.clone(),
-        made.cert.display().to_string(),
-        made.key.display().to_string(),
-        made.until.clone().unwrap_or_else(|| "as it was".to_owned()),
-        made.hosts.join(", "),
+        certificate.name.clone(),
+        certificate.cert.display().to_string(),
+        certificate.key.display().to_string(),
+        certificate
+            .until
+            .clone()
+            .unwrap_or_else(|| "as it was".to_owned()),
+        certificate.hosts.join(", "),
     ]
 }

@@ -1,4 +1,4 @@
-//! The subcommands that run and set up members.
+//! The subcommands that run and set up the store's servers (Raft members).
 
 mod certs;
 mod proxy;
@@ -30,7 +30,7 @@ pub enum KvServerSubcommand {
 }
 
 impl KvServerSubcommand {
-    /// Runs the subcommand, in the program of members.
+    /// Runs the subcommand. Called only in the `netpipe-member` program.
     pub fn run(
         self,
         connect: &KvConnectionArgs,
@@ -48,28 +48,35 @@ impl KvServerSubcommand {
 
 const MEMBER_BINARY_NAME: &str = "netpipe-member";
 
-/// Members run in a program of their own, `netpipe-member`: its allocator, its tables and its size
-/// would more than double the time that every short command takes to start.
+/// Replaces this process with `netpipe-member`, with the same command line. Returns only on
+/// failure.
 ///
-/// Becomes that program, with the same command line; returns only if it cannot.
+/// Members run in that separate program because their allocator, tables and code size would more
+/// than double the startup time of every short command.
 pub fn exec_member_binary() -> Result<()> {
-    let own = std::env::current_exe().or_fail_with(|| "cannot find this program's file".into())?;
-    let beside = own.parent().unwrap_or(Path::new("/"));
+    let current_exe =
+        std::env::current_exe().or_fail_with(|| "cannot find this program's file".into())?;
+    let directory = current_exe.parent().unwrap_or(Path::new("/"));
     // Debian keeps programs that users do not call by name in a directory of the package.
-    let places = [
-        beside.join(MEMBER_BINARY_NAME),
-        beside.join("../lib/netpipe").join(MEMBER_BINARY_NAME),
+    let candidates = [
+        directory.join(MEMBER_BINARY_NAME),
+        directory.join("../lib/netpipe").join(MEMBER_BINARY_NAME),
     ];
-    let Some(program) = places.iter().find(|place| place.exists()) else {
-        let missing = format!("`{MEMBER_BINARY_NAME}` is missing in {}", beside.display());
-        return Err(Error::not_found(missing).with_hint(
+
+    let Some(program) = candidates.iter().find(|path| path.exists()) else {
+        let message = format!(
+            "`{MEMBER_BINARY_NAME}` is missing in {}",
+            directory.display()
+        );
+        return Err(Error::not_found(message).with_hint(
             "this program runs the members of the store: it is built together with netpipe, and \
              must be installed beside netpipe",
         ));
     };
-    let mut words = std::env::args_os();
+
+    let mut args = std::env::args_os();
     let mut command = Command::new(program);
-    command.arg0(words.next().unwrap_or_default()).args(words);
+    command.arg0(args.next().unwrap_or_default()).args(args);
     Err(Error::failed(format!("cannot run {}", program.display())).with_cause(command.exec()))
 }
 

@@ -1,4 +1,4 @@
-//! What holds for the files that others give to a member: etcd's snapshots, and certificates.
+//! Property tests for the files that a member reads from outside: etcd snapshots and certificates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ type Buckets = BTreeMap<Vec<u8>, BucketRows>;
 
 const PAGE_BYTES: usize = 4096;
 
-/// A directory in memory, where a sync costs nothing.
+/// Creates a temporary directory in memory if possible, where syncing is free.
 fn create_tmpfs_dir() -> TempDir {
     TempDir::new_in("/dev/shm")
         .or_else(|_| TempDir::new())
@@ -45,24 +45,29 @@ fn write_bolt_file(buckets: &Buckets, directory: &Path) -> NamedTempFile {
 }
 
 fn read_bolt_file(path: &Path) -> Result<Buckets> {
-    let mut all: Vec<(Vec<u8>, BucketRows)> = Vec::new();
-    BoltReader::open(path)?.for_each_row(&mut |found| {
-        match found {
-            BucketNameOrKeyValue::Bucket(name) => all.push((name.into(), BucketRows::new())),
+    let mut buckets: Vec<(Vec<u8>, BucketRows)> = Vec::new();
+    BoltReader::open(path)?.for_each_row(&mut |row| {
+        match row {
+            BucketNameOrKeyValue::Bucket(name) => buckets.push((name.into(), BucketRows::new())),
             BucketNameOrKeyValue::Pair(key, value) => {
-                all.last_mut().unwrap().1.insert(key.into(), value.into());
+                buckets
+                    .last_mut()
+                    .unwrap()
+                    .1
+                    .insert(key.into(), value.into());
             }
         }
         Ok(())
     })?;
-    Ok(all.into_iter().collect())
+    Ok(buckets.into_iter().collect())
 }
 
-/// Small buckets lie in their parent's page, and large ones have branches and overflow pages.
+/// Covers both layouts: small buckets are inline in their parent's page, and large buckets have
+/// branch and overflow pages.
 #[test]
 fn bolt_file_round_trips_despite_a_torn_meta_page() {
     let directory = create_tmpfs_dir();
-    netpipe_fuzz::fuzz_generated(200, &|draw| {
+    netpipe_fuzz::fuzz_generated(200, &|random| {
         let row = |generator: &mut ValueGenerator<'_>| {
             let key = vec![generator.gen_byte(); generator.pick_one(&[1, 2, 17, 1500])];
             (
@@ -71,137 +76,159 @@ fn bolt_file_round_trips_despite_a_torn_meta_page() {
             )
         };
         let bucket = |generator: &mut ValueGenerator<'_>| {
-            let most = generator.pick_one(&[2, 30]);
+            let max_rows = generator.pick_one(&[2, 30]);
             (
                 vec![generator.gen_byte()],
-                BucketRows::from_iter(generator.gen_vec(most, row)),
+                BucketRows::from_iter(generator.gen_vec(max_rows, row)),
             )
         };
-        let mut buckets = Buckets::from_iter(draw.gen_vec(3, bucket));
+
+        let mut buckets = Buckets::from_iter(random.gen_vec(3, bucket));
         buckets.entry(b"meta".into()).or_default();
         let file = write_bolt_file(&buckets, directory.path());
-        let put = |at: usize, bytes: &[u8]| file.as_file().write_all_at(bytes, at as u64).unwrap();
+        let overwrite = |offset: usize, bytes: &[u8]| {
+            file.as_file().write_all_at(bytes, offset as u64).unwrap()
+        };
         assert!(read_bolt_file(file.path()).unwrap() == buckets);
 
-        // One meta page may be torn: the other one counts then.
-        put(
-            draw.gen_below(2) * PAGE_BYTES + draw.gen_below(80),
-            &draw.gen_byte_array::<4>(),
+        // If one meta page is torn, the reader uses the other meta page.
+        overwrite(
+            random.gen_below(2) * PAGE_BYTES + random.gen_below(80),
+            &random.gen_byte_array::<4>(),
         );
         assert!(read_bolt_file(file.path()).unwrap() == buckets);
 
-        // The other pages have no checksum, so their damage may go unnoticed; but reading ends.
+        // The other pages have no checksum, so damage may go unnoticed, but reading must still
+        // terminate.
         let size = file.as_file().metadata().unwrap().len() as usize;
-        for _ in 0..=draw.gen_below(4) {
-            let at =
-                (2 + draw.gen_below(size / PAGE_BYTES - 2)) * PAGE_BYTES + 2 * draw.gen_below(64);
-            put(
-                at,
-                &draw.gen_u32().to_le_bytes()[..draw.pick_one(&[1, 2, 4])],
+        for _ in 0..=random.gen_below(4) {
+            let offset = (2 + random.gen_below(size / PAGE_BYTES - 2)) * PAGE_BYTES
+                + 2 * random.gen_below(64);
+            overwrite(
+                offset,
+                &random.gen_u32().to_le_bytes()[..random.pick_one(&[1, 2, 4])],
             );
             let _ = read_bolt_file(file.path()).inspect_err(assert_error_printable);
         }
-        file.as_file().set_len(draw.gen_below(size) as u64).unwrap();
+
+        file.as_file()
+            .set_len(random.gen_below(size) as u64)
+            .unwrap();
         assert_error_printable(&read_bolt_file(file.path()).map(drop).unwrap_err());
     });
 }
 
-/// etcd's key of a change: the revision, and the number of the change in it.
+/// Encodes etcd's key for a change: the main revision, `_`, and a sub-revision of zero.
 fn encode_revision_key(revision: i64) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat()
 }
 
-/// The buckets after some puts and deletes, and the keys that are left.
+/// Generates etcd's buckets after random puts and deletes. Also returns the keys that still exist.
 fn generate_random_etcd_buckets(generator: &mut ValueGenerator<'_>) -> (Buckets, BucketRows) {
     let mut changes = BucketRows::new();
-    let mut left = BucketRows::new();
-    let last = 1 + generator.gen_below(12) as i64;
-    for revision in 2..=last {
+    let mut live_keys = BucketRows::new();
+    let last_revision = 1 + generator.gen_below(12) as i64;
+    for revision in 2..=last_revision {
         let mut row = KeyValue {
             key: generator.gen_string(2, "ab\0").into(),
             ..KeyValue::default()
         };
-        let mut place = encode_revision_key(revision);
-        if left.remove(&row.key).is_some() && generator.gen_bool() {
-            place.push(b't');
+        let mut revision_key = encode_revision_key(revision);
+        if live_keys.remove(&row.key).is_some() && generator.gen_bool() {
+            revision_key.push(b't');
         } else {
             (row.create_revision, row.mod_revision, row.version) = (revision, revision, 1);
             (row.value, row.lease) = (
                 generator.gen_vec(4, ValueGenerator::gen_byte),
                 generator.pick_one(&[0, 7]),
             );
-            left.insert(row.key.clone(), row.value.clone());
+            live_keys.insert(row.key.clone(), row.value.clone());
         }
-        changes.insert(place, row.encode_to_vec());
+        changes.insert(revision_key, row.encode_to_vec());
     }
-    let compacted = encode_revision_key(generator.gen_below(last as usize) as i64);
-    let one = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
+
+    let compacted = encode_revision_key(generator.gen_below(last_revision as usize) as i64);
+    let single_row = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
     let buckets = [
         ("key", changes),
-        ("meta", one(b"finishedCompactRev", &compacted)),
-        ("lease", one(&7i64.to_be_bytes(), &[8, 7, 16, 60])),
-        ("alarm", one(&[8, 1, 16, 1], &[])),
-        ("auth", one(b"authRevision", &3u64.to_be_bytes())),
-        ("authRoles", one(b"r", b"\n\x01r\x12\x05\x08\x02\x12\x01a")),
-        ("authUsers", one(b"u", b"\n\x01u\x1a\x01r")),
+        ("meta", single_row(b"finishedCompactRev", &compacted)),
+        ("lease", single_row(&7i64.to_be_bytes(), &[8, 7, 16, 60])),
+        ("alarm", single_row(&[8, 1, 16, 1], &[])),
+        ("auth", single_row(b"authRevision", &3u64.to_be_bytes())),
+        (
+            "authRoles",
+            single_row(b"r", b"\n\x01r\x12\x05\x08\x02\x12\x01a"),
+        ),
+        ("authUsers", single_row(b"u", b"\n\x01u\x1a\x01r")),
     ];
-    (buckets.map(|(name, rows)| (name.into(), rows)).into(), left)
+    (
+        buckets.map(|(name, rows)| (name.into(), rows)).into(),
+        live_keys,
+    )
 }
 
-/// The keys of the member that a snapshot becomes. If it is restored, the member starts.
+/// Restores a snapshot with `buckets`, checks that a member can open the result, and returns the
+/// member's keys.
 fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
     let directory = create_tmpfs_dir();
     let path = directory.path();
     let file = write_bolt_file(buckets, directory.path());
-    let done = state_machine::restore_from_snapshot(
+
+    let result = state_machine::restore_from_snapshot(
         &BoltReader::open(file.path())?,
         path,
         &AppliedLogIdAndMembership::default(),
     );
-    assert_eq!(state_machine::has_state_file(path), done.is_ok());
-    let revision = done?;
+    assert_eq!(state_machine::has_state_file(path), result.is_ok());
+    let revision = result?;
+
     let member = StateMachine::open(path, &QuotaAndAuthConfig::default()).unwrap();
     assert_eq!(member.revision(), revision);
-    let all = member.with_reader(|reader| reader.range(&RangeRequest::for_range([0u8], [0u8])));
-    let all = all.unwrap().kvs.into_iter();
-    Ok(all.map(|row| (row.key, row.value)).collect())
+    let response =
+        member.with_reader(|reader| reader.range(&RangeRequest::for_range([0u8], [0u8])));
+    let kvs = response.unwrap().kvs.into_iter();
+    Ok(kvs.map(|row| (row.key, row.value)).collect())
 }
 
 #[test]
 fn restore_keeps_live_keys_or_fails_cleanly() {
-    netpipe_fuzz::fuzz_generated(16, &|draw| {
-        let (mut buckets, left) = generate_random_etcd_buckets(draw);
-        if draw.gen_below(4) == 0 {
-            return assert_eq!(restore_and_read_keys(&buckets).unwrap(), left);
+    netpipe_fuzz::fuzz_generated(16, &|random| {
+        let (mut buckets, live_keys) = generate_random_etcd_buckets(random);
+        if random.gen_below(4) == 0 {
+            return assert_eq!(restore_and_read_keys(&buckets).unwrap(), live_keys);
         }
-        let nth = draw.gen_below(buckets.len());
-        let rows = buckets.values_mut().nth(nth).unwrap();
+
+        let bucket_index = random.gen_below(buckets.len());
+        let rows = buckets.values_mut().nth(bucket_index).unwrap();
         let (mut key, mut value) = rows.pop_last().unwrap_or((vec![0], Vec::new()));
-        let part = if draw.gen_bool() {
+        let part = if random.gen_bool() {
             &mut key
         } else {
             &mut value
         };
-        let at = draw.gen_below(part.len() + 1);
-        let end = part.len().min(at + draw.gen_below(10));
-        let new = if draw.gen_bool() {
+
+        let offset = random.gen_below(part.len() + 1);
+        let end = part.len().min(offset + random.gen_below(10));
+        let replacement = if random.gen_bool() {
             i64::MAX.to_be_bytes().into()
         } else {
-            draw.gen_vec(10, ValueGenerator::gen_byte)
+            random.gen_vec(10, ValueGenerator::gen_byte)
         };
-        part.splice(at..end, new);
+        part.splice(offset..end, replacement);
         rows.insert(key, value);
+
         let _ = restore_and_read_keys(&buckets).inspect_err(assert_error_printable);
     });
 }
 
-/// An Ed25519 key (RFC 8410 section 7), whose signatures are the same in each run.
+/// Returns a fixed Ed25519 key (RFC 8410 section 7), so that signatures are the same in every run.
 fn fixed_ed25519_key() -> KeyPair {
     let head = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
     KeyPair::try_from([&head[..], &[7; 32][..]].concat()).unwrap()
 }
 
-/// A certificate with a common name, and with `other` in the rest of its subject.
+/// Generates a certificate with the common name `name`, and with `other` in the other parts of its
+/// subject.
 fn generate_cert_with_common_name(
     name: Option<&str>,
     other: &str,
@@ -213,6 +240,7 @@ fn generate_cert_with_common_name(
     ];
     parts.extend(name.map(|name| (DnType::CommonName, name)));
     parts.rotate_left(generator.gen_below(2));
+
     let mut params = CertificateParams::new([String::from("member.test")]).unwrap();
     params.distinguished_name = DistinguishedName::new();
     for (kind, text) in parts {
@@ -232,30 +260,32 @@ fn write_tls_files(directory: &Path, allowed: &str) -> TlsPathsAndPolicy {
         allowed_cn: vec![allowed.into()],
         ..TlsPathsAndPolicy::default()
     };
-    let own = CertificateParams::default()
+
+    let certificate = CertificateParams::default()
         .self_signed(&fixed_ed25519_key())
         .unwrap();
-    fs::write(&files.cert, own.pem()).unwrap();
+    fs::write(&files.cert, certificate.pem()).unwrap();
     fs::write(&files.key, fixed_ed25519_key().serialize_pem()).unwrap();
     files
 }
 
-/// The common name alone decides, in each form of its length (X.690 section 8.1.3).
+/// Only the common name decides, for every encoding of its length (X.690 section 8.1.3).
 #[test]
 fn only_the_exact_common_name_is_allowed() {
     let directory = create_tmpfs_dir();
-    netpipe_fuzz::fuzz_generated(100, &|draw| {
-        let allowed = draw
+    netpipe_fuzz::fuzz_generated(100, &|random| {
+        let allowed = random
             .gen_string(3, "ab é\0")
-            .repeat(draw.pick_one(&[1, 50, 200]));
-        let near = format!("{allowed}{}", draw.gen_string(1, "a\0 "));
-        let name = draw.pick_one(&[Some(&*allowed), Some(&*allowed), Some(&*near), None]);
-        let chain = [generate_cert_with_common_name(name, &allowed, draw)
+            .repeat(random.pick_one(&[1, 50, 200]));
+        let similar = format!("{allowed}{}", random.gen_string(1, "a\0 "));
+        let name = random.pick_one(&[Some(&*allowed), Some(&*allowed), Some(&*similar), None]);
+        let chain = [generate_cert_with_common_name(name, &allowed, random)
             .der()
             .clone()];
+
         let tls = ReloadingTls::load(write_tls_files(directory.path(), &allowed)).unwrap();
-        let allows = tls.check_allowed_names(Some(&chain[..]));
-        assert_eq!(allows.is_ok(), name == Some(&*allowed), "{allows:?}");
+        let result = tls.check_allowed_names(Some(&chain[..]));
+        assert_eq!(result.is_ok(), name == Some(&*allowed), "{result:?}");
     });
 }
 
@@ -263,36 +293,39 @@ fn only_the_exact_common_name_is_allowed() {
 fn damaged_certificate_still_needs_the_allowed_name() {
     let directory = create_tmpfs_dir();
     let tls = ReloadingTls::load(write_tls_files(directory.path(), "peer")).unwrap();
-    let samples = netpipe_fuzz::generate_samples(8, &|draw| {
-        let name = draw.pick_one(&["peer", "pees"]);
-        generate_cert_with_common_name(Some(name), "peer", draw)
+    let samples = netpipe_fuzz::generate_samples(8, &|random| {
+        let name = random.pick_one(&["peer", "pees"]);
+        generate_cert_with_common_name(Some(name), "peer", random)
             .der()
             .to_vec()
     });
+
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|der| {
         if tls.check_allowed_names(Some(&[der.into()][..])).is_ok() {
             let is_name = |part: &[u8]| {
                 part.starts_with(b"\x55\x04\x03") && is_der_attribute_value_peer(part)
             };
-            assert!((0..der.len()).any(|at| is_name(&der[at..])));
+            assert!((0..der.len()).any(|offset| is_name(&der[offset..])));
         }
     });
 }
 
-/// Whether the name follows the object id, behind a tag and a length of up to three bytes.
+/// Returns whether the attribute's value is `peer`. The value follows the object id, a tag, and a
+/// length of up to three bytes.
 fn is_der_attribute_value_peer(attribute: &[u8]) -> bool {
-    (5..=7).any(|at| attribute.get(at..at + 4) == Some(&b"peer"[..]))
+    (5..=7).any(|offset| attribute.get(offset..offset + 4) == Some(&b"peer"[..]))
 }
 
-/// A file that cannot be used is refused by its name.
+/// The error for an unusable certificate file must name that file.
 #[test]
 fn damaged_certificate_file_is_named_in_the_error() {
     let directory = create_tmpfs_dir();
     let mut files = write_tls_files(directory.path(), "peer");
     files.trusted_ca = Some(files.cert.clone());
-    let own = fs::read(&files.cert).unwrap();
+    let valid_pem = fs::read(&files.cert).unwrap();
     ReloadingTls::load(files.clone()).unwrap();
-    netpipe_fuzz::fuzz_bytes(200, &[own.repeat(2), own], &|pem| {
+
+    netpipe_fuzz::fuzz_bytes(200, &[valid_pem.repeat(2), valid_pem], &|pem| {
         fs::write(&files.cert, pem).unwrap();
         if let Err(error) = ReloadingTls::load(files.clone()) {
             assert!(error.to_string().contains("cert.pem"), "{error}");

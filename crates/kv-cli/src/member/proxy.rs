@@ -135,7 +135,7 @@ struct IgnoredEtcdFlags {
 
 impl IgnoredEtcdFlags {
     fn warn_if_set(&self, out: &ConsolePrinter) {
-        let all = [
+        let flags = [
             ("dial-keepalive-time", self.dial_keepalive_time.is_some()),
             (
                 "dial-keepalive-timeout",
@@ -150,28 +150,32 @@ impl IgnoredEtcdFlags {
             ("insecure-discovery", self.insecure_discovery),
             ("permit-without-stream", self.permit_without_stream),
         ];
-        for (name, _) in all.iter().filter(|(_, is_given)| *is_given) {
+
+        for (name, _) in flags.iter().filter(|(_, is_given)| *is_given) {
             out.print_warning(&format!("--{name} has no effect here"));
         }
     }
 }
 
-/// A word of etcd's command line, in which Go lets a switch have `=true` or `=false`.
-pub(super) fn normalize_go_bool_flag(word: OsString) -> Option<OsString> {
-    let is_switch = |name| {
-        let all = KvProxyArgs::augment_args(clap::Command::new("proxy"));
-        let mut all = all.get_arguments();
-        all.any(|one| one.get_long() == Some(name) && !one.get_action().takes_values())
+/// Rewrites a Go-style boolean flag for clap: `--flag=true` becomes `--flag`, and `--flag=false` is
+/// dropped. Other arguments are unchanged.
+pub(super) fn normalize_go_bool_flag(arg: OsString) -> Option<OsString> {
+    let is_bool_flag = |name| {
+        KvProxyArgs::augment_args(clap::Command::new("proxy"))
+            .get_arguments()
+            .any(|option| option.get_long() == Some(name) && !option.get_action().takes_values())
     };
-    let flag = word.to_str().and_then(|text| text.strip_prefix("--"));
+
+    let flag = arg.to_str().and_then(|text| text.strip_prefix("--"));
     match flag.and_then(|flag| flag.split_once('=')) {
-        Some((name, "true")) if is_switch(name) => Some(format!("--{name}").into()),
-        Some((name, "false")) if is_switch(name) => None,
-        _ => Some(word),
+        Some((name, "true")) if is_bool_flag(name) => Some(format!("--{name}").into()),
+        Some((name, "false")) if is_bool_flag(name) => None,
+        _ => Some(arg),
     }
 }
 
-/// The default of --endpoints-auto-sync-interval, which is also taken for etcd's 0.
+/// The default for `--endpoints-auto-sync-interval`. Also used if the option is 0, which is etcd's
+/// default.
 const DEFAULT_SYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 impl KvProxyArgs {
@@ -185,11 +189,13 @@ impl KvProxyArgs {
             prctl::set_pdeathsig(Signal::SIGTERM)
                 .or_fail_with(|| "cannot end with another process".into())?;
         }
+
         self.ignored.warn_if_set(out);
         logging::init_server_log(
             if self.debug { "debug" } else { "warn" },
             ConsolePrinter::print_json_log_line,
         );
+
         let config = self.into_config(connect, global)?;
         netpipe_sys::watch::new_current_thread_runtime()?.block_on(proxy::run_proxy(config))
     }
@@ -199,19 +205,23 @@ impl KvProxyArgs {
         connect: &KvConnectionArgs,
         global: &GlobalOptions,
     ) -> Result<ProxyConfig> {
-        let access = connect.resolve_client_config(global)?.ok_or_else(|| {
+        let client_config = connect.resolve_client_config(global)?.ok_or_else(|| {
             Error::usage("this host uses a local store, and no members are specified")
                 .with_hint("specify members with --endpoints")
         })?;
-        let (tls, terms) = self.build_tls_settings()?;
+        let (tls, tls_policy) = self.build_tls_settings()?;
+
         let namespace = self.namespace.unwrap_or_default();
-        let prefix = self.resolver_prefix.map(|own| format!("{namespace}{own}"));
+        let prefix = self
+            .resolver_prefix
+            .map(|prefix| format!("{namespace}{prefix}"));
         let resolver = prefix.zip(self.resolver_ttl);
-        let sync = self.endpoints_auto_sync_interval;
+        let sync_interval = self.endpoints_auto_sync_interval;
+
         Ok(ProxyConfig {
-            access,
-            sync: sync
-                .filter(|time| !time.is_zero())
+            access: client_config,
+            sync: sync_interval
+                .filter(|interval| !interval.is_zero())
                 .unwrap_or(DEFAULT_SYNC_INTERVAL),
             listen: proxy::parse_listen_addresses("--listen-addr", &self.listen_addr, &tls)?,
             monitors: match &self.metrics_addr {
@@ -226,7 +236,7 @@ impl KvProxyArgs {
             resolver: resolver.map(|(prefix, ttl)| ProxyRegistrar { prefix, ttl }),
             advertise: self.advertise_client_url,
             tls,
-            terms,
+            terms: tls_policy,
             directory: self.data_dir.join("fixtures/proxy"),
             insecure: self.insecure,
             most: self.max_send_bytes as usize,
@@ -246,11 +256,11 @@ impl KvProxyArgs {
             auto: self.auto_tls.then_some(days),
             ..MemberTlsConfig::default()
         };
-        let least = &self.tls_min_version;
-        let most = &self.tls_max_version;
+        let min_version = &self.tls_min_version;
+        let max_version = &self.tls_max_version;
         Ok((
             files,
-            TlsVersionsAndCiphers::new(least, most, &self.listen_cipher_suites)?,
+            TlsVersionsAndCiphers::new(min_version, max_version, &self.listen_cipher_suites)?,
         ))
     }
 }

@@ -49,7 +49,7 @@ pub struct SnapshotRestoreArgs {
 
 impl SnapshotRestoreArgs {
     pub fn run(self, out: &ConsolePrinter) -> Result<()> {
-        let mut given = RawFlags::from([
+        let mut flags = RawFlags::from([
             ("name", self.name),
             ("initial-cluster-token", self.initial_cluster_token),
             (
@@ -57,12 +57,14 @@ impl SnapshotRestoreArgs {
                 self.initial_advertise_peer_urls,
             ),
         ]);
-        given.extend(self.initial_cluster.map(|value| ("initial-cluster", value)));
-        given.extend(self.data_dir.map(|value| ("data-dir", value)));
-        given.extend(self.wal_dir.map(|value| ("wal-dir", value)));
-        let config = MemberConfig::load_and_discover(&given, &FlagDefaultsProfile::Etcd)?;
+        flags.extend(self.initial_cluster.map(|value| ("initial-cluster", value)));
+        flags.extend(self.data_dir.map(|value| ("data-dir", value)));
+        flags.extend(self.wal_dir.map(|value| ("wal-dir", value)));
+
+        let config = MemberConfig::load_and_discover(&flags, &FlagDefaultsProfile::Etcd)?;
         let revision =
             recover::restore_member_from_snapshot(&self.file, self.skip_hash_check, &config)?;
+
         out.print_outcome(
             "restored",
             &format!(

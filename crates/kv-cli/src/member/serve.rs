@@ -1,4 +1,4 @@
-//! `netpipe kv serve`, which is `etcd` too if it is called so.
+//! `netpipe kv serve`, which also runs when the program is invoked as `etcd`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -17,15 +17,15 @@ use netpipe_store::server_flags::{
 };
 use netpipe_sys::boot;
 
-/// The name under which the program is an etcd.
+/// The program name that makes netpipe behave as etcd.
 const ETCD_PROGRAM_NAME: &str = "etcd";
 
-/// The hidden option that is added when the program is called `etcd`.
+/// The hidden option that is added when the program is invoked as `etcd`.
 const AS_ETCD_FLAG: &str = "as-etcd";
 
 const VERSION_FLAG: &str = "version";
 
-/// As `etcd --version` begins, for scripts that read it.
+/// The version text. It starts like the output of `etcd --version`, for scripts that parse it.
 const VERSION_TEXT: &str = concat!(
     "etcd Version: 3.5.30\nnetpipe Version: ",
     env!("CARGO_PKG_VERSION"),
@@ -46,34 +46,42 @@ impl KvServeArgs {
             out.write_raw(VERSION_TEXT.as_bytes());
             return Ok(());
         }
-        let mut given = read_flags_from_env(out);
-        given.extend(self.given);
-        let style = if self.as_etcd {
+
+        let mut flags = read_flags_from_env(out);
+        flags.extend(self.given);
+        let defaults = if self.as_etcd {
             FlagDefaultsProfile::Etcd
         } else {
             let file = global.read_settings_file()?;
             let options = global.with_defaults_from(&file.options);
-            given = merge_flags_over_settings(given, file.member.unwrap_or_default());
+            flags = merge_flags_over_settings(flags, file.member.unwrap_or_default());
             FlagDefaultsProfile::Own {
                 state_dir: options.state_dir_or_default(),
                 host: options.host_name.map_or_else(boot::read_hostname, Ok)?,
             }
         };
-        let config = MemberConfig::load_and_discover(&given, &style)?;
-        // An unset variable in a script must not make a member of the host's own store.
-        if config.local.is_some() && given.contains_key("data-dir") {
+
+        let config = MemberConfig::load_and_discover(&flags, &defaults)?;
+        // Reject an empty `--data-dir`: an unset variable in a script must not make this member
+        // take over the host's own store.
+        if config.local.is_some() && flags.contains_key("data-dir") {
             let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
             return Err(error
                 .with_hint("specify a directory, or omit the option to share this host's store"));
         }
+
         if let Some(level) = config.log_level {
             logging::init_server_log(level, ConsolePrinter::print_json_log_line);
         }
-        config.notes.iter().for_each(|note| out.print_warning(note));
+        for note in &config.notes {
+            out.print_warning(note);
+        }
+
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
         runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
-        let is_of_fabric = |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
-        let state_dir = config.state_dir.clone().filter(is_of_fabric);
+        let is_fabric_member =
+            |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
+        let state_dir = config.state_dir.clone().filter(is_fabric_member);
         runtime
             .block_on(serve::run_member(config))
             .inspect_err(|error| {
@@ -83,23 +91,26 @@ impl KvServeArgs {
     }
 }
 
-/// The given flags, and those of the host's settings. Another data directory is another member, which
-/// must not appear under this one's name.
-fn merge_flags_over_settings(given: RawFlags, member: KvServeSettings) -> RawFlags {
-    let directory = given.get("data-dir").map(std::path::absolute);
-    let its = member.get("data-dir").map(Path::new);
-    if directory.is_some_and(|given| given.ok().as_deref() != its) {
-        return given;
+/// Merges `flags` over the member settings in the host's settings file. If `flags` name a different
+/// data directory, the settings are ignored: that is a different member, which must not use this
+/// member's name.
+fn merge_flags_over_settings(flags: RawFlags, member: KvServeSettings) -> RawFlags {
+    let directory = flags.get("data-dir").map(std::path::absolute);
+    let settings_directory = member.get("data-dir").map(Path::new);
+    if directory.is_some_and(|directory| directory.ok().as_deref() != settings_directory) {
+        return flags;
     }
-    let flags = member.into_iter();
-    let flags = flags.filter_map(|(name, value)| Some((find_flag_definition(name)?.name, value)));
-    flags.chain(given).collect()
+    member
+        .into_iter()
+        .filter_map(|(name, value)| Some((find_flag_definition(name)?.name, value)))
+        .chain(flags)
+        .collect()
 }
 
-/// The flags set by environment variables, with a warning for unknown ones (etcd:
-/// `flags.SetFlagsFromEnv`).
+/// Reads the flags set by `ETCD_*` environment variables, and warns about unknown variables, like
+/// etcd's `flags.SetFlagsFromEnv`.
 fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
-    let mut given = RawFlags::new();
+    let mut flags = RawFlags::new();
     for (name, value) in std::env::vars_os() {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             continue;
@@ -108,26 +119,26 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
             continue;
         };
         match find_flag_definition(&rest.to_lowercase().replace('_', "-"))
-            .filter(|f| f.env_var_name() == *name)
+            .filter(|flag| flag.env_var_name() == *name)
         {
-            Some(flag) => drop(given.insert(flag.name, value.into())),
-            // etcd's packages set these for etcdctl and themselves.
+            Some(flag) => drop(flags.insert(flag.name, value.into())),
+            // Do not warn about this variable: etcd's distribution packages set it.
             None if rest == "UNSUPPORTED_ARCH" => {}
             None => out.print_warning(&format!("unrecognized environment variable {name}")),
         }
     }
-    given
+    flags
 }
 
-/// The flag's definition for clap.
+/// Converts a flag definition to a clap argument.
 fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
     let mut argument = Arg::new(flag.name).long(flag.display_name());
     if flag.own.is_some() {
         argument = argument.visible_alias(flag.name);
     }
     match flag.kind {
-        FlagValueKind::Value(word) => {
-            argument = argument.value_name(word).action(ArgAction::Append);
+        FlagValueKind::Value(value_name) => {
+            argument = argument.value_name(value_name).action(ArgAction::Append);
         }
         FlagValueKind::Switch => {
             argument = argument
@@ -139,6 +150,7 @@ fn flag_to_clap_arg(flag: &ServerFlagDefinition) -> Arg {
                 .action(ArgAction::Append);
         }
     }
+
     if flag.help.is_empty() {
         argument.hide(true)
     } else {
@@ -186,6 +198,7 @@ Signals:
                     .action(ArgAction::SetTrue)
                     .hide(true),
             );
+
         FLAGS
             .iter()
             .fold(command, |command, flag| command.arg(flag_to_clap_arg(flag)))
@@ -198,19 +211,20 @@ Signals:
 
 impl FromArgMatches for KvServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
-        let mut given = RawFlags::new();
+        let mut flags = RawFlags::new();
         for flag in FLAGS {
-            let said = matches.value_source(flag.name) == Some(ValueSource::CommandLine);
-            // The last one counts, as Go has it.
+            let is_on_command_line =
+                matches.value_source(flag.name) == Some(ValueSource::CommandLine);
+            // If a flag is repeated, the last value wins, as in Go.
             let last = matches
                 .get_many::<String>(flag.name)
                 .and_then(Iterator::last);
-            if let (true, Some(value)) = (said, last) {
-                given.insert(flag.name, value.clone());
+            if let (true, Some(value)) = (is_on_command_line, last) {
+                flags.insert(flag.name, value.clone());
             }
         }
         Ok(Self {
-            given,
+            given: flags,
             as_etcd: matches.get_flag(AS_ETCD_FLAG),
             version: matches.get_flag(VERSION_FLAG),
         })
@@ -225,57 +239,61 @@ impl FromArgMatches for KvServeArgs {
     }
 }
 
-/// The flags in these options of `netpipe kv serve`.
+/// Parses the options of `netpipe kv serve` into raw flags.
 pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     let line = ["netpipe", "kv", "serve"].into_iter();
     let line = line.chain(options.iter().map(String::as_str));
-    let words = normalize_etcd_args(line.map(Into::into).collect());
-    let found =
-        KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(&words[2..]);
-    let serve = found.and_then(|found| KvServeArgs::from_arg_matches(&found));
+    let args = normalize_etcd_args(line.map(Into::into).collect());
+
+    let matches =
+        KvServeArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(&args[2..]);
+    let serve = matches.and_then(|matches| KvServeArgs::from_arg_matches(&matches));
     serve.map(|serve| serve.given).map_err(|error| {
         Error::usage(netpipe_spec::options::format_clap_error(&error))
             .with_hint("see `netpipe kv serve --help`")
     })
 }
 
-/// The command line as this subcommand reads it, if it is one of a server. A program that is
-/// called `etcd` is one, and takes a flag with one hyphen too, as Go does; `experimental-`, which
-/// etcd 3.6 took off many flags, is taken off here.
-pub fn normalize_etcd_args(mut words: Vec<OsString>) -> Vec<OsString> {
-    let program = words.first().map(Path::new).and_then(Path::file_name);
+/// Normalises a server's command line for clap, and leaves other command lines unchanged. When
+/// invoked as `etcd`, the program runs `kv serve`, and also accepts flags with a single hyphen, as
+/// Go does. The prefix `experimental-`, which etcd 3.6 dropped from many flags, is removed.
+pub fn normalize_etcd_args(mut args: Vec<OsString>) -> Vec<OsString> {
+    let program = args.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
-    let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
-    if as_etcd && (word(1), word(2)) == (Some("grpc-proxy"), Some("start")) {
-        words.splice(1..3, ["kv", "proxy"].map(OsString::from));
-        return words
+    let arg_at = |index: usize| args.get(index).and_then(|arg| arg.to_str());
+
+    if as_etcd && (arg_at(1), arg_at(2)) == (Some("grpc-proxy"), Some("start")) {
+        args.splice(1..3, ["kv", "proxy"].map(OsString::from));
+        return args
             .into_iter()
             .filter_map(super::proxy::normalize_go_bool_flag)
             .collect();
     }
-    if !as_etcd && (word(1), word(2)) != (Some("kv"), Some("serve")) {
-        return words;
+    if !as_etcd && (arg_at(1), arg_at(2)) != (Some("kv"), Some("serve")) {
+        return args;
     }
-    let mut out: Vec<OsString> = Vec::with_capacity(words.len() + 3);
-    for (at, word) in words.into_iter().enumerate() {
-        out.push(normalize_flag_spelling(&word, as_etcd).unwrap_or(word));
-        if at == 0 && as_etcd {
+
+    let mut out: Vec<OsString> = Vec::with_capacity(args.len() + 3);
+    for (index, arg) in args.into_iter().enumerate() {
+        out.push(normalize_flag_spelling(&arg, as_etcd).unwrap_or(arg));
+        if index == 0 && as_etcd {
             out.extend(["kv", "serve", "--as-etcd"].map(OsString::from));
         }
     }
     out
 }
 
-/// The flag as it is defined here, if it is written otherwise.
-fn normalize_flag_spelling(word: &OsStr, as_etcd: bool) -> Option<OsString> {
-    let text = word.to_str()?.strip_prefix('-')?;
-    let double = text.strip_prefix('-');
-    let flag = double.or_else(|| as_etcd.then_some(text))?;
+/// Returns a known flag in the spelling that clap expects, or `None` if `arg` is not a known flag.
+fn normalize_flag_spelling(arg: &OsStr, as_etcd: bool) -> Option<OsString> {
+    let text = arg.to_str()?.strip_prefix('-')?;
+    let after_two_hyphens = text.strip_prefix('-');
+    let flag = after_two_hyphens.or_else(|| as_etcd.then_some(text))?;
     let name = flag.split('=').next().unwrap_or_default();
-    let known = find_flag_definition(name)?;
+    let definition = find_flag_definition(name)?;
     let rest = flag.strip_prefix(name)?;
+
     let name = match name.strip_prefix("experimental-") {
-        Some(_) => known.name,
+        Some(_) => definition.name,
         None => name,
     };
     Some(format!("--{name}{rest}").into())

@@ -31,11 +31,13 @@ impl TakeBackToLocalStoreArgs {
             .with_defaults_from(&file.options)
             .state_dir_or_default();
         let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
+
         netpipe_sys::watch::new_current_thread_runtime()?.block_on(
             embedded_migration::migrate_to_embedded_store(state_dir, &data_dir),
         )?;
-        let done = format!("the store of this host is in {} again", state_dir.display());
-        out.print_outcome("taken_back", &done);
+
+        let message = format!("the store of this host is in {} again", state_dir.display());
+        out.print_outcome("taken_back", &message);
         if file.member.is_some() || file.options.remote.shared_store_config()?.is_some() {
             out.print_warning(&format!(
                 "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \
