@@ -1,4 +1,4 @@
-//! The host's link for an attachment.
+//! Resolves a `LINK` argument to the object on this host that an attachment connects to.
 
 use crate::nic::ParentNic;
 use crate::ovs::{self, OvsBridge};
@@ -9,7 +9,7 @@ use netpipe_spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
 use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Whether a mark is that of a bridge.
+/// Returns whether an owner mark is one that netpipe puts on a bridge.
 pub fn is_bridge_owner_mark(mark: &str) -> bool {
     mark == PERMANENT_BRIDGE_OWNER_MARK || is_auto_bridge_mark(mark)
 }
@@ -21,7 +21,8 @@ pub enum ExistingOrMissingBridge {
 }
 
 impl ExistingOrMissingBridge {
-    /// The kernel's name of it: no rule matches another.
+    /// Returns the bridge's primary name in the kernel. Firewall rules do not match alternative
+    /// names.
     pub fn name(&self) -> &str {
         match self {
             Self::Existing(link) => &link.name,
@@ -29,7 +30,8 @@ impl ExistingOrMissingBridge {
         }
     }
 
-    /// Which filters it hands its own frames to; one that is made anew, none.
+    /// Returns which netfilter families see the bridge's frames. A bridge that is yet to be created
+    /// has none enabled.
     pub fn nf_call_flags(&self) -> BridgeNfCallFlags {
         match self {
             Self::Existing(link) => link.nf_call,
@@ -41,10 +43,13 @@ impl ExistingOrMissingBridge {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttachPoint {
     Bridge(ExistingOrMissingBridge),
+    /// A NIC that gets a macvlan or ipvlan.
     OnNic(Box<ParentNic>),
+    /// A NIC that is moved into the target, or that gets an IPoIB child.
     Nic(LinkKind, Link),
     Ovs(Box<OvsBridge>),
     Router(RouterAttachPoint),
+    /// No host object, as for a dummy link.
     Nothing,
     Veth,
 }
@@ -76,7 +81,7 @@ impl AttachPoint {
         }
     }
 
-    /// The largest packet that fits through it, in bytes, if it has a limit.
+    /// Returns the attach point's MTU in bytes, if it has one.
     pub fn mtu(&self) -> Option<u32> {
         match self {
             Self::Ovs(bridge) => bridge.mtu,
@@ -93,18 +98,20 @@ impl AttachPoint {
     }
 }
 
-/// The prefixes of the names of NICs (systemd.net-naming-scheme(7), and the kernel's own).
+/// The prefixes of NIC names, from systemd.net-naming-scheme(7) and from the kernel.
 const NIC_NAME_PREFIXES: [&str; 4] = ["en", "eth", "ib", "wl"];
 
-/// Finds the link of `spec` on this host. Without a kind, a bridge is a bridge, an InfiniBand NIC
-/// the parent of a child of it, any other link the parent of a macvlan, and a missing `br…` is a
-/// bridge to be made, as pipework has it; so is a missing `ovs…`, by Open vSwitch. `known` is the
-/// host's link of that name, if it was looked up already.
+/// Resolves `spec` to an attach point on this host. `cached_link` is the result of an earlier
+/// lookup of that name, if there was one.
+///
+/// If `spec` has no kind, an existing bridge is used as a bridge, an InfiniBand NIC gets an IPoIB
+/// child, and any other link gets a macvlan. As in pipework, a missing `br…` is a Linux bridge to
+/// be created, and a missing `ovs…` is an Open vSwitch bridge to be created.
 pub fn resolve_from_link_spec(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
-    known: Option<Option<Link>>,
-    switch: &ovs::OvsdbAddressAndInterrupt<'_>,
+    cached_link: Option<Option<Link>>,
+    ovs_options: &ovs::OvsdbAddressAndInterrupt<'_>,
 ) -> Result<AttachPoint> {
     let name = &spec.name;
     match spec.kind {
@@ -116,21 +123,22 @@ pub fn resolve_from_link_spec(
         }
         _ => {}
     }
-    let found = match known {
-        Some(found) => found,
+
+    let host_link = match cached_link {
+        Some(host_link) => host_link,
         None => link::find(netlink, name.as_str())
             .or_fail_with(|| format!("cannot look up the link `{name}`"))?,
     };
-    match ovs::resolve_link_spec_as_bridge(netlink, spec, found, switch)? {
+    match ovs::resolve_link_spec_as_bridge(netlink, spec, host_link, ovs_options)? {
         Ok(bridge) => Ok(AttachPoint::Ovs(Box::new(bridge))),
-        Err(found) => resolve_non_ovs_link(spec, found),
+        Err(host_link) => resolve_non_ovs_link(spec, host_link),
     }
 }
 
-/// The link that `spec` means, outside Open vSwitch.
-fn resolve_non_ovs_link(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
+/// Resolves `spec` to an attach point that is not an Open vSwitch bridge.
+fn resolve_non_ovs_link(spec: &LinkSpec, host_link: Option<Link>) -> Result<AttachPoint> {
     let name = &spec.name;
-    match (found, spec.kind) {
+    match (host_link, spec.kind) {
         (Some(link), None | Some(LinkKind::Bridge)) if link.is_bridge() => {
             Ok(AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)))
         }
@@ -143,11 +151,11 @@ fn resolve_non_ovs_link(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPo
             )
         }
         (Some(link), kind) => {
-            let usual = match link.hardware {
+            let default_kind = match link.hardware {
                 libc::ARPHRD_INFINIBAND => LinkKind::Ipoib,
                 _ => LinkKind::Macvlan,
             };
-            nic_to_attach_point(link, kind.unwrap_or(usual))
+            nic_to_attach_point(link, kind.unwrap_or(default_kind))
         }
         (None, Some(LinkKind::Bridge)) => Ok(AttachPoint::Bridge(
             ExistingOrMissingBridge::Missing(name.clone()),
@@ -160,15 +168,15 @@ fn resolve_non_ovs_link(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPo
 }
 
 fn link_not_found_error(LinkSpec { kind, name }: &LinkSpec) -> Error {
-    let missing = Error::not_found(format!("there is no link `{name}` on this host"));
+    let error = Error::not_found(format!("there is no link `{name}` on this host"));
     let is_nic = NIC_NAME_PREFIXES
         .iter()
-        .any(|start| name.as_str().starts_with(start));
+        .any(|prefix| name.as_str().starts_with(prefix));
     match kind {
         None if !is_nic => {
-            missing.with_hint(format!("to create a Linux bridge, write `bridge:{name}`"))
+            error.with_hint(format!("to create a Linux bridge, write `bridge:{name}`"))
         }
-        _ => missing.with_hint("see `ip link` for the existing links"),
+        _ => error.with_hint("see `ip link` for the existing links"),
     }
 }
 
@@ -185,6 +193,7 @@ fn nic_to_attach_point(link: Link, kind: LinkKind) -> Result<AttachPoint> {
                 .with_hint("`ip -d link` shows those with `link/infiniband`"),
         );
     }
+
     Ok(match kind {
         LinkKind::Macvlan | LinkKind::Ipvlan => {
             AttachPoint::OnNic(Box::new(ParentNic::new(kind, link)))
@@ -193,20 +202,22 @@ fn nic_to_attach_point(link: Link, kind: LinkKind) -> Result<AttachPoint> {
     })
 }
 
-/// The NIC of the host that has this MAC. A VLAN or the like on a NIC, and a bridge with
-/// the NIC as a port, have their MAC from it and are not meant.
+/// Finds the host NIC that has `mac`. Skips links that only inherit the MAC: VLANs and other links
+/// stacked on the NIC, and a bridge that has the NIC as a port.
 pub fn find_nic_by_mac(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
     let mut links = link::list(netlink).or_fail_with(|| "cannot list links".into())?;
     links.retain(|link| link.mac == Some(mac));
-    let on_another = |link: &Link| links.iter().any(|other| is_stacked_on(link, other));
-    let has_as_port = |link: &Link| {
+
+    let is_stacked = |link: &Link| links.iter().any(|other| is_stacked_on(link, other));
+    let is_bridge_over_nic = |link: &Link| {
         let mut others = links.iter();
         link.is_bridge() && others.any(|other| other.master == Some(link.index))
     };
     let nics: Vec<&Link> = links
         .iter()
-        .filter(|link| !on_another(link) && !has_as_port(link))
+        .filter(|link| !is_stacked(link) && !is_bridge_over_nic(link))
         .collect();
+
     match nics.as_slice() {
         [] => Err(Error::not_found(format!(
             "no network interface of this host has the MAC {mac}"
@@ -224,9 +235,9 @@ pub fn find_nic_by_mac(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> 
     }
 }
 
-/// Whether a link is stacked on another of this namespace, as a VLAN is on its NIC. Each end of a
-/// veth pair names the other.
-fn is_stacked_on(link: &Link, below: &Link) -> bool {
-    let names = |one: &Link, other: &Link| one.peer == Some(other.index) && !one.peer_elsewhere;
-    names(link, below) && !names(below, link)
+/// Returns whether `link` is stacked on `lower` in this namespace, as a VLAN is on its NIC. The
+/// ends of a veth pair refer to each other, and do not count.
+fn is_stacked_on(link: &Link, lower: &Link) -> bool {
+    let refers_to = |from: &Link, to: &Link| from.peer == Some(to.index) && !from.peer_elsewhere;
+    refers_to(link, lower) && !refers_to(lower, link)
 }

@@ -1,4 +1,4 @@
-//! Containers that no engine tells about, such as LXC's, found by their control group.
+//! Finds containers that no engine API reports, such as LXC containers, by their cgroup.
 
 use std::path::{Path, PathBuf};
 
@@ -7,15 +7,14 @@ use netpipe_spec::{escape_and_truncate, join_with_commas};
 use netpipe_sys::cgroup;
 use netpipe_sys::netns::{Netns, PinnedProcDir};
 
-/// The prefix of a container's name in its group's name, since LXC 4.
+/// The prefix before a container's name in its cgroup's name, since LXC 4.
 const LXC_PAYLOAD_PREFIX: &str = "lxc.payload.";
 
-/// The group of LXC's own processes, outside the container: its name is this, or this with the
-/// container's name after it.
+/// The name, or name prefix, of the cgroup that holds LXC's own processes outside the container.
 const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 
-/// The network namespace of the processes in the group of that name, and one of them. It is
-/// looked for in version 2's hierarchy and in that of version 1's `devices`.
+/// Returns a process in the cgroup `name`, and its network namespace. Searches the cgroup v2
+/// hierarchy and the v1 `devices` hierarchy.
 pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netns)> {
     let roots = cgroup::v2_and_v1_devices_mount_points()
         .or_fail_with(|| "cannot read what is mounted".into())?;
@@ -25,32 +24,35 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
             is_cgroup_of_named_container(path, name)
         }));
     }
+
     if groups.is_empty() {
         let name = escape_and_truncate(name);
-        let missing = Error::not_found(format!("there is no control group `{name}`"));
+        let error = Error::not_found(format!("there is no control group `{name}`"));
         return Err(if roots.is_empty() {
-            missing.with_hint("no cgroup file system is mounted here: see cgroups(7)")
+            error.with_hint("no cgroup file system is mounted here: see cgroups(7)")
         } else {
-            missing.with_hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup")
+            error.with_hint("see `systemd-cgls`, or the directories of /sys/fs/cgroup")
         });
     }
-    // One container has a group in each hierarchy.
-    let mut found: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
+
+    // A container has a cgroup in each hierarchy, so deduplicate by network namespace.
+    let mut matches: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
     for group in groups {
         if let Some((process, netns)) = find_first_process_in_subtree(&group)
-            && !found.iter().any(|(_, other, _)| other.is_same(&netns))
+            && !matches.iter().any(|(_, other, _)| other.is_same(&netns))
         {
-            found.push((process, netns, group));
+            matches.push((process, netns, group));
         }
     }
-    match found.len() {
+
+    match matches.len() {
         0 => Err(
             Error::failed(format!("no process is in the control group `{name}`"))
                 .with_hint("start the container"),
         ),
-        1 => Ok(found.remove(0)).map(|(process, netns, _)| (process, netns)),
+        1 => Ok(matches.remove(0)).map(|(process, netns, _)| (process, netns)),
         _ => {
-            let groups = found.iter().map(|(_, _, group)| group.display());
+            let groups = matches.iter().map(|(_, _, group)| group.display());
             let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
             Err(Error::conflict(format!(
                 "several control groups are called `{name}`: {paths}"
@@ -69,33 +71,34 @@ fn is_cgroup_of_named_container(path: &Path, name: &str) -> bool {
     path.ends_with(name) || last.strip_prefix(LXC_PAYLOAD_PREFIX) == Some(name)
 }
 
-/// The first process in a group, or in one below it, where systemd in a container puts
-/// itself; and its network namespace. One with netpipe's own namespace only if there is no
-/// other: what manages a container may be in its group.
+/// Returns the first process in a cgroup or its descendants, and its network namespace. Descendants
+/// matter because systemd in a container moves itself into one. A process in netpipe's own
+/// namespace is only a fallback, because the container's manager may be in the same cgroup.
 fn find_first_process_in_subtree(group: &Path) -> Option<(PinnedProcDir, Netns)> {
-    let mut own = None;
+    let mut fallback = None;
     for group in cgroup::list_subtree(group) {
-        let mut ids = cgroup::list_pids(&group);
-        ids.sort_unstable();
-        for id in ids {
-            let Some((process, netns)) = open_proc_and_netns_if_in_group(&group, id) else {
+        let mut pids = cgroup::list_pids(&group);
+        pids.sort_unstable();
+        for pid in pids {
+            let Some((process, netns)) = open_proc_and_netns_if_in_group(&group, pid) else {
                 continue;
             };
             match netns.is_current() {
                 Ok(false) => return Some((process, netns)),
-                _ => own = own.or(Some((process, netns))),
+                _ => fallback = fallback.or(Some((process, netns))),
             }
         }
     }
-    own
+    fallback
 }
 
-/// A process and its namespace, if it is in that group still: its id might be another's.
-fn open_proc_and_netns_if_in_group(group: &Path, id: u32) -> Option<(PinnedProcDir, Netns)> {
-    let process = PinnedProcDir::open(id).ok()?;
+/// Opens a process and its network namespace, if the process is still in `group`. The PID may have
+/// been reused meanwhile.
+fn open_proc_and_netns_if_in_group(group: &Path, pid: u32) -> Option<(PinnedProcDir, Netns)> {
+    let process = PinnedProcDir::open(pid).ok()?;
     let netns = process.open_netns().ok()?;
-    let stays = cgroup::list_pids(group).contains(&id) && process.is_alive();
-    stays.then_some((process, netns))
+    let is_still_in_group = cgroup::list_pids(group).contains(&pid) && process.is_alive();
+    is_still_in_group.then_some((process, netns))
 }
 
 #[cfg(test)]
@@ -119,6 +122,7 @@ mod tests {
                 "{path} is {name}"
             );
         }
+
         for (path, name) in [
             ("web2", "web"),
             ("aweb", "web"),

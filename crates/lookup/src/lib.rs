@@ -1,4 +1,7 @@
-//! Reads facts: a target's namespace, and the host's links. It must not change anything, or open the store.
+//! Reads the current state: resolves targets to network namespaces, and reads their contents and
+//! the host's links. This crate must not change anything, or open the store.
+//!
+//! Start reading at `target::ResolvedTarget`, then `attach_point::resolve_from_link_spec`.
 
 pub mod attach_point;
 pub mod cgroup;

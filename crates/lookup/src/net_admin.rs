@@ -16,8 +16,8 @@ pub struct NetnsInodeAndMainPid {
 }
 
 impl NetnsInodeAndMainPid {
-    /// Whether the container has `NET_ADMIN`, or another container that shares its namespace has, such as a VPN
-    /// sidecar. This may read all of /proc.
+    /// Returns whether the container, or another container that shares its namespace, such as a VPN
+    /// sidecar, has `NET_ADMIN`. This may scan all of `/proc`.
     pub fn has_net_admin(&self) -> bool {
         self.main_pid.is_some_and(has_net_admin_in_bounding_set)
             || list_all_host_pids()
@@ -28,16 +28,19 @@ impl NetnsInodeAndMainPid {
         netns::inode_at_path(&build_proc_path(pid, "ns/net")) == Some(self.netns_inode)
     }
 
-    /// Whether a runtime has started this process with `NET_ADMIN`. Other processes do not count: an administrator's
-    /// `nsenter` has every capability, and so has a sandbox in its own user namespace.
+    /// Returns whether a container runtime started this process with `NET_ADMIN`. Other processes
+    /// do not count: an administrator's `nsenter` has every capability, and so does a sandbox in
+    /// its own user namespace.
     fn was_granted_net_admin(&self, pid: u32) -> bool {
         let status = fs::read_to_string(build_proc_path(pid, "status")).unwrap_or_default();
         let Some(parent) = parse_parent_pid(&status).filter(|parent| !self.contains_pid(*parent))
         else {
             return false;
         };
-        // An entrypoint may drop the capability after it has set up a VPN, so the bundle is asked too. containerd's shim
-        // and conmon work in it.
+
+        // Also check the OCI bundle, because an entrypoint may drop the capability after setting up
+        // a VPN. The bundle is the working directory of the parent process, containerd's shim or
+        // conmon.
         is_init_of_container(&status) && has_net_admin_in_bounding_set(pid)
             || starting::oci_bundle_grants_capability(
                 &build_proc_path(parent, "cwd"),

@@ -1,4 +1,4 @@
-//! The contents of a target's namespace: links, addresses, routes, settings.
+//! A snapshot of a target's network namespace: its links, addresses, routes and sysctls.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,34 +21,35 @@ pub struct NetnsSnapshot {
     pub links: Vec<Link>,
     pub addresses: Vec<InterfaceAddress>,
     pub routes: Vec<Route>,
-    /// The routes of other tables, and the rules that lead there.
+    /// The routes in tables other than the main table, and the rules that select those tables.
     pub policy: PolicyRoutingState,
     pub qdiscs: Vec<Qdisc>,
-    /// The values of the settings asked for; one the kernel lacks is not in it.
+    /// The values of the requested sysctls. A sysctl that the kernel lacks is omitted.
     pub sysctls: HashMap<String, String>,
-    /// Its cookie: no other namespace of this boot has or had it.
+    /// The namespace's cookie, which is unique within this boot.
     pub cookie: u64,
     /// Whether the container manages its own addresses and routes, so that plans must leave them alone.
     pub is_self_managed: bool,
 }
 
 impl NetnsSnapshot {
-    /// Opens a netlink socket to the namespace and reads all of it: links, addresses, routes, and
-    /// the settings that `settings` names once it has seen those.
+    /// Reads a namespace's links, addresses and routes, and then the sysctls that `sysctl_keys`
+    /// selects based on them. Also returns the netlink socket that it opened in the namespace.
     pub fn read(
         netns: &Netns,
-        settings: impl FnOnce(&Self) -> Vec<String> + Send,
+        sysctl_keys: impl FnOnce(&Self) -> Vec<String> + Send,
     ) -> Result<(Self, NetlinkSocket)> {
-        // One visit for all of it: there and back, and the way home looked up.
+        // Read everything in one visit, because each visit costs two namespace switches and a
+        // lookup of the current namespace.
         netns.run_inside(|| {
             let mut netlink = NetlinkSocket::open()
                 .or_fail_with(|| "cannot open netlink inside the namespace".into())?;
-            let cannot = || "cannot read what is inside the namespace".to_owned();
+            let error_message = || "cannot read what is inside the namespace".to_owned();
             let (routes, policy) =
-                policy_routing::list_routes_and_rules(&mut netlink).or_fail_with(cannot)?;
-            let mut inside = Self {
-                addresses: addr::list(&mut netlink).or_fail_with(cannot)?,
-                links: link::list(&mut netlink).or_fail_with(cannot)?,
+                policy_routing::list_routes_and_rules(&mut netlink).or_fail_with(error_message)?;
+            let mut snapshot = Self {
+                addresses: addr::list(&mut netlink).or_fail_with(error_message)?,
+                links: link::list(&mut netlink).or_fail_with(error_message)?,
                 routes,
                 policy,
                 qdiscs: Vec::new(),
@@ -56,32 +57,38 @@ impl NetnsSnapshot {
                 cookie: netlink.netns_cookie(),
                 is_self_managed: false,
             };
-            inside.drop_entries_of_missing_links();
-            if inside.links.iter().any(|link| link.queues) {
-                inside.qdiscs = qdisc::list(&mut netlink).or_fail_with(cannot)?;
+
+            snapshot.drop_entries_of_missing_links();
+            if snapshot.links.iter().any(|link| link.queues) {
+                snapshot.qdiscs = qdisc::list(&mut netlink).or_fail_with(error_message)?;
             }
-            for key in settings(&inside) {
-                let told = sysctl::get_global_rp_filter_by_netlink(&mut netlink, &key);
-                if let Some(value) = told.or_else(|| sysctl::get(&key)) {
-                    inside.sysctls.insert(key, value);
+
+            for key in sysctl_keys(&snapshot) {
+                let netlink_value = sysctl::get_global_rp_filter_by_netlink(&mut netlink, &key);
+                if let Some(value) = netlink_value.or_else(|| sysctl::get(&key)) {
+                    snapshot.sysctls.insert(key, value);
                 }
             }
-            Ok((inside, netlink))
+            Ok((snapshot, netlink))
         })?
     }
 
-    /// Drops the addresses and routes of interfaces that are gone. The kernel may delete one between
-    /// two dumps, as when the namespace at its other end dies, so links are dumped last.
+    /// Drops the addresses and routes of links that no longer exist. The kernel may delete a link
+    /// between two dumps, for example when its peer's namespace is destroyed, which is why links
+    /// are dumped last.
     fn drop_entries_of_missing_links(&mut self) {
         let links: HashSet<u32> = self.links.iter().map(|link| link.index).collect();
-        // A blackhole has no interface, and a route with several next hops names none.
-        let is_there = |index: u32| index == 0 || links.contains(&index);
-        self.addresses.retain(|address| is_there(address.link));
-        self.routes.retain(|route| is_there(route.link));
-        self.policy.routes.retain(|one| is_there(one.route.link));
+        // Keep index 0: a blackhole route has no interface, and a multipath route names none.
+        let link_exists = |index: u32| index == 0 || links.contains(&index);
+        self.addresses.retain(|address| link_exists(address.link));
+        self.routes.retain(|route| link_exists(route.link));
+        self.policy
+            .routes
+            .retain(|entry| link_exists(entry.route.link));
     }
 
-    /// Drops an interface with all it has: what planning sees once it is deleted.
+    /// Removes a link with its addresses and routes from the snapshot, to plan as if it were
+    /// deleted.
     pub fn remove_link(&mut self, name: &IfName) {
         if let Some(index) = self.link(name).map(|link| link.index) {
             self.remove_link_by_index(index);
@@ -92,10 +99,10 @@ impl NetnsSnapshot {
         self.links.retain(|link| link.index != index);
         self.addresses.retain(|address| address.link != index);
         self.routes.retain(|route| route.link != index);
-        self.policy.routes.retain(|one| one.route.link != index);
+        self.policy.routes.retain(|entry| entry.route.link != index);
     }
 
-    /// Takes a route for added: what planning sees once it is.
+    /// Adds a route to the snapshot, to plan as if it had been added.
     pub fn add_planned_route(&mut self, route: &Route, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
             let route = route.clone();
@@ -103,8 +110,8 @@ impl NetnsSnapshot {
         }
     }
 
-    /// Keeps the names free that an engine will give to its own networks, `eth0` and up: it may
-    /// connect them last.
+    /// Reserves the names `eth0` and up that an engine will give to its own networks, because the
+    /// engine may connect those networks last.
     pub fn reserve_engine_ifnames(&mut self, count: u32) {
         for name in (0..count).map(IfName::eth_numbered) {
             if self.link(&name).is_none() {
@@ -117,21 +124,22 @@ impl NetnsSnapshot {
         }
     }
 
-    /// The same for a route of another table.
-    pub fn add_planned_table_route(&mut self, wanted: &NonMainTableRoute, dev: &IfName) {
+    /// Adds a route in a non-main table to the snapshot, to plan as if it had been added.
+    pub fn add_planned_table_route(&mut self, route: &NonMainTableRoute, dev: &IfName) {
         if let Some(link) = self.link(dev).map(|link| link.index) {
-            let mut wanted = wanted.clone();
-            wanted.route.link = link;
-            self.policy.routes.push(wanted);
+            let mut route = route.clone();
+            route.route.link = link;
+            self.policy.routes.push(route);
         }
     }
 
-    /// Whether an interface has that route.
+    /// Returns whether the interface `dev` has a route with the same destination, gateway and
+    /// metric.
     pub fn has_route(&self, dev: &IfName, route: &Route) -> bool {
         let key = |route: &Route| (route.destination, route.gateway, route.metric);
         let link = self.link(dev).map(|link| link.index);
-        let mut own = self.routes.iter().filter(|other| Some(other.link) == link);
-        own.any(|other| key(other) == key(route))
+        let mut link_routes = self.routes.iter().filter(|other| Some(other.link) == link);
+        link_routes.any(|other| key(other) == key(route))
     }
 
     pub fn link(&self, name: &IfName) -> Option<&Link> {
@@ -142,7 +150,8 @@ impl NetnsSnapshot {
         self.links.iter().find(|link| link.mac == Some(mac))
     }
 
-    /// Whether the kernel has IPv6: then every interface has, but for those too small for it.
+    /// Returns whether the kernel has IPv6. If it does, every interface has IPv6 unless its MTU is
+    /// too small.
     pub fn has_ipv6(&self) -> bool {
         self.links.iter().any(|link| link.ipv6)
     }
@@ -162,8 +171,8 @@ impl NetnsSnapshot {
             .filter(move |address| address.link == index && !address.link_scope)
     }
 
-    /// The first default name that no interface has and `taken` does not hold: `eth1` and up, and
-    /// `np0` and up in a `place` to which its engine connects networks.
+    /// Returns the first default interface name that is neither in use nor in `taken`: `eth1` and
+    /// up, or `np0` and up in a target to which its engine connects networks.
     pub fn first_free_ifname(&self, resolved_target: &ResolvedTarget, taken: &[IfName]) -> IfName {
         let mut n = 0;
         loop {
@@ -179,43 +188,58 @@ impl NetnsSnapshot {
         }
     }
 
-    /// Refuses an address that another interface has, or whose subnet it reaches unless that `may`
-    /// be.
-    pub fn check_address_free(&self, address: IpNetwork, on: &IfName, may: bool) -> Result<()> {
-        // A VPN's routes overlap every subnet on purpose.
+    /// Rejects an address that an interface other than `dev` already has. Unless
+    /// `allow_same_subnet` is set, also rejects an address whose subnet another interface already
+    /// routes.
+    pub fn check_address_free(
+        &self,
+        address: IpNetwork,
+        dev: &IfName,
+        allow_same_subnet: bool,
+    ) -> Result<()> {
+        // Skip the check in a self-managed container: a VPN's routes overlap every subnet on
+        // purpose.
         if self.is_self_managed {
             return Ok(());
         }
-        let index = self.link(on).map(|link| link.index);
-        let elsewhere = |link: u32| Some(link) != index;
-        let mut held = self.addresses.iter();
-        let same = held.find(|held| held.ip.ip() == address.ip() && elsewhere(held.link));
-        if let Some(same) = same {
-            let holder = self.link_name(same.link).unwrap_or("another interface");
-            return Err(
-                Error::conflict(format!("`{}` is already on `{holder}`", address.ip()))
-                    .with_hint("specify another address"),
-            );
+
+        let index = self.link(dev).map(|link| link.index);
+        let is_other_link = |link: u32| Some(link) != index;
+        let mut addresses = self.addresses.iter();
+        let duplicate = addresses
+            .find(|existing| existing.ip.ip() == address.ip() && is_other_link(existing.link));
+        if let Some(duplicate) = duplicate {
+            let other_ifname = self
+                .link_name(duplicate.link)
+                .unwrap_or("another interface");
+            return Err(Error::conflict(format!(
+                "`{}` is already on `{other_ifname}`",
+                address.ip()
+            ))
+            .with_hint("specify another address"));
         }
-        if may {
+
+        if allow_same_subnet {
             return Ok(());
         }
-        let clash = self
+        let conflict = self
             .routes
             .iter()
-            .filter(|route| elsewhere(route.link))
+            .filter(|route| is_other_link(route.link))
             .find(|route| {
-                // A route through a gateway is less near than a link, and yields to it.
-                let near = route.gateway.is_none() && !route.is_default();
-                let same = is_prefix_route_of_address(route.destination, address);
-                // Every link has those of link scope, each its own.
+                // An overlapping route through a gateway is no conflict, because the new direct
+                // route takes precedence.
+                let is_direct = route.gateway.is_none() && !route.is_default();
+                let is_same_prefix = is_prefix_route_of_address(route.destination, address);
+                // Ignore link-local and multicast routes, which every link has separately.
                 !is_v6_link_local_or_multicast_route(route)
-                    && (same || near && subnets_overlap(route.destination, address))
+                    && (is_same_prefix || is_direct && subnets_overlap(route.destination, address))
             });
-        let Some(route) = clash else { return Ok(()) };
-        let holder = self.link_name(route.link).unwrap_or("another interface");
+
+        let Some(route) = conflict else { return Ok(()) };
+        let other_ifname = self.link_name(route.link).unwrap_or("another interface");
         Err(Error::conflict(format!(
-            "`{address}` conflicts with the route `{route} dev {holder}`"
+            "`{address}` conflicts with the route `{route} dev {other_ifname}`"
         ))
         .with_hint("specify an address of another subnet, or remove that route")
         .with_hint("to have two interfaces in one subnet, pass --same-subnet"))

@@ -1,4 +1,5 @@
-//! The links on a NIC of the host: its VLANs, and the host's link that reaches containers.
+//! Reads the links on a host NIC: its VLAN links, and the host shim through which the host reaches
+//! containers.
 
 use std::net::IpAddr;
 
@@ -10,11 +11,12 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, route, sysctl};
 
+/// A host NIC that is the parent of a macvlan or ipvlan, possibly through VLAN links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentNic {
     pub kind: LinkKind,
     pub link: Link,
-    /// The VLAN of it, or the provider's VLAN and the one in that.
+    /// The VLAN links on the NIC, outermost first: none, one, or two with QinQ.
     pub vlans: Vec<NicVlan>,
     pub shim: Option<HostShimKernelState>,
 }
@@ -24,18 +26,22 @@ pub struct NicVlan {
     pub name: IfName,
     pub id: VlanId,
     pub protocol: VlanProtocol,
+    /// The VLAN's link, or `None` if it has not been created yet.
     pub found: Option<Link>,
 }
 
+/// The observed state of a host shim: the host's own macvlan or ipvlan on a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostShimKernelState {
     is_whole: bool,
     pub shim: HostShim,
+    /// The shim's link, or `None` if it does not exist.
     pub found: Option<Link>,
+    /// The host's addresses on the NIC.
     pub own: Vec<IpNetwork>,
-    /// Whether the host takes routers' advertisements on a link that is made now; none if
-    /// that would have no IPv6.
+    /// The default `accept_ra` for a newly created link, or `None` if that link would have no IPv6.
     pub accept_ra: Option<String>,
+    /// The addresses to which the host has a route through the shim.
     pub reached: Vec<IpAddr>,
 }
 
@@ -49,10 +55,10 @@ impl ParentNic {
         }
     }
 
-    /// The existing parent of the link: the VLAN, or the NIC.
+    /// Returns the innermost VLAN link that exists, or else the NIC.
     pub fn topmost_existing_link(&self) -> &Link {
-        let there = self.vlans.iter().rev().find_map(|vlan| vlan.found.as_ref());
-        there.unwrap_or(&self.link)
+        let vlan_link = self.vlans.iter().rev().find_map(|vlan| vlan.found.as_ref());
+        vlan_link.unwrap_or(&self.link)
     }
 
     pub fn parent_link(&self) -> Option<&Link> {
@@ -69,8 +75,8 @@ impl ParentNic {
         }
     }
 
-    /// Finds the VLAN that is meant, the one in the provider's VLAN if there is one: by what
-    /// it is, whatever it is called.
+    /// Looks up the VLAN links for `ids`, outermost first. A VLAN link is found by its parent, id
+    /// and protocol, whatever its name.
     pub fn load_vlan_links(
         &mut self,
         netlink: &mut NetlinkSocket,
@@ -79,48 +85,54 @@ impl ParentNic {
         if ids.is_empty() {
             return Ok(());
         }
+
         let links = link::list(netlink).or_fail_with(|| "cannot list links".into())?;
-        let mut below = Some(self.link.clone());
+        let mut lower = Some(self.link.clone());
         for (id, protocol) in ids {
-            let on = self.parent_name()?;
-            let found = below.as_ref().and_then(|below| {
-                let is_on = |link: &Link| link.peer == Some(below.index) && !link.peer_elsewhere;
-                let is_meant = |link: &&Link| is_on(link) && link.vlan == Some((*id, *protocol));
-                links.iter().find(is_meant).cloned()
+            let parent_name = self.parent_name()?;
+            let existing = lower.as_ref().and_then(|lower| {
+                let is_on_lower =
+                    |link: &Link| link.peer == Some(lower.index) && !link.peer_elsewhere;
+                let is_wanted_vlan =
+                    |link: &&Link| is_on_lower(link) && link.vlan == Some((*id, *protocol));
+                links.iter().find(is_wanted_vlan).cloned()
             });
-            let name = match &found {
+
+            let name = match &existing {
                 Some(link) => link.name.parse()?,
-                None => format_vlan_ifname(&on, *id)?,
+                None => format_vlan_ifname(&parent_name, *id)?,
             };
-            let taken = links.iter().find(|link| link.name == name.as_str());
-            if let Some(other) = taken.filter(|_| found.is_none()) {
+            let same_name = links.iter().find(|link| link.name == name.as_str());
+            if let Some(other) = same_name.filter(|_| existing.is_none()) {
                 return Err(Error::conflict(format!(
-                    "`{name}` is {}, not VLAN {id} ({protocol}) of `{on}`",
+                    "`{name}` is {}, not VLAN {id} ({protocol}) of `{parent_name}`",
                     describe_link_kind(other, &links)
                 ))
                 .with_hint("give that another name, or delete it if nothing needs it"));
             }
-            below = found.clone();
+
+            lower = existing.clone();
             self.vlans.push(NicVlan {
                 name,
                 id: *id,
                 protocol: *protocol,
-                found,
+                found: existing,
             });
         }
         Ok(())
     }
 }
 
-/// The name of a VLAN of a NIC that netpipe makes: `eth0.10`, cut with a hash if that is
-/// too long for the kernel.
-pub fn format_vlan_ifname(on: &IfName, id: VlanId) -> Result<IfName> {
-    let whole = format!("{on}.{id}");
-    if whole.len() <= IfName::MAX_BYTES {
-        return whole.parse();
+/// Returns the name for a VLAN link that netpipe creates, such as `eth0.10`. A name that is too
+/// long for the kernel is shortened with a hash.
+pub fn format_vlan_ifname(parent: &IfName, id: VlanId) -> Result<IfName> {
+    let full_name = format!("{parent}.{id}");
+    if full_name.len() <= IfName::MAX_BYTES {
+        return full_name.parse();
     }
-    let start: String = on.as_str().chars().take(6).collect();
-    IfName::with_hash_suffix(&format!("{start}."), 4, &whole)
+
+    let prefix: String = parent.as_str().chars().take(6).collect();
+    IfName::with_hash_suffix(&format!("{prefix}."), 4, &full_name)
 }
 
 fn describe_link_kind(link: &Link, links: &[Link]) -> String {
@@ -128,38 +140,46 @@ fn describe_link_kind(link: &Link, links: &[Link]) -> String {
     let Some((id, protocol)) = link.vlan else {
         return format!("a {kind}");
     };
-    let below = links.iter().find(|other| Some(other.index) == link.peer);
-    let below = below.map_or_else(
+
+    let lower = links.iter().find(|other| Some(other.index) == link.peer);
+    let lower = lower.map_or_else(
         || "another network interface".into(),
-        |below| format!("`{}`", below.name),
+        |lower| format!("`{}`", lower.name),
     );
-    format!("VLAN {id} ({protocol}) of {below}")
+    format!("VLAN {id} ({protocol}) of {lower}")
 }
 
 impl HostShimKernelState {
-    /// Looks at the host's link that reaches containers on a NIC.
+    /// Reads the kernel's state of a host shim.
     pub fn read(netlink: &mut NetlinkSocket, shim: HostShim) -> Result<Self> {
-        let cannot = || format!("cannot look up the link `{}`", shim.name);
-        let found = link::find(netlink, shim.name.as_str()).or_fail_with(cannot)?;
-        let parent = link::find(netlink, shim.parent.as_str()).or_fail_with(cannot)?;
-        let ours = |link: &Link| link.matches_mac_or_owner_mark(shim.mac, Some(&shim.mark));
-        if found.as_ref().is_some_and(|link| !ours(link)) {
+        let error_message = || format!("cannot look up the link `{}`", shim.name);
+        let existing = link::find(netlink, shim.name.as_str()).or_fail_with(error_message)?;
+        let parent = link::find(netlink, shim.parent.as_str()).or_fail_with(error_message)?;
+        let is_owned = |link: &Link| link.matches_mac_or_owner_mark(shim.mac, Some(&shim.mark));
+        if existing.as_ref().is_some_and(|link| !is_owned(link)) {
             return Err(
                 Error::conflict(format!("there is a link `{}`, not netpipe's", shim.name))
                     .with_hint("give it another name, or delete it if nothing needs it"),
             );
         }
-        let own = list_nic_addresses(netlink, parent.as_ref())?;
-        let small = parent.as_ref().is_some_and(|link| link.mtu < IPV6_MIN_MTU);
-        let accept_ra = sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !small);
-        // The NIC may have been renamed, and another one have its name now.
-        let is_on_parent =
-            |link: &Link| parent.as_ref().is_none_or(|it| link.peer == Some(it.index));
-        let whole = found
+
+        let nic_addresses = list_nic_addresses(netlink, parent.as_ref())?;
+        let is_too_small_for_ipv6 = parent.as_ref().is_some_and(|link| link.mtu < IPV6_MIN_MTU);
+        let accept_ra =
+            sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !is_too_small_for_ipv6);
+
+        // Check the parent by index: the NIC may have been renamed, and another NIC may have its
+        // name now.
+        let is_on_parent = |link: &Link| {
+            parent
+                .as_ref()
+                .is_none_or(|parent| link.peer == Some(parent.index))
+        };
+        let complete = existing
             .as_ref()
             .filter(|link| shim.matches_link_alias(link) && is_on_parent(link));
-        let is_whole = whole.is_some();
-        let reached = match whole {
+        let is_fully_configured = complete.is_some();
+        let routed_ips = match complete {
             None => Vec::new(),
             Some(link) => route::list_main_table(netlink)
                 .or_fail_with(|| "cannot read the host's routes".into())?
@@ -168,38 +188,46 @@ impl HostShimKernelState {
                 .map(|route| route.destination.ip())
                 .collect(),
         };
+
         Ok(Self {
             shim,
-            found,
-            own,
+            found: existing,
+            own: nic_addresses,
             accept_ra,
-            reached,
-            is_whole,
+            reached: routed_ips,
+            is_whole: is_fully_configured,
         })
     }
 
-    /// Whether it is there and all that belongs to it was done: the mark comes last.
+    /// Returns whether the shim exists and is fully set up. Its owner mark proves that, because the
+    /// mark is set last.
     pub fn is_fully_configured(&self) -> bool {
         self.is_whole
     }
 
-    /// The host's address that one is best reached from: of its subnet, or else any of its
-    /// family.
+    /// Returns the host's source address for reaching `ip`: an address in the same subnet, or else
+    /// any address of the same family.
     pub fn source_address_for(&self, ip: IpAddr) -> Option<IpAddr> {
-        let mut of_family = self.own.iter().filter(|own| own.is_ipv4() == ip.is_ipv4());
-        let near = of_family.clone().find(|own| own.contains(ip));
-        near.or_else(|| of_family.next()).map(IpNetwork::ip)
+        let mut same_family = self
+            .own
+            .iter()
+            .filter(|address| address.is_ipv4() == ip.is_ipv4());
+        let same_subnet = same_family.clone().find(|address| address.contains(ip));
+        same_subnet
+            .or_else(|| same_family.next())
+            .map(IpNetwork::ip)
     }
 }
 
-/// The addresses that the host has on a NIC, but for those that the kernel gives it.
+/// Returns the host's addresses on a NIC, except IPv6 link-local addresses.
 fn list_nic_addresses(netlink: &mut NetlinkSocket, nic: Option<&Link>) -> Result<Vec<IpNetwork>> {
-    let all = addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())?;
-    let is_own = |index: u32| nic.is_some_and(|nic| nic.index == index);
-    let own = all
+    let addresses =
+        addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())?;
+    let is_nic = |index: u32| nic.is_some_and(|nic| nic.index == index);
+    let nic_addresses = addresses
         .iter()
-        .filter(|address| is_own(address.link) && !address.is_ipv6_link_local());
-    Ok(own.map(|address| address.ip).collect())
+        .filter(|address| is_nic(address.link) && !address.is_ipv6_link_local());
+    Ok(nic_addresses.map(|address| address.ip).collect())
 }
 
 #[cfg(test)]
@@ -213,10 +241,14 @@ mod tests {
             let nic: IfName = nic.parse().unwrap();
             format_vlan_ifname(&nic, VlanId::new(id).unwrap()).unwrap()
         };
+
         assert_eq!(name("eth0", 10).as_str(), "eth0.10");
         assert_eq!(name("enp0s31f6.10", 20).as_str(), "enp0s31f6.10.20");
-        let cut = name("enp0s31f6u1u2", 100);
-        assert_eq!((cut.as_str().len(), &cut.as_str()[..7]), (15, "enp0s3."));
-        assert_ne!(cut, name("enp0s31f6u1u3", 100));
+        let shortened = name("enp0s31f6u1u2", 100);
+        assert_eq!(
+            (shortened.as_str().len(), &shortened.as_str()[..7]),
+            (15, "enp0s3.")
+        );
+        assert_ne!(shortened, name("enp0s31f6u1u3", 100));
     }
 }

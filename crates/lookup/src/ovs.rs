@@ -1,4 +1,4 @@
-//! This host's Open vSwitch, found as its own tools find it, and what a name means to it.
+//! Finds this host's Open vSwitch database as the OVS tools do, and resolves names to OVS bridges.
 
 use std::env;
 use std::net::IpAddr;
@@ -16,12 +16,13 @@ use netpipe_sys::ovsdb::{
 use netpipe_sys::route::route_get;
 use netpipe_sys::signal::Interrupt;
 
-/// Where the sockets of Open vSwitch are (ovs-vsctl(8), `--db`).
+/// The default directory of Open vSwitch's sockets (ovs-vsctl(8), `--db`).
 const DEFAULT_OVS_RUNDIR: &str = "/var/run/openvswitch";
 
-/// The database: `given` (`--ovs-db`), else `db.sock` in OVS_RUNDIR, else the usual one.
-pub fn resolve_db_address(given: Option<&OvsdbRemote>) -> OvsdbRemote {
-    if let Some(remote) = given {
+/// Returns the database's address: `configured` (from `--ovs-db`), else `db.sock` in `OVS_RUNDIR`,
+/// else `db.sock` in the default directory.
+pub fn resolve_db_address(configured: Option<&OvsdbRemote>) -> OvsdbRemote {
+    if let Some(remote) = configured {
         return remote.clone();
     }
     let directory = env::var_os("OVS_RUNDIR").filter(|name| !name.is_empty());
@@ -29,8 +30,8 @@ pub fn resolve_db_address(given: Option<&OvsdbRemote>) -> OvsdbRemote {
     OvsdbRemote::Unix(directory.join("db.sock"))
 }
 
-pub fn is_db_given_or_present(given: Option<&OvsdbRemote>) -> bool {
-    match (given, resolve_db_address(given)) {
+pub fn is_db_given_or_present(configured: Option<&OvsdbRemote>) -> bool {
+    match (configured, resolve_db_address(configured)) {
         (None, OvsdbRemote::Unix(path)) => path.exists(),
         _ => true,
     }
@@ -38,6 +39,7 @@ pub fn is_db_given_or_present(given: Option<&OvsdbRemote>) -> bool {
 
 #[derive(Debug, Clone, Copy)]
 pub struct OvsdbAddressAndInterrupt<'a> {
+    /// The database address from `--ovs-db`, if given.
     pub given: Option<&'a OvsdbRemote>,
     pub interrupt: &'a Interrupt,
 }
@@ -46,12 +48,13 @@ pub struct OvsdbAddressAndInterrupt<'a> {
 pub struct OvsBridge {
     pub db: OvsdbRemote,
     pub name: IfName,
-    /// Its row in the database, without the ports; none if it is to be created.
+    /// The bridge's row in the database, without its ports, or `None` if the bridge is yet to be
+    /// created.
     pub found: Option<OvsBridgeRow>,
     pub link: Option<Link>,
-    /// The type of its datapath; none for the switch's own choice.
+    /// The bridge's datapath type, or `None` for Open vSwitch's default.
     pub datapath_type: Option<String>,
-    /// The largest packet that fits through it, in bytes, if that is known.
+    /// The bridge's effective MTU in bytes, including the limits of its tunnels, if known.
     pub mtu: Option<u32>,
 }
 
@@ -63,34 +66,36 @@ impl OvsBridge {
 
 fn may_be_ovs_bridge(
     spec: &LinkSpec,
-    found: Option<&Link>,
-    access: &OvsdbAddressAndInterrupt<'_>,
+    host_link: Option<&Link>,
+    options: &OvsdbAddressAndInterrupt<'_>,
 ) -> bool {
-    match (spec.kind, found) {
+    match (spec.kind, host_link) {
         (Some(LinkKind::Ovs), _) => true,
         (None, None) => has_ovs_prefix(&spec.name),
-        (None, Some(link)) => may_be_internal_port(link) && is_db_given_or_present(access.given),
+        (None, Some(link)) => may_be_internal_port(link) && is_db_given_or_present(options.given),
         (Some(_), _) => false,
     }
 }
 
-/// Finds the Open vSwitch bridge of `spec`, where the host has the link `found`. The inner error is
-/// that link, if it does not belong to the switch. A switch is queried only for names that may
-/// belong to it, because it may hang.
+/// Resolves `spec` to an Open vSwitch bridge. `host_link` is the host's link of that name, and is
+/// returned as the inner error if the name is not an OVS bridge. Open vSwitch is queried only for
+/// names that may belong to it, because it may hang.
 pub fn resolve_link_spec_as_bridge(
     netlink: &mut NetlinkSocket,
     spec: &LinkSpec,
-    found: Option<Link>,
-    access: &OvsdbAddressAndInterrupt<'_>,
+    host_link: Option<Link>,
+    options: &OvsdbAddressAndInterrupt<'_>,
 ) -> Result<Result<OvsBridge, Option<Link>>> {
     let LinkSpec { kind, name } = spec;
-    if !may_be_ovs_bridge(spec, found.as_ref(), access) {
-        return Ok(Err(found));
+    if !may_be_ovs_bridge(spec, host_link.as_ref(), options) {
+        return Ok(Err(host_link));
     }
-    let db = resolve_db_address(access.given);
-    let mut client = OvsdbClient::connect(&db, access.interrupt)?;
+
+    let db = resolve_db_address(options.given);
+    let mut client = OvsdbClient::connect(&db, options.interrupt)?;
     let facts = ovsdb::query_bridge_and_datapaths(&mut client, name.as_str())?;
-    match (&facts.bridge, &found) {
+
+    match (&facts.bridge, &host_link) {
         (None, Some(link)) if kind.is_some() => {
             let kind = link.kind.as_deref().unwrap_or("network interface");
             Err(
@@ -98,10 +103,10 @@ pub fn resolve_link_spec_as_bridge(
                     .with_hint("name one, or a new name to create one"),
             )
         }
-        (None, Some(_)) => Ok(Err(found)),
+        (None, Some(_)) => Ok(Err(host_link)),
         (Some(_), _) | (None, None) => {
-            let mtu = found.as_ref().map(|link| link.mtu);
-            let tunnels = if facts.tunnels && facts.bridge.is_some() {
+            let mtu = host_link.as_ref().map(|link| link.mtu);
+            let tunnel_mtu = if facts.tunnels && facts.bridge.is_some() {
                 find_min_tunnel_mtu(netlink, &mut client, name)?
             } else {
                 None
@@ -111,26 +116,26 @@ pub fn resolve_link_spec_as_bridge(
                 name: name.clone(),
                 datapath_type: resolve_datapath_type(&facts)?,
                 found: facts.bridge,
-                link: found,
-                mtu: mtu.into_iter().chain(tunnels).min(),
+                link: host_link,
+                mtu: mtu.into_iter().chain(tunnel_mtu).min(),
             }))
         }
     }
 }
 
-/// The bytes of a VLAN's tag: a frame of a port in a VLAN keeps it in the tunnel.
+/// The size of a VLAN tag in bytes. Frames from a port in a VLAN keep their tag inside a tunnel.
 pub const VLAN_TAG_BYTES: u32 = 4;
 
-/// The largest packet that fits through every tunnel of a bridge: the switch silently drops larger
-/// ones.
+/// Returns the smallest MTU of a bridge's tunnels, in bytes. Open vSwitch silently drops larger
+/// packets.
 fn find_min_tunnel_mtu(
     netlink: &mut NetlinkSocket,
     client: &mut OvsdbClient,
     name: &IfName,
 ) -> Result<Option<u32>> {
     let bridges = ovsdb::list_bridges(client)?;
-    let ports = bridges.iter().filter(|bridge| bridge.name == name.as_str());
-    let interfaces = ports
+    let matching_bridges = bridges.iter().filter(|bridge| bridge.name == name.as_str());
+    let interfaces = matching_bridges
         .flat_map(|bridge| bridge.ports_except_local())
         .flat_map(|port| &port.interfaces);
     Ok(interfaces
@@ -138,18 +143,19 @@ fn find_min_tunnel_mtu(
         .min())
 }
 
-/// The largest packet that fits through a tunnel, in bytes; none if it is no tunnel, or there
-/// is no way to its other end.
+/// Returns a tunnel interface's MTU in bytes. Returns `None` if the interface is not a tunnel, or
+/// if there is no route to its remote end.
 pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceRow) -> Option<u32> {
     let kind = interface_type_to_tunnel_kind(&interface.kind)?;
     let remote: IpAddr = interface.options.get("remote_ip")?.parse().ok()?;
-    let way = route_get::lookup_route_to_ip(netlink, remote, None).ok()?;
-    let below = link::get_by_index(netlink, way.link).ok()??;
+    let route = route_get::lookup_route_to_ip(netlink, remote, None).ok()?;
+    let underlay = link::get_by_index(netlink, route.link).ok()??;
+
     let keys = ["key", "in_key", "out_key"];
-    let keyed = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
-    let cost = kind.overhead(remote.is_ipv6(), keyed) + VLAN_TAG_BYTES;
-    let mtu = below.mtu.min(way.mtu.unwrap_or(u32::MAX));
-    Some(mtu.saturating_sub(cost))
+    let has_key = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
+    let overhead = kind.overhead(remote.is_ipv6(), has_key) + VLAN_TAG_BYTES;
+    let mtu = underlay.mtu.min(route.mtu.unwrap_or(u32::MAX));
+    Some(mtu.saturating_sub(overhead))
 }
 
 pub fn interface_type_to_tunnel_kind(kind: &str) -> Option<TunnelKind> {
@@ -165,7 +171,7 @@ pub fn may_be_internal_port(link: &Link) -> bool {
     matches!(link.kind.as_deref(), Some("openvswitch" | "tun"))
 }
 
-/// The kind of the bridge's datapath, or that for one which is to be made.
+/// Returns the bridge's datapath type, or the type to use if the bridge is yet to be created.
 fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<String>> {
     match &facts.bridge {
         Some(bridge) => Ok(Some(bridge.datapath_type.clone()).filter(|kind| !kind.is_empty())),
@@ -173,17 +179,23 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<Str
     }
 }
 
-/// The kind of datapath for a new bridge: the one asked for, else the kernel's where there
-/// is one.
+/// Chooses the datapath type for a new bridge: the requested type, else the kernel datapath if it
+/// is available, else the userspace datapath.
 pub fn choose_datapath_type(
     facts: &OvsBridgeAndDatapathTypes,
-    asked: Option<OvsDatapath>,
+    requested: Option<OvsDatapath>,
 ) -> Result<Option<String>> {
-    let has = |kind: OvsDatapath| facts.datapath_types.iter().any(|has| has == kind.as_str());
-    match asked {
-        // A daemon that has never run has not said what it can do.
-        _ if facts.datapath_types.is_empty() => Ok(asked.map(|kind| kind.as_str().to_owned())),
-        Some(kind) if !has(kind) => Err(Error::failed(format!(
+    let is_supported = |kind: OvsDatapath| {
+        facts
+            .datapath_types
+            .iter()
+            .any(|name| name == kind.as_str())
+    };
+    match requested {
+        // If ovs-vswitchd has never run, it has not reported its datapath types, so accept the
+        // request unchecked.
+        _ if facts.datapath_types.is_empty() => Ok(requested.map(|kind| kind.as_str().to_owned())),
+        Some(kind) if !is_supported(kind) => Err(Error::failed(format!(
             "this Open vSwitch has no datapath of type {kind}"
         ))
         .with_hint(match kind {
@@ -193,7 +205,7 @@ pub fn choose_datapath_type(
             OvsDatapath::Netdev => "see `ovs-vsctl get Open_vSwitch . datapath_types`",
         })),
         Some(kind) => Ok(Some(kind.as_str().to_owned())),
-        None if has(OvsDatapath::System) => Ok(None),
+        None if is_supported(OvsDatapath::System) => Ok(None),
         None => Ok(Some(OvsDatapath::Netdev.as_str().to_owned())),
     }
 }

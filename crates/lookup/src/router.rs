@@ -1,4 +1,4 @@
-//! Finds a tenant's router, and reads what it has.
+//! Opens a tenant's router namespace, and reads its links, addresses and routes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,15 +14,16 @@ use netpipe_sys::route::fwmark_route;
 use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::{fdb, neigh, tunnel};
 
-/// The router of a routed network, as an attachment needs it.
+/// The router of a routed network, as the attach point of an attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterAttachPoint {
     pub netns: String,
     /// The network's gateways.
     pub addresses: Vec<IpAddr>,
-    /// The router's bridge, if the network is of layer 2.
+    /// The bridge inside the router, if the network is a layer 2 network.
     pub bridge: Option<IfName>,
-    /// The MTU of the fabric, or of a narrow default route.
+    /// The MTU limit from the fabric or from a default route with a low MTU, in bytes, if there is
+    /// one.
     pub mtu: Option<u32>,
 }
 
@@ -32,17 +33,17 @@ pub struct RouterNetnsHandle {
     pub netlink: NetlinkSocket,
 }
 
-/// The links of a router, with their addresses and its static routes.
+/// A snapshot of a router: its links, their addresses, and its static routes.
 #[derive(Debug, Default)]
 pub struct RouterNetlinkDump {
     pub links: HashMap<u32, Link>,
     pub addresses: Vec<InterfaceAddress>,
     pub routes: BTreeSet<StaticRoute<u32>>,
-    /// The settings of its tunnels, by their indices.
+    /// The encapsulation settings of the router's tunnels, by interface index.
     pub encaps: HashMap<u32, TunnelEncapParams>,
     pub fdb: Vec<(u32, Mac, IpAddr)>,
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
-    /// The routes for packets with a mark.
+    /// The routes for packets with a firewall mark, each with its mark.
     pub marked: Vec<(u32, StaticRoute<u32>)>,
 }
 
@@ -52,17 +53,18 @@ impl RouterNetlinkDump {
     }
 }
 
-/// The namespace of this name; none if it is missing, or its file is left from a crash.
+/// Opens the named network namespace. Returns `None` if it is missing, or if only its file is left
+/// after a crash.
 ///
-/// An engine may call netpipe in a mount namespace that later mounts do not reach, so the first process's
-/// is asked too.
+/// Also looks in PID 1's mount namespace, because an engine may run netpipe in a mount namespace
+/// that does not see later mounts.
 pub fn open_named_netns_if_exists(name: &str) -> Result<Option<Netns>> {
     let path = Path::new(NETNS_DIR).join(name);
     match Netns::open(&path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Usage) => {
             Ok(Netns::open(Path::new(&format!("/proc/1/root{}", path.display()))).ok())
         }
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
@@ -76,12 +78,19 @@ impl RouterNetnsHandle {
         Ok(Some(Self { netns, netlink }))
     }
 
-    /// One link with its bridge, addresses and routes; none if it cannot be read.
+    /// Reads one link with its bridge, addresses and routes. Returns `None` if that fails.
     pub fn read_link_snapshot(&mut self, index: u32) -> Option<RouterNetlinkDump> {
-        let mut get = |at| Some((at, link::get_by_index(&mut self.netlink, at).ok()??));
-        let own = get(index)?;
+        let mut get = |index| Some((index, link::get_by_index(&mut self.netlink, index).ok()??));
+        let link_entry = get(index)?;
         Some(RouterNetlinkDump {
-            links: HashMap::from_iter(own.1.master.and_then(get).into_iter().chain([own])),
+            links: HashMap::from_iter(
+                link_entry
+                    .1
+                    .master
+                    .and_then(get)
+                    .into_iter()
+                    .chain([link_entry]),
+            ),
             addresses: addr::list_on_link(&mut self.netlink, index).ok()?,
             routes: BTreeSet::from_iter(
                 static_route::list_on_link(&mut self.netlink, Some(index)).ok()?,
@@ -91,29 +100,34 @@ impl RouterNetnsHandle {
     }
 
     pub fn read_snapshot(&mut self) -> Result<RouterNetlinkDump> {
-        let cannot = || "cannot read the router".to_owned();
+        let error_message = || "cannot read the router".to_owned();
         let links = link::list(&mut self.netlink)
-            .or_fail_with(cannot)?
+            .or_fail_with(error_message)?
             .into_iter();
-        let mut all = RouterNetlinkDump {
+        let mut dump = RouterNetlinkDump {
             links: links.map(|link| (link.index, link)).collect(),
-            addresses: addr::list(&mut self.netlink).or_fail_with(cannot)?,
+            addresses: addr::list(&mut self.netlink).or_fail_with(error_message)?,
             routes: BTreeSet::from_iter(
-                static_route::list_proto_static(&mut self.netlink).or_fail_with(cannot)?,
+                static_route::list_proto_static(&mut self.netlink).or_fail_with(error_message)?,
             ),
             ..RouterNetlinkDump::default()
         };
+
         let is_tunnel =
             |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
-        if all.links.values().any(is_tunnel) {
+        if dump.links.values().any(is_tunnel) {
             let tunnels = tunnel::list(&mut self.netlink)
-                .or_fail_with(cannot)?
+                .or_fail_with(error_message)?
                 .into_iter();
-            all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
-            all.fdb = fdb::list_permanent_vxlan_entries(&mut self.netlink).or_fail_with(cannot)?;
-            all.marked = fwmark_route::list(&mut self.netlink).or_fail_with(cannot)?;
+            dump.encaps = tunnels
+                .map(|tunnel| (tunnel.link.index, tunnel.encap))
+                .collect();
+            dump.fdb =
+                fdb::list_permanent_vxlan_entries(&mut self.netlink).or_fail_with(error_message)?;
+            dump.marked = fwmark_route::list(&mut self.netlink).or_fail_with(error_message)?;
         }
-        all.neighbours = neigh::list_permanent(&mut self.netlink).or_fail_with(cannot)?;
-        Ok(all)
+
+        dump.neighbours = neigh::list_permanent(&mut self.netlink).or_fail_with(error_message)?;
+        Ok(dump)
     }
 }

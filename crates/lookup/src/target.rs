@@ -1,4 +1,4 @@
-//! From a TARGET to its network namespace, pinned.
+//! Resolves a `TARGET` to its network namespace, and holds that namespace open.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -23,10 +23,12 @@ use netpipe_sys::watch;
 
 #[derive(Debug, Clone, Default)]
 pub struct ContainerWaitOptions {
+    /// How long to wait for a container to start, or `None` to not wait.
     pub patience: Option<Duration>,
     pub interrupt: Interrupt,
 }
 
+/// A file descriptor that becomes readable when a target may have ended.
 pub enum TargetExitWatch {
     Process(OwnedFd),
     Name(Inotify),
@@ -50,48 +52,56 @@ impl AsFd for TargetExitWatch {
     }
 }
 
-/// A target found: its namespace, held open so that it stays the same one.
+/// A resolved target. Its namespace is held open, so it cannot be replaced while in use.
 #[derive(Debug)]
 pub struct ResolvedTarget {
     /// The target under its canonical name: a container by name, never by id.
     pub target: Target,
     pub container: Option<String>,
     pub engine: Option<String>,
-    /// The file by which the namespace of a container is known whose engine is not asked.
+    /// The namespace file or PID through which a container's namespace was found without querying
+    /// its engine.
     pub sandbox: Option<Target>,
-    /// Where its engine describes its containers, if that is known.
+    /// The directory in which the engine keeps its containers' state, if known.
     pub described_in: Option<PathBuf>,
     pub netns: Netns,
-    /// Whether its engine connects it to networks of its own.
+    /// Whether the container's engine also connects it to the engine's own networks.
     pub has_networks: bool,
-    /// The service of Compose that it runs.
+    /// The name of the Compose service that the container runs, if any.
     pub service: Option<DnsAlias>,
     pub compose: Option<Box<ComposeIdentity>>,
     /// The host name that the user has given the container.
     pub hostname: Option<String>,
     pub labels: EngineLabels,
-    /// The result of its health check; none if it has no check.
+    /// The status of the container's health check, or `None` if it has no check.
     pub check: Option<BackendHealth>,
     process: Option<PinnedProcDir>,
 }
 
-/// The same target under the one name that records and locks have for it: a path by way of
-/// other directories, such as /var/run/netns/blue, is the path that these lead to. The file
-/// itself is not followed, for it is what names the namespace.
+/// Returns the target under the canonical name that records and locks use. For a path such as
+/// `/var/run/netns/blue`, symlinks in the directory are resolved. The file itself is not followed,
+/// because it is what names the namespace.
 pub fn canonicalize_netns_path(target: &Target) -> Target {
-    let resolved = |path: &Path| -> Option<Target> {
+    let resolve = |path: &Path| -> Option<Target> {
         let directory = path.parent()?;
         let name = path.file_name()?;
-        let real = directory.canonicalize().ok()?.join(name);
-        // The text of /proc/PID/root leads to this process's mounts, and the link itself to that one's.
-        let file = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
-        real.to_str()
-            .filter(|_| file(&real) == file(path))?
+        let canonical = directory.canonicalize().ok()?.join(name);
+        // Use the canonical path only if it is the same file: the text of the `/proc/PID/root` link
+        // resolves in this process's mounts, while the link itself leads into that process's
+        // mounts.
+        let file_id = |path: &Path| {
+            path.metadata()
+                .ok()
+                .map(|metadata| (metadata.dev(), metadata.ino()))
+        };
+        canonical
+            .to_str()
+            .filter(|_| file_id(&canonical) == file_id(path))?
             .parse()
             .ok()
     };
     match target {
-        Target::Path(path) => resolved(path).unwrap_or_else(|| target.clone()),
+        Target::Path(path) => resolve(path).unwrap_or_else(|| target.clone()),
         _ => target.clone(),
     }
 }
@@ -102,18 +112,18 @@ impl ResolvedTarget {
         netlink.or_fail_with(|| "cannot open netlink inside the namespace".into())
     }
 
-    /// Finds the namespace of a target. If an engine is asked, the time that it takes is used
-    /// for `meanwhile`.
+    /// Resolves a target to its network namespace. If an engine is queried, `while_waiting` runs
+    /// while the reply is pending.
     pub fn resolve(
         target: &Target,
         engine: &dyn Fn() -> Result<EngineClient>,
         wait: &ContainerWaitOptions,
-        meanwhile: &dyn Fn(),
+        while_waiting: &dyn Fn(),
     ) -> Result<Self> {
         let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {
-                return Self::resolve_container(name, engine, wait, meanwhile);
+                return Self::resolve_container(name, engine, wait, while_waiting);
             }
             Target::Host => return Self::in_host_netns(target),
             Target::Pid(pid) => {
@@ -127,15 +137,16 @@ impl ResolvedTarget {
             Target::Netns(name) => (Netns::open(&Path::new(NETNS_DIR).join(name))?, None),
             Target::Path(path) => (Netns::open(path)?, None),
         };
-        let place = Self {
+
+        let resolved_target = Self {
             process,
             ..Self::from_netns(target, netns)
         };
-        place.reject_host_netns()?;
-        Ok(place)
+        resolved_target.reject_host_netns()?;
+        Ok(resolved_target)
     }
 
-    /// A place of which nothing but the namespace is known.
+    /// Creates a resolved target of which only the namespace is known.
     fn from_netns(target: &Target, netns: Netns) -> Self {
         Self {
             target: target.clone(),
@@ -154,22 +165,23 @@ impl ResolvedTarget {
         }
     }
 
-    /// The place of a container whose engine has told where its namespace is.
+    /// Resolves a container whose namespace, `sandbox`, is already known from its engine.
     pub fn from_sandbox(
         target: &Target,
         sandbox: &Target,
         wait: &ContainerWaitOptions,
     ) -> Result<Self> {
         let no_engine = || Err(Error::failed("a sandbox is no container"));
-        let found = Self::resolve(sandbox, &no_engine, wait, &|| ())?;
+        let resolved = Self::resolve(sandbox, &no_engine, wait, &|| ())?;
         Ok(Self {
             target: target.clone(),
-            sandbox: Some(found.target),
-            ..found
+            sandbox: Some(resolved.target),
+            ..resolved
         })
     }
 
-    /// The place of a container whose namespace has this cookie, by that namespace's name or first process.
+    /// Resolves a container by its namespace's cookie, through that namespace's name or its first
+    /// process.
     pub fn find_by_netns_cookie(target: &Target, cookie: u64) -> Option<Self> {
         let path = other_netns::find_path_by_cookie(cookie, std::time::Instant::now())?;
         let process = path.strip_prefix("/proc").ok();
@@ -177,11 +189,14 @@ impl ResolvedTarget {
             Some(pid) => Target::Pid(pid.to_str()?.parse().ok()?),
             None => Target::Path(path),
         };
-        let place = Self::from_sandbox(target, &sandbox, &ContainerWaitOptions::default()).ok()?;
-        (place.netns.cookie().ok()? == cookie).then_some(place)
+
+        let resolved_target =
+            Self::from_sandbox(target, &sandbox, &ContainerWaitOptions::default()).ok()?;
+        (resolved_target.netns.cookie().ok()? == cookie).then_some(resolved_target)
     }
 
-    /// The host itself: as a target, or for a link that its engine moves into the container.
+    /// Resolves to the host's own namespace: for the host as a target, or for a link that an engine
+    /// will move into the container.
     pub fn in_host_netns(target: &Target) -> Result<Self> {
         Ok(Self::from_netns(target, Netns::current()?))
     }
@@ -190,24 +205,26 @@ impl ResolvedTarget {
         name: &str,
         engine: &dyn Fn() -> Result<EngineClient>,
         wait: &ContainerWaitOptions,
-        meanwhile: &dyn Fn(),
+        while_waiting: &dyn Fn(),
     ) -> Result<Self> {
         let mut engine = engine().map_err(|error| add_netns_prefix_hint(name, error))?;
-        let mut found = engine.find_container_with_side_task(name, &wait.interrupt, meanwhile);
-        let may_start = match &found {
+        let mut lookup = engine.find_container_with_side_task(name, &wait.interrupt, while_waiting);
+
+        let may_start = match &lookup {
             Ok(container) => container.pid.is_none(),
             Err(error) => error.kind() == ErrorKind::NotFound,
         };
-        if let Some(patience) = wait.patience
+        if let Some(timeout) = wait.patience
             && may_start
         {
-            found = engine.wait_until_container_runs(name, patience, &wait.interrupt);
+            lookup = engine.wait_until_container_runs(name, timeout, &wait.interrupt);
         }
-        let container = found.map_err(|error| add_netns_prefix_hint(name, error))?;
+
+        let container = lookup.map_err(|error| add_netns_prefix_hint(name, error))?;
         Self::from_container(&mut engine, container, &wait.interrupt)
     }
 
-    /// The namespace of a container that its engine has told of.
+    /// Resolves the namespace of a container that its engine has described.
     pub fn from_container(
         engine: &mut EngineClient,
         mut container: Container,
@@ -219,18 +236,21 @@ impl ResolvedTarget {
                     .with_hint("start it; `netpipe attach --wait` waits for it"),
             );
         };
+
         let process = pin_container_process(engine, &container, pid, interrupt)?;
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
-            // If this fails, the job does not get the rights of its Compose service.
+            // Ignore errors: the one-off job then just does not get the permissions of its Compose
+            // service.
             let _ = engine.remove_image_labels(&mut container.labels, interrupt);
         }
-        let place = Self {
+
+        let resolved_target = Self {
             compose: container.compose_identity(),
-            // Engines otherwise name a container by the start of its id.
-            hostname: container
-                .hostname
-                .filter(|it| it.len() < 12 && !it.is_empty() || !container.id.starts_with(it)),
+            // Ignore a default hostname, which engines set to the start of the container's id.
+            hostname: container.hostname.filter(|hostname| {
+                hostname.len() < 12 && !hostname.is_empty() || !container.id.starts_with(hostname)
+            }),
             container: Some(container.id),
             engine: Some(engine.socket_path_on_host()),
             described_in: engine.containers_dir(),
@@ -241,16 +261,17 @@ impl ResolvedTarget {
             process: Some(process),
             ..Self::from_netns(&Target::Container(container.name), netns)
         };
-        place.reject_host_netns()?;
-        Ok(place)
+        resolved_target.reject_host_netns()?;
+        Ok(resolved_target)
     }
 
-    /// Refuses the namespace netpipe itself runs in: what is made there would be the
-    /// host's own wiring.
+    /// Rejects the namespace that netpipe itself runs in, because a link created there would change
+    /// the host's own network.
     fn reject_host_netns(&self) -> Result<()> {
         if !self.netns.is_current()? {
             return Ok(());
         }
+
         let target = &self.target;
         let hint = match self.container {
             Some(_) => "it runs with the host's network; start it with a network of its own",
@@ -266,17 +287,19 @@ impl ResolvedTarget {
         self.process.as_ref().map(PinnedProcDir::pid)
     }
 
-    /// The processes in its namespace; none unless the target is a container.
+    /// Returns a handle for finding the processes in the target's namespace, or `None` if the
+    /// target is not a container.
     pub fn container_processes(&self) -> Option<NetnsInodeAndMainPid> {
         let netns_inode = nix::sys::stat::fstat(self.netns.as_fd()).ok()?.st_ino;
         matches!(self.target, Target::Container(_)).then(|| NetnsInodeAndMainPid {
             netns_inode,
-            // A sandbox's process may be any process in the namespace.
+            // A process found through `sandbox` may be any process in the namespace, so it does not
+            // count as the main process.
             main_pid: self.pid().filter(|_| self.sandbox.is_none()),
         })
     }
 
-    /// The file that names the namespace, if there is one.
+    /// Returns the file that names the namespace, if there is one.
     fn netns_path(&self) -> Option<PathBuf> {
         self.sandbox.as_ref().unwrap_or(&self.target).netns_path()
     }
@@ -285,15 +308,16 @@ impl ResolvedTarget {
         let path = match (&self.process, self.netns_path()) {
             (Some(process), _) => format!("/proc/{}/ns/net", process.pid()),
             (None, Some(path)) => path.display().to_string(),
-            // The command may run in a router, where `self` would be that.
+            // Use the shell's PID instead of `self`, because the command may run inside a router's
+            // namespace.
             (None, None) if self.target == Target::Host => "/proc/$$/ns/net".into(),
             (None, None) => self.target.to_string(),
         };
         format!("nsenter --net={path}")
     }
 
-    /// Whether its target still leads to this namespace: the process lives, the file is the
-    /// same one.
+    /// Returns whether the target still refers to this namespace: its process is alive, or its file
+    /// is unchanged.
     pub fn still_has_same_netns(&self) -> bool {
         match (&self.process, self.netns_path()) {
             (Some(process), _) => process.is_alive(),
@@ -323,7 +347,7 @@ impl ResolvedTarget {
     }
 }
 
-/// Says of a container that was not found if a named namespace is called so.
+/// Suggests `netns:NAME` if the container was not found, but a network namespace has that name.
 fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
     if is_unknown && Path::new(NETNS_DIR).join(name).exists() {
@@ -335,7 +359,8 @@ fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
     }
 }
 
-/// Holds on to the process of a container, if the engine's processes are those of this host.
+/// Opens a container's main process. Fails if the engine runs in a VM, whose PIDs are not this
+/// host's, or if the PID has been reused.
 fn pin_container_process(
     engine: &mut EngineClient,
     container: &Container,
@@ -343,31 +368,33 @@ fn pin_container_process(
     interrupt: &Interrupt,
 ) -> Result<PinnedProcDir> {
     let process = PinnedProcDir::open(pid);
-    let is_in_its_group = |process: &PinnedProcDir| {
+    let is_in_container_cgroup = |process: &PinnedProcDir| {
         let cgroup = process.read_cgroup_file().unwrap_or_default();
         cgroup.contains(&container.id)
     };
-    if process.as_ref().is_ok_and(is_in_its_group) {
+    if process.as_ref().is_ok_and(is_in_container_cgroup) {
         return process;
     }
+
     engine.reject_engine_in_vm(interrupt)?;
     let process = process?;
     reject_reused_pid(&process, container)?;
     Ok(process)
 }
 
-/// Refuses a process that is not the container's: its id was reused between the
-/// engine's answer and now. A cgroup path that names another container tells; one
-/// that names none (cgroup namespaces, LXC) cannot.
+/// Rejects a process that is not the container's, because its PID was reused since the engine's
+/// reply. This is detectable only if the cgroup path names another container; with cgroup
+/// namespaces or LXC it names none.
 fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<()> {
     let cgroup = process.read_cgroup_file().unwrap_or_default();
     if cgroup.contains(&container.id) {
         return Ok(());
     }
-    let other = cgroup
+
+    let names_other_container = cgroup
         .split(|c: char| !c.is_ascii_hexdigit())
         .any(|part| part.len() == 64);
-    if other {
+    if names_other_container {
         return Err(
             Error::failed(format!("container `{}` ended just now", container.name))
                 .with_hint("start it; `netpipe attach --wait` waits for it"),

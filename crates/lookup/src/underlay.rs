@@ -1,5 +1,5 @@
-//! The underlay of a tunnel: the route to the other host, the source address, and the largest
-//! packet that passes; and the tunnel's state in the kernel.
+//! Looks up a tunnel's underlay (the route to the other host, the source address and the MTU), and
+//! reads the tunnel's state in the kernel.
 
 use std::net::IpAddr;
 
@@ -18,18 +18,20 @@ use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct TunnelKernelState {
-    /// The tunnel, marked as this one or still in the group it is made in.
+    /// The tunnel link, if it exists and has this tunnel's owner mark or is still in its creation
+    /// group.
     pub tunnel: Option<KernelTunnel>,
-    /// The index of the device that packets are to leave by.
+    /// The interface index of the underlay device, if the record names one and it exists.
     pub dev: Option<u32>,
     pub bridge: Option<Link>,
     pub addresses: Vec<IpNetwork>,
     pub routes: Vec<IpNetwork>,
-    /// The further hosts that get what is for everybody.
+    /// The additional VXLAN peers that receive flooded (broadcast, multicast and unknown unicast)
+    /// frames.
     pub peers: Vec<IpAddr>,
-    /// None unless it is a port of its bridge.
+    /// The tunnel's VLANs, or `None` if it is not a port of its bridge.
     pub vlans: Option<PortVlans>,
-    /// The host's `accept_ra` for a link that is made now, if it has IPv6.
+    /// The host's default `accept_ra` for a newly created link, or `None` if the host has no IPv6.
     pub accept_ra: Option<String>,
 }
 
@@ -40,56 +42,61 @@ pub struct UnderlayInterface {
     pub mtu: u32,
 }
 
-/// The underlay of a requested tunnel.
+/// Looks up the underlay of a requested tunnel.
 pub fn resolve_for_tunnel_spec(
     netlink: &mut NetlinkSocket,
     spec: &TunnelSpec,
 ) -> Result<UnderlayInterface> {
-    let cannot = || "cannot look up the underlay".to_owned();
+    let error_message = || "cannot look up the underlay".to_owned();
     let dev = spec
         .dev
         .as_ref()
         .map(|dev| require_underlay_link(netlink, dev));
     let dev = dev.transpose()?;
-    let addresses = addr::list(netlink).or_fail_with(cannot)?;
-    let holder = |ip: IpAddr| addresses.iter().find(|held| held.ip.ip() == ip);
+
+    let addresses = addr::list(netlink).or_fail_with(error_message)?;
+    let find_address = |ip: IpAddr| addresses.iter().find(|address| address.ip.ip() == ip);
     if let Some(local) = spec.local
-        && holder(local).is_none()
+        && find_address(local).is_none()
     {
         return Err(
             Error::not_found(format!("--local `{local}` is no address of this host"))
                 .with_hint("see `ip address`"),
         );
     }
+
     let dev_index = dev.as_ref().map(|dev| dev.index);
-    let way = match (spec.remote, spec.group) {
+    let route = match (spec.remote, spec.group) {
         (Some(remote), _) => Some(find_route_to_remote(netlink, remote, dev.as_ref())?),
-        // A group is reached by the device; the way tells the address it is sent from.
+        // A multicast group is reached through the device. The route is needed only for the source
+        // address.
         (None, Some(group)) => route_get::lookup_route_to_ip(netlink, group, dev_index).ok(),
         (None, None) => None,
     };
-    let by_local = spec
+
+    let local_link = spec
         .local
-        .and_then(holder)
-        .map(|held: &InterfaceAddress| held.link);
-    let index = dev_index.or(way.map(|way| way.link)).or(by_local);
+        .and_then(find_address)
+        .map(|address: &InterfaceAddress| address.link);
+    let index = dev_index.or(route.map(|route| route.link)).or(local_link);
     let link = match (dev, index) {
         (Some(dev), _) => Some(dev),
-        (None, Some(index)) => link::get_by_index(netlink, index).or_fail_with(cannot)?,
+        (None, Some(index)) => link::get_by_index(netlink, index).or_fail_with(error_message)?,
         (None, None) => None,
     };
     let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
-    let source = way.and_then(|way| way.source);
+
+    let source = route.and_then(|route| route.source);
     check_geneve_source(spec, source)?;
-    let of_way = way.and_then(|way| way.mtu).unwrap_or(u32::MAX);
+    let route_mtu = route.and_then(|route| route.mtu).unwrap_or(u32::MAX);
     Ok(UnderlayInterface {
         local: spec.local.or(source),
         link: link.name,
-        mtu: link.mtu.min(of_way),
+        mtu: link.mtu.min(route_mtu),
     })
 }
 
-/// The path of a recorded tunnel to one host.
+/// Looks up the underlay between a recorded tunnel and one remote host.
 pub fn resolve_for_tunnel_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -100,13 +107,13 @@ pub fn resolve_for_tunnel_peer(
         .as_ref()
         .map(|dev| require_underlay_link(netlink, dev))
         .transpose()?;
-    let way = find_route_to_remote(netlink, host, dev.as_ref())?;
-    let link = link::get_by_index(netlink, way.link).ok().flatten();
+    let route = find_route_to_remote(netlink, host, dev.as_ref())?;
+    let link = link::get_by_index(netlink, route.link).ok().flatten();
     let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
     Ok(UnderlayInterface {
-        local: way.source,
+        local: route.source,
         link: link.name,
-        mtu: link.mtu.min(way.mtu.unwrap_or(u32::MAX)),
+        mtu: link.mtu.min(route.mtu.unwrap_or(u32::MAX)),
     })
 }
 
@@ -125,22 +132,24 @@ fn find_route_to_remote(
     remote: IpAddr,
     dev: Option<&Link>,
 ) -> Result<route_get::RouteLookupResult> {
-    let by = dev.map(|dev| format!(" dev {}", dev.name));
-    let by = by.unwrap_or_default();
-    let found = route_get::lookup_route_to_ip(netlink, remote, dev.map(|dev| dev.index))
-        .or_fail_with(|| format!("there is no route to {remote}{by}"))
-        .map_err(|error| error.with_hint(format!("see `ip route get {remote}{by}`")))?;
-    if found.is_own {
+    let dev_suffix = dev.map(|dev| format!(" dev {}", dev.name));
+    let dev_suffix = dev_suffix.unwrap_or_default();
+    let route = route_get::lookup_route_to_ip(netlink, remote, dev.map(|dev| dev.index))
+        .or_fail_with(|| format!("there is no route to {remote}{dev_suffix}"))
+        .map_err(|error| error.with_hint(format!("see `ip route get {remote}{dev_suffix}`")))?;
+
+    if route.is_own {
         Err(Error::usage(format!(
             "the remote end {remote} is an address of this host"
         ))
         .with_hint("specify the other host's address"))
     } else {
-        Ok(found)
+        Ok(route)
     }
 }
 
-/// The kernel lets the route choose the address that Geneve is sent from.
+/// Rejects a `--local` address for Geneve that differs from the route's source, because the kernel
+/// always lets the route choose it.
 fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
     match (spec.local, source) {
         (Some(local), Some(source)) if spec.kind == TunnelKind::Geneve && local != source => {
@@ -153,7 +162,7 @@ fn check_geneve_source(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> 
     }
 }
 
-/// Whether a link was made for the record.
+/// Returns whether `link` was created for this tunnel record.
 fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     match link.alias.as_deref() {
         Some(alias) => alias == record.owner_mark(),
@@ -161,7 +170,7 @@ fn was_link_created_for_tunnel(record: &TunnelRecord, link: &Link) -> bool {
     }
 }
 
-/// The state of each of [`TunnelRecord::per_link_records`].
+/// Reads the kernel's state for each of [`TunnelRecord::per_link_records`].
 pub fn read_kernel_state_per_tunnel_link(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -173,62 +182,69 @@ pub fn read_kernel_state_per_tunnel_link(
         .collect()
 }
 
-/// The state of a tunnel's first link.
+/// Reads the kernel's state of a tunnel's first link.
 pub fn read_first_tunnel_link_state(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<TunnelKernelState> {
     let name = &record.name;
-    let cannot = || format!("cannot look up the tunnel `{name}`");
-    let mut have = TunnelKernelState {
+    let error_message = || format!("cannot look up the tunnel `{name}`");
+    let mut state = TunnelKernelState {
         accept_ra: sysctl::get("net/ipv6/conf/default/accept_ra"),
         ..TunnelKernelState::default()
     };
+
     if let Some(dev) = &record.dev {
-        let found = link::find(netlink, dev.as_str()).or_fail_with(cannot)?;
-        have.dev = found.map(|found| found.index);
+        let host_link = link::find(netlink, dev.as_str()).or_fail_with(error_message)?;
+        state.dev = host_link.map(|host_link| host_link.index);
     }
     if let Some(bridge) = &record.bridge {
-        let found = link::find(netlink, bridge.as_str()).or_fail_with(cannot)?;
-        have.bridge = found
-            .map(|found| require_link_is_bridge(bridge, found))
+        let host_link = link::find(netlink, bridge.as_str()).or_fail_with(error_message)?;
+        state.bridge = host_link
+            .map(|host_link| require_link_is_bridge(bridge, host_link))
             .transpose()?;
     }
-    let Some(link) = link::find(netlink, name.as_str()).or_fail_with(cannot)? else {
-        return Ok(have);
+
+    let Some(link) = link::find(netlink, name.as_str()).or_fail_with(error_message)? else {
+        return Ok(state);
     };
     if !was_link_created_for_tunnel(record, &link) {
         return Err(foreign_link_error(&link));
     }
-    have.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(cannot)?;
-    let addresses = addr::list(netlink).or_fail_with(cannot)?;
-    let own = addresses.iter().filter(|held| held.link == link.index);
-    have.addresses = own.map(|held| held.ip).collect();
+
+    state.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(error_message)?;
+    let addresses = addr::list(netlink).or_fail_with(error_message)?;
+    let link_addresses = addresses
+        .iter()
+        .filter(|address| address.link == link.index);
+    state.addresses = link_addresses.map(|address| address.ip).collect();
     if !record.routes.is_empty() {
-        let routes = route::list_main_table(netlink).or_fail_with(cannot)?;
-        let own = routes.iter().filter(|route| route.link == link.index);
-        have.routes = own.map(|route| route.destination).collect();
+        let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
+        let link_routes = routes.iter().filter(|route| route.link == link.index);
+        state.routes = link_routes.map(|route| route.destination).collect();
     }
-    if have
+
+    if state
         .bridge
         .as_ref()
         .is_some_and(|bridge| link.master == Some(bridge.index))
     {
-        have.vlans = Some(bridge_vlan::get_port_vlans(netlink, link.index).or_fail_with(cannot)?);
+        state.vlans =
+            Some(bridge_vlan::get_port_vlans(netlink, link.index).or_fail_with(error_message)?);
     }
     if record.encap.kind == TunnelKind::Vxlan {
-        have.peers = fdb::list_flood_remotes(netlink, link.index).or_fail_with(cannot)?;
+        state.peers = fdb::list_flood_remotes(netlink, link.index).or_fail_with(error_message)?;
     }
-    Ok(have)
+    Ok(state)
 }
 
-fn require_link_is_bridge(bridge: &IfName, found: Link) -> Result<Link> {
-    if found.is_bridge() {
-        return Ok(found);
+fn require_link_is_bridge(bridge: &IfName, link: Link) -> Result<Link> {
+    if link.is_bridge() {
+        return Ok(link);
     }
-    let kind = found.kind.as_deref().unwrap_or("network interface");
-    let other = Error::conflict(format!("`{bridge}` is a {kind}, not a bridge"));
-    Err(other.with_hint("see `netpipe bridge list`"))
+    let kind = link.kind.as_deref().unwrap_or("network interface");
+    let error = Error::conflict(format!("`{bridge}` is a {kind}, not a bridge"));
+    Err(error.with_hint("see `netpipe bridge list`"))
 }
 
 pub fn foreign_link_error(link: &Link) -> Error {
@@ -240,16 +256,16 @@ pub fn foreign_link_error(link: &Link) -> Error {
     .with_hint("specify another name, or remove that link if nothing needs it")
 }
 
-/// How a tunnel's local address stands to the host's addresses.
+/// Whether the host still has the source address that a tunnel uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SourceAddressStatus {
     Recorded,
-    /// The tunnel follows the host, and is to send from another address.
+    /// The host's address has changed, and the tunnel should send from the new address.
     Moved {
         from: IpAddr,
         to: IpAddr,
     },
-    /// The host lacks the address, and no other one may take its place.
+    /// The host no longer has this address, and no other address may replace it.
     Lost(IpAddr),
 }
 
@@ -257,41 +273,47 @@ pub fn detect_moved_or_lost_source_ip(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
 ) -> Result<SourceAddressStatus> {
-    let kept = record.encap.to_kernel_form();
-    let Some(local) = kept.local.filter(|ip| !ip.is_unspecified()) else {
+    let encap = record.encap.to_kernel_form();
+    let Some(local) = encap.local.filter(|ip| !ip.is_unspecified()) else {
         return Ok(SourceAddressStatus::Recorded);
     };
-    let cannot = || "cannot look up the underlay".to_owned();
-    let held = addr::list(netlink).or_fail_with(cannot)?;
-    let held: Vec<IpAddr> = held.iter().map(|one| one.ip.ip()).collect();
-    let mut index = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
-    let dev = record.dev.as_ref().and_then(&mut index);
-    let own = index(&record.name);
-    let way = record
+
+    let error_message = || "cannot look up the underlay".to_owned();
+    let host_addresses = addr::list(netlink).or_fail_with(error_message)?;
+    let host_ips: Vec<IpAddr> = host_addresses
+        .iter()
+        .map(|address| address.ip.ip())
+        .collect();
+
+    let mut index_of = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
+    let dev = record.dev.as_ref().and_then(&mut index_of);
+    let tunnel_index = index_of(&record.name);
+    let route = record
         .encap
         .remote
-        .and_then(|to| route_get::lookup_route_to_ip(netlink, to, dev).ok());
-    let way = way.filter(|way| !way.is_own && Some(way.link) != own);
-    let routed = way.and_then(|way| way.source);
+        .and_then(|remote| route_get::lookup_route_to_ip(netlink, remote, dev).ok());
+    let route = route.filter(|route| !route.is_own && Some(route.link) != tunnel_index);
+    let route_source = route.and_then(|route| route.source);
+
     Ok(decide_source_address_change(
         local,
         record.chosen_local,
-        &held,
-        routed,
+        &host_ips,
+        route_source,
     ))
 }
 
-/// Peers send to the address that the tunnel had at first, so it returns to that one when it can,
-/// and leaves any other only when it must.
+/// Chooses a tunnel's source address. Peers send to the tunnel's original address, so the tunnel
+/// returns to that address when it can, and leaves any other address only when it must.
 fn decide_source_address_change(
     local: IpAddr,
-    chosen: Option<IpAddr>,
-    held: &[IpAddr],
-    routed: Option<IpAddr>,
+    original: Option<IpAddr>,
+    host_ips: &[IpAddr],
+    route_source: Option<IpAddr>,
 ) -> SourceAddressStatus {
-    let candidates = [chosen, Some(local), chosen.and(routed)];
+    let candidates = [original, Some(local), original.and(route_source)];
     let mut candidates = candidates.into_iter().flatten();
-    match candidates.find(|ip| held.contains(ip)) {
+    match candidates.find(|ip| host_ips.contains(ip)) {
         Some(to) if to == local => SourceAddressStatus::Recorded,
         Some(to) => SourceAddressStatus::Moved { from: local, to },
         None => SourceAddressStatus::Lost(local),

@@ -1,4 +1,5 @@
-//! The bridges that carry netpipe's VLANs, and the ports whose frames the host need not track.
+//! Finds the bridges that carry netpipe's VLANs, and the ports whose frames need no connection
+//! tracking on the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,28 +12,30 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
-/// The table that exempts those ports from connection tracking.
+/// The nftables table that exempts VLAN ports from connection tracking.
 pub const NOTRACK_TABLE: &str = "netpipe-vlans";
 
-/// Which of a port's untagged frames the host does not track.
+/// Which of a port's untagged frames are exempt from connection tracking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotrackAllOrFragments {
     All,
-    /// The host is in this VLAN, so a bridged packet may be the answer to one that it has translated.
+    /// Only fragments are exempt. The host is in this VLAN, so a bridged packet may be the reply to
+    /// a packet that the host has translated.
     Fragments,
 }
 
-/// A bridge that filters VLANs, and is netpipe's or has one of its ports.
+/// A VLAN-filtering bridge that belongs to netpipe or has a port that does.
 #[derive(Debug)]
 pub struct VlanFilteringBridge {
     pub link: Link,
     pub ports: BTreeMap<String, NotrackAllOrFragments>,
-    /// Whether the frames of any of these ports may leave with a tag.
+    /// Whether frames from any of `ports` may leave the bridge with a VLAN tag.
     pub has_trunk: bool,
-    /// The families in which the host's firewall needs the tracking, so that it stays.
+    /// The IP families that stay tracked, because the host's firewall needs connection tracking for
+    /// them.
     pub tracked: Vec<IpFamily>,
-    /// The ports of GRE over IPv6, where [`NftExpr::ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in
-    /// net/ipv6/ip6_tunnel.c).
+    /// The ports that are GRE tunnels over IPv6, on which [`NftExpr::ToOwnMac`] matches every frame
+    /// (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
     pub gre6_ports: BTreeSet<String>,
     /// The host's MACs on the bridge that [`NftExpr::ToOwnMac`] does not cover.
     pub host_macs: BTreeSet<Mac>,
@@ -47,50 +50,56 @@ impl VlanFilteringBridge {
         let is_marked = |link: &&Link| {
             link.alias
                 .as_ref()
-                .is_some_and(|it| it.starts_with(OWNER_MARK_PREFIX))
+                .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
         };
         let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
-        let members = members.iter().filter(|it| it.bridge == bridge.index);
+        let members = members
+            .iter()
+            .filter(|member| member.bridge == bridge.index);
 
-        let [mut of_host, mut of_netpipe, mut tagged] = <[VlanSet; 3]>::default();
+        let [mut host_vlans, mut netpipe_vlans, mut tagged_vlans] = <[VlanSet; 3]>::default();
         for member in members.clone() {
             if member.is_bridge_itself() {
-                of_host = member.vlans.all_vlans();
+                host_vlans = member.vlans.all_vlans();
                 continue;
             }
-            tagged.insert_all(&member.vlans.tagged);
+            tagged_vlans.insert_all(&member.vlans.tagged);
             if bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
                 || marked.contains(&member.index)
             {
-                of_netpipe.insert_all(&member.vlans.all_vlans());
+                netpipe_vlans.insert_all(&member.vlans.all_vlans());
             }
         }
-        if !bridge.vlan_filtering || of_netpipe.is_empty() {
+        if !bridge.vlan_filtering || netpipe_vlans.is_empty() {
             return None;
         }
 
-        // Foreign ports in these VLANs count too: a connection that is tracked in only one direction is invalid.
+        // Include other programs' ports in these VLANs too: a connection that is tracked in only
+        // one direction is invalid.
         let mut ports = BTreeMap::new();
         let mut has_trunk = false;
-        for port in members.filter(|it| !it.is_bridge_itself() && is_nft_safe_name(&it.name)) {
-            let Some(vlan) = port.vlans.pvid.filter(|id| of_netpipe.contains(*id)) else {
+        for port in
+            members.filter(|member| !member.is_bridge_itself() && is_nft_safe_name(&member.name))
+        {
+            let Some(vlan) = port.vlans.pvid.filter(|id| netpipe_vlans.contains(*id)) else {
                 continue;
             };
-            has_trunk |= tagged.contains(vlan);
-            if !of_host.contains(vlan) {
+            has_trunk |= tagged_vlans.contains(vlan);
+            if !host_vlans.contains(vlan) {
                 ports.insert(port.name.clone(), NotrackAllOrFragments::All);
-            } else if tagged.contains(vlan) {
+            } else if tagged_vlans.contains(vlan) {
                 ports.insert(port.name.clone(), NotrackAllOrFragments::Fragments);
             }
         }
 
         let mut host_macs = list_upper_macs(bridge, links);
         host_macs.retain(|mac| Some(*mac) != bridge.mac);
-        let gre6 = links
-            .iter()
-            .filter(|it| it.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&it.name));
-        let gre6_ports = BTreeSet::from_iter(gre6.map(|it| it.name.clone()));
+        let gre6 = links.iter().filter(|link| {
+            link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
+        });
+        let gre6_ports = BTreeSet::from_iter(gre6.map(|link| link.name.clone()));
         host_macs.extend(bridge.mac.filter(|_| !gre6_ports.is_empty()));
+
         Some(Self {
             link: bridge.clone(),
             ports,
@@ -110,23 +119,24 @@ fn is_nft_safe_name(name: &str) -> bool {
 fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
     let uppers = links
         .iter()
-        .filter(|it| it.peer == Some(lower.index) && !it.peer_elsewhere);
+        .filter(|link| link.peer == Some(lower.index) && !link.peer_elsewhere);
     uppers
         .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
         .collect()
 }
 
-/// Whether br_netfilter handles tagged frames too. The administrator then wants VLANs to pass the host's rules.
+/// Returns whether br_netfilter also handles tagged frames. If so, the administrator wants VLAN
+/// traffic to pass the host's firewall rules.
 pub fn is_br_netfilter_on_for_vlans() -> bool {
     sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
 }
 
-/// Whether the kernel can have the table. The answer takes some 15 ms.
+/// Returns whether the kernel supports `notrack` in the bridge family. The check takes about 15 ms.
 pub fn is_bridge_notrack_supported() -> bool {
     NftFamily::Bridge.supports_exprs(&[NftExpr::NoTrack])
 }
 
-/// The host's bridges with VLANs, and the table as it is.
+/// A snapshot of the host's VLAN-filtering bridges and of the current notrack table.
 pub struct VlanBridgeNotrackSnapshot {
     pub links: Vec<Link>,
     pub bridges: Vec<VlanFilteringBridge>,
@@ -155,6 +165,7 @@ fn read_bridges_and_notrack_ports(
     if filtering.is_empty() {
         return Ok(Vec::new());
     }
+
     let members =
         bridge_vlan::list(host).or_fail_with(|| "cannot read the VLANs of bridges".into())?;
     let mut bridges = Vec::from_iter(
@@ -164,7 +175,7 @@ fn read_bridges_and_notrack_ports(
     );
 
     let mut probe = FirewallSimulator::open()?;
-    for bridge in bridges.iter_mut().filter(|it| !it.ports.is_empty()) {
+    for bridge in bridges.iter_mut().filter(|bridge| !bridge.ports.is_empty()) {
         for family in IpFamily::ALL {
             if is_br_netfilter_on_for_vlans()
                 || probe.has_stateful_rules(&bridge.link.name, family)?
@@ -182,7 +193,8 @@ mod tests {
     use super::*;
     use netpipe_spec::{PortVlans, VlanId};
 
-    /// A foreign bridge with the host in VLAN 1, access ports in VLANs 1, 10 and 20, and a trunk of netpipe's.
+    /// Returns the untracked ports of a foreign bridge that has the host in VLAN 1, access ports in
+    /// VLANs 1, 10 and 20, and a netpipe trunk with the VLANs `trunk`.
     fn list_untracked(trunk: &str) -> Vec<(String, NotrackAllOrFragments)> {
         let bridge = Link {
             index: 1,
@@ -210,12 +222,12 @@ mod tests {
                 vlans,
             });
 
-        let found = VlanFilteringBridge::from_vlan_memberships(
+        let filtering_bridge = VlanFilteringBridge::from_vlan_memberships(
             &bridge,
             &[tunnel],
             &Vec::from_iter(members),
         );
-        found.unwrap().ports.into_iter().collect()
+        filtering_bridge.unwrap().ports.into_iter().collect()
     }
 
     #[test]
