@@ -1,5 +1,5 @@
-//! Unused objects in Open vSwitch: ports and bridges with netpipe's mark and without a record, and
-//! the ports of other tools whose containers are gone.
+//! Cleans up Open vSwitch: removes ports and bridges that have netpipe's owner mark but no record,
+//! and warns about other tools' ports whose containers no longer exist.
 
 use std::collections::BTreeSet;
 
@@ -16,16 +16,18 @@ use netpipe_spec::{IfName, OvsdbRemote, escape_and_truncate};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 
-/// Goes through the switches of this host: the one that is found, and those of records.
+/// Removes orphans from every Open vSwitch database of this host: the default database, and those
+/// named in records.
 pub fn remove_orphans_in_all_ovsdbs(
     ctx: &Context,
     force: bool,
     pruned: &mut PruneReport,
 ) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
-    let known = records.into_iter().filter_map(|record| record.ovs_db);
-    let mut databases: BTreeSet<OvsdbRemote> = known.collect();
+    let recorded_dbs = records.into_iter().filter_map(|record| record.ovs_db);
+    let mut databases: BTreeSet<OvsdbRemote> = recorded_dbs.collect();
     databases.extend(ctx.has_ovs().then(|| ctx.ovsdb_address()));
+
     for db in databases {
         ctx.interrupt.fail_if_interrupted()?;
         if let Err(error) = remove_orphans_in_ovsdb(ctx, &db, force, pruned) {
@@ -45,8 +47,9 @@ fn remove_orphans_in_ovsdb(
     let mut netlink = ctx.open_host_netlink()?;
     let links = list_all_kernel_link_names(&mut netlink)?;
     let store = ctx.store_id()?;
-    let known = RecordedLinks::read(ctx, store)?;
-    let own = format_owner_mark(Some(store), &format!("{}/", ctx.host));
+    let recorded_links = RecordedLinks::read(ctx, store)?;
+    let mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
+
     for bridge in &bridges {
         for port in bridge.ports_except_local() {
             ctx.interrupt.fail_if_interrupted()?;
@@ -54,20 +57,23 @@ fn remove_orphans_in_ovsdb(
                 warn_of_stale_foreign_port(ctx, bridge, port, links.contains(&port.name));
                 continue;
             };
-            let owner = alias.strip_prefix(&own);
-            let Some(owner) = owner.filter(|_| !known.contains(&name, alias)) else {
+            let owner = alias.strip_prefix(&mark_prefix);
+            let Some(owner) = owner.filter(|_| !recorded_links.contains(&name, alias)) else {
                 continue;
             };
+
             let link = netpipe_context::links::find(&mut netlink, &name)?;
             if !force && link.as_ref().is_some_and(stray_links::is_cross_netns_veth) {
                 continue;
             }
-            let port = OrphanCandidate::new(ctx, &name, alias);
-            let removed = remove_port_if_unrecorded(&port, owner, &mut netlink, db, bridge);
-            let of = escape_and_truncate(&bridge.name);
-            let what = format!("port {name} of {of}: removed, it has no record");
-            pruned.add_outcome(what, removed);
+
+            let candidate = OrphanCandidate::new(ctx, &name, alias);
+            let removed = remove_port_if_unrecorded(&candidate, owner, &mut netlink, db, bridge);
+            let bridge_name = escape_and_truncate(&bridge.name);
+            let message = format!("port {name} of {bridge_name}: removed, it has no record");
+            pruned.add_outcome(message, removed);
         }
+
         if let (Some(alias), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
             && alias == auto_bridge_owner_mark(Some(store))
         {
@@ -76,22 +82,22 @@ fn remove_orphans_in_ovsdb(
                 &mut netlink,
                 db,
             );
-            let what = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
-            pruned.add_outcome(what, removed);
+            let message = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
+            pruned.add_outcome(message, removed);
         }
     }
     Ok(())
 }
 
-/// Says of a port that another tool left behind whose it is: netpipe deletes only its own.
+/// Warns about a stale port that another tool left behind. netpipe deletes only its own ports.
 fn warn_of_stale_foreign_port(
     ctx: &Context,
     bridge: &OvsBridgeRow,
     port: &OvsPortRow,
-    is_there: bool,
+    link_exists: bool,
 ) {
     let owner = OvsPortOwner::from_port(port);
-    if owner.foreign_tool_name().is_some() && port.is_system_port() && !is_there {
+    if owner.foreign_tool_name().is_some() && port.is_system_port() && !link_exists {
         let name = escape_and_truncate(&port.name);
         let bridge = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
@@ -101,7 +107,7 @@ fn warn_of_stale_foreign_port(
     }
 }
 
-/// Deletes the port of an attachment that has no record. Returns whether it did.
+/// Deletes the port of an attachment that has no record. Returns whether it was deleted.
 fn remove_port_if_unrecorded(
     port: &OrphanCandidate<'_>,
     owner: &str,
@@ -109,11 +115,12 @@ fn remove_port_if_unrecorded(
     db: &OvsdbRemote,
     bridge: &OvsBridgeRow,
 ) -> Result<bool> {
-    let _target = port.lock_target(owner)?;
-    let _bridge = port.ctx.lock_bridge(&bridge.name.parse()?)?;
+    let _target_lock = port.lock_target(owner)?;
+    let _bridge_lock = port.ctx.lock_bridge(&bridge.name.parse()?)?;
     if port.is_recorded()? {
         return Ok(false);
     }
+
     let db = db.clone();
     let name = port.name.clone();
     let mark = port.mark.to_owned();
@@ -121,7 +128,8 @@ fn remove_port_if_unrecorded(
     run_step_without_rollback(port.ctx, netlink, step).map(|()| true)
 }
 
-/// Deletes an unused bridge that an attachment created. Returns whether it did.
+/// Deletes an unused bridge that was created automatically for an attachment. Returns whether it
+/// was deleted.
 fn remove_auto_bridge_if_unused(
     bridge: &OrphanCandidate<'_>,
     netlink: &mut NetlinkSocket,
@@ -131,6 +139,7 @@ fn remove_auto_bridge_if_unused(
     let Some(_lock) = bridge.lock_if_unused()? else {
         return Ok(false);
     };
+
     let step = OvsStep::DelBridge {
         db: db.clone(),
         name: name.clone(),
@@ -138,6 +147,7 @@ fn remove_auto_bridge_if_unused(
         only_unused: true,
     };
     run_step_without_rollback(ctx, netlink, Step::Ovs(step))?;
+
     let facts = ovsdb::query_bridge_and_datapaths(
         &mut OvsdbClient::connect(db, &ctx.interrupt)?,
         name.as_str(),

@@ -1,4 +1,4 @@
-//! One pass over the objects of a host: `check`, `check --repair` and `gc`.
+//! Runs one pass over a host's objects, for `check`, `check --repair` and `gc`.
 
 use std::collections::HashSet;
 
@@ -14,17 +14,17 @@ use netpipe_context::Context;
 use netpipe_host::address::migration;
 use netpipe_spec::Target;
 
-/// The objects that a pass looks at.
+/// Which objects a pass checks.
 #[derive(Debug, Clone, Copy)]
 pub enum ReconcileScope<'a> {
     All,
-    /// All but the attachments of containers, whose engines may not run yet.
+    /// Everything except containers' attachments, because their engines may not be running yet.
     Host,
-    /// The attachments of a target, their bridges, routers and NAT.
+    /// One target's attachments, with their bridges, routers and NAT.
     Target(&'a Target),
 }
 
-/// An object, how it differed, and the result of its repair if one was tried.
+/// The outcome for one object: its drift, and the result of its repair if one was attempted.
 pub struct ObjectReconcileOutcome {
     pub kind: ObjectKind,
     pub object: Box<dyn ReconciledObject>,
@@ -33,21 +33,23 @@ pub struct ObjectReconcileOutcome {
 }
 
 impl ObjectReconcileOutcome {
-    /// Whether Docker is starting or stopping its container. A stopped one has no attachment.
+    /// Returns whether the object is an attachment whose container Docker is currently starting or
+    /// stopping. A stopped Docker container has no attachment.
     pub fn is_docker_starting_or_stopping(&self) -> bool {
         let is_absent = matches!(
             self.diff.remedy,
             Some(DriftRemedy::Start(_) | DriftRemedy::Prune)
         );
-        let of_docker = self
+        let docker_record = self
             .object
             .attachment_record()
-            .filter(|it| it.is_docker_endpoint());
-        of_docker.is_some_and(|it| is_absent || it.is_unfinished())
+            .filter(|record| record.is_docker_endpoint());
+        docker_record.is_some_and(|record| is_absent || record.is_unfinished())
     }
 }
 
-/// Passes a signal on, and leaves every other error to the caller.
+/// Splits a result: an interruption by a signal becomes the outer error, and any other result is
+/// returned for the caller to handle.
 fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
     match result {
         Err(error) if matches!(error.kind(), netpipe_base::ErrorKind::Interrupted(_)) => Err(error),
@@ -55,7 +57,8 @@ fn propagate_interrupt<T>(result: Result<T>) -> Result<Result<T>> {
     }
 }
 
-/// Compares one object. A failure counts as a difference, so that it hides no other object.
+/// Compares one object with the host. A failure is reported as drift, so that the other objects are
+/// still checked.
 pub fn compare_object_with_host(
     checker: &mut DriftChecker<'_>,
     object: &dyn ReconciledObject,
@@ -93,60 +96,72 @@ fn list_objects_in_scope(
     ctx: &Context,
     scope: ReconcileScope<'_>,
 ) -> Result<Vec<(ObjectKind, Box<dyn ReconciledObject>)>> {
-    let of_kind = |kind| move |object| (kind, object);
-    // The records are put right before the host is made to match them.
-    let mut wrong = match scope {
+    let with_kind = |kind| move |object| (kind, object);
+    // List record problems first, so that the records are corrected before the host is made to
+    // match them.
+    let mut record_problems = match scope {
         ReconcileScope::Host => Vec::new(),
         _ => ObjectKind::Records.list_objects(ctx)?,
     };
-    if let (ReconcileScope::Target(target), false) =
-        (scope, wrong.is_empty() || ctx.records.is_store_behind()?)
-    {
-        let own = WatchKey::Target(ctx.recorded_target_name(target)?);
-        wrong.retain(|one| one.watch_keys(ctx).contains(&own));
+    if let (ReconcileScope::Target(target), false) = (
+        scope,
+        record_problems.is_empty() || ctx.records.is_store_behind()?,
+    ) {
+        let target_key = WatchKey::Target(ctx.recorded_target_name(target)?);
+        record_problems.retain(|object| object.watch_keys(ctx).contains(&target_key));
     }
-    let mut all: Vec<_> = wrong
+
+    let mut objects: Vec<_> = record_problems
         .into_iter()
-        .map(of_kind(ObjectKind::Records))
+        .map(with_kind(ObjectKind::Records))
         .collect();
+
     if let ReconcileScope::Target(target) = scope {
-        let found = check::load_attachments_to_check(ctx, Some(target))?;
-        let used = WatchKey::for_links(found.records.iter().map(|record| &record.link));
+        let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
+        let used_links =
+            WatchKey::for_links(attachment_list.records.iter().map(|record| &record.link));
         let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
-        bridges.retain(|one| {
-            one.watch_keys(ctx)
+        bridges.retain(|object| {
+            object
+                .watch_keys(ctx)
                 .first()
-                .is_some_and(|it| used.contains(it))
+                .is_some_and(|key| used_links.contains(key))
         });
-        all.extend(bridges.into_iter().map(of_kind(ObjectKind::Bridge)));
-        let served = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
-        let networks = found
+        objects.extend(bridges.into_iter().map(with_kind(ObjectKind::Bridge)));
+
+        let managed_networks = netpipe_tenants::lookup::read_managed_networks(ctx)?.networks;
+        let networks: Vec<_> = attachment_list
             .records
             .iter()
-            .filter_map(|one| served.get(one.network.as_ref()?));
-        let networks: Vec<_> = networks.collect();
+            .filter_map(|record| managed_networks.get(record.network.as_ref()?))
+            .collect();
         if *target == Target::Host || networks.iter().any(|spec| spec.has_outbound_nat()) {
-            all.extend(
+            objects.extend(
                 ObjectKind::Nat
                     .list_objects(ctx)?
                     .into_iter()
-                    .map(of_kind(ObjectKind::Nat)),
+                    .map(with_kind(ObjectKind::Nat)),
             );
         }
+
         let tenants: Vec<_> = networks
             .iter()
             .filter_map(|spec| Some(spec.tenant.as_ref()?.to_string()))
             .collect();
         let mut routers = ObjectKind::Router.list_objects(ctx)?;
-        routers.retain(|one| one.name().is_some_and(|name| tenants.contains(&name)));
-        all.extend(routers.into_iter().map(of_kind(ObjectKind::Router)));
-        let attachments = attachment::attachments_to_reconciled_objects(found).into_iter();
-        all.extend(attachments.map(of_kind(ObjectKind::Attachment)));
-        return Ok(all);
+        routers.retain(|object| object.name().is_some_and(|name| tenants.contains(&name)));
+        objects.extend(routers.into_iter().map(with_kind(ObjectKind::Router)));
+
+        let attachments =
+            attachment::attachments_to_reconciled_objects(attachment_list).into_iter();
+        objects.extend(attachments.map(with_kind(ObjectKind::Attachment)));
+        return Ok(objects);
     }
+
     for kind in ObjectKind::ALL {
-        let objects = match (kind, scope) {
-            // Claims are only pruned, and each attachment reports the rules that it lacks.
+        let objects_of_kind = match (kind, scope) {
+            // Skip these kinds: Compose claims are only pruned, each attachment reports its own
+            // missing rules, and record problems are already listed.
             (ObjectKind::Claim | ObjectKind::Rules | ObjectKind::Records, _) => continue,
             (ObjectKind::Attachment, ReconcileScope::Host) => {
                 attachment::attachments_to_reconciled_objects(
@@ -158,13 +173,13 @@ fn list_objects_in_scope(
             ),
             _ => kind.list_objects(ctx)?,
         };
-        all.extend(objects.into_iter().map(of_kind(kind)));
+        objects.extend(objects_of_kind.into_iter().map(with_kind(kind)));
     }
-    Ok(all)
+    Ok(objects)
 }
 
-/// Compares the objects of a scope, and repairs them if asked. `progress` gets how many of how many
-/// are done.
+/// Compares the objects in `scope` with the host, and repairs them if `repair` is set. Calls
+/// `progress` with the number of finished objects and the total.
 pub fn check_or_repair_scope(
     ctx: &Context,
     scope: ReconcileScope<'_>,
@@ -172,15 +187,17 @@ pub fn check_or_repair_scope(
     progress: impl Fn(usize, usize),
 ) -> Result<Vec<ObjectReconcileOutcome>> {
     migration::backfill_host_addresses(ctx)?;
-    let mut all = list_objects_in_scope(ctx, scope)?;
+    let mut objects = list_objects_in_scope(ctx, scope)?;
     let mut checker = DriftChecker::new(ctx);
-    // A boot does not fail for a conflict that it cannot repair.
+
+    // Skip address conflicts at boot, so that the boot does not fail for a conflict that it cannot
+    // repair.
     if !matches!(scope, ReconcileScope::Host) {
-        let records: Vec<_> = all
+        let records: Vec<_> = objects
             .iter()
-            .filter_map(|(_, one)| one.attachment_record())
+            .filter_map(|(_, object)| object.attachment_record())
             .collect();
-        let found = duplicate_addresses::list_ip_conflict_objects(
+        let conflicts = duplicate_addresses::list_ip_conflict_objects(
             ctx,
             &records,
             !matches!(scope, ReconcileScope::Target(_)),
@@ -188,12 +205,17 @@ pub fn check_or_repair_scope(
         if matches!(scope, ReconcileScope::All) {
             checker.records = Some(records.into_iter().cloned().collect());
         }
-        all.extend(found.into_iter().map(|one| (ObjectKind::Records, one)));
+        objects.extend(
+            conflicts
+                .into_iter()
+                .map(|object| (ObjectKind::Records, object)),
+        );
     }
-    let total = all.len();
+
+    let total = objects.len();
     let mut findings = Vec::with_capacity(total);
-    for (nth, (kind, object)) in all.into_iter().enumerate() {
-        progress(nth, total);
+    for (index, (kind, object)) in objects.into_iter().enumerate() {
+        progress(index, total);
         findings.push(check_or_repair_object(
             ctx,
             &mut checker,
@@ -202,40 +224,46 @@ pub fn check_or_repair_scope(
             repair,
         )?);
     }
-    // A port's bridge may be one that a tunnel or an attachment has made since.
-    let mut repaired = findings.iter();
-    let last = repaired.rposition(|one| matches!(one.repair, Some(Ok(()))));
-    for one in &mut findings[..last.unwrap_or(0)] {
-        if one.kind == ObjectKind::Port && matches!(one.repair, Some(Err(_))) {
-            one.repair = Some(propagate_interrupt(one.object.repair(ctx, &one.diff))?);
+
+    // Retry failed port repairs: a later repair of a tunnel or an attachment may have created the
+    // port's bridge.
+    let mut outcomes = findings.iter();
+    let last_repaired = outcomes.rposition(|finding| matches!(finding.repair, Some(Ok(()))));
+    for finding in &mut findings[..last_repaired.unwrap_or(0)] {
+        if finding.kind == ObjectKind::Port && matches!(finding.repair, Some(Err(_))) {
+            finding.repair = Some(propagate_interrupt(
+                finding.object.repair(ctx, &finding.diff),
+            )?);
         }
     }
-    // Ports that have joined a bridge since its repair lack their VLANs.
-    for one in &mut findings[..last.unwrap_or(0)] {
-        if one.kind == ObjectKind::Bridge
-            && let Ok(diff) = one.object.compare_with_host(&mut checker)
+
+    // Check the bridges again: ports that joined a bridge after its repair still lack their VLANs.
+    for finding in &mut findings[..last_repaired.unwrap_or(0)] {
+        if finding.kind == ObjectKind::Bridge
+            && let Ok(diff) = finding.object.compare_with_host(&mut checker)
             && diff.remedy.is_some()
         {
-            one.repair = Some(propagate_interrupt(one.object.repair(ctx, &diff))?);
-            if one.diff.remedy.is_none() {
-                one.diff = diff;
+            finding.repair = Some(propagate_interrupt(finding.object.repair(ctx, &diff))?);
+            if finding.diff.remedy.is_none() {
+                finding.diff = diff;
             }
         }
     }
 
-    // It follows from what the other repairs have left. It has no record, so it is listed only if it differs.
+    // Check multicast snooping and connection tracking last, because they depend on the other
+    // repairs. They have no record, so they are listed only if they differ.
     if !matches!(scope, ReconcileScope::Target(_)) {
         let bridging = Box::new(SnoopingAndConntrackObject { repairs: repair });
-        let compared =
+        let finding =
             check_or_repair_object(ctx, &mut checker, ObjectKind::Rules, bridging, repair)?;
-        findings.extend(compared.diff.remedy.is_some().then_some(compared));
+        findings.extend(finding.diff.remedy.is_some().then_some(finding));
     }
     Ok(findings)
 }
 
-/// Prunes all objects of this host, and removes orphans. Objects that cannot be judged stay, and
-/// without `force` so do the orphans that containers use. `free_kept` frees the addresses that engines'
-/// drivers keep, and adds a line for each.
+/// Prunes all objects of this host, and removes orphans. An object whose state cannot be determined
+/// is kept. Without `force`, so are orphans that containers still use. `free_kept` frees the
+/// addresses that engines' drivers still reserve, and adds a report line for each.
 pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
     force: bool,
@@ -244,8 +272,10 @@ pub fn prune_objects_and_remove_orphans(
 ) -> Result<PruneReport> {
     migration::backfill_host_addresses(ctx)?;
     let mut pruned = PruneReport::default();
+
     for kind in ObjectKind::ALL.into_iter().rev() {
-        // A kept address would keep a claim's network from being removed.
+        // Free the reserved addresses before pruning Compose claims, because an address keeps a
+        // claim's network from being removed.
         if kind == ObjectKind::Claim {
             let freed = free_kept(ctx, &mut pruned.done);
             ctx.interrupt.fail_if_interrupted()?;
@@ -268,32 +298,37 @@ fn prune_objects_of_kind(
     progress: impl Fn(usize, usize),
     pruned: &mut PruneReport,
 ) -> Result<()> {
-    let all = kind.list_objects(ctx)?;
-    let total = all.len();
-    // An engine that hangs would hang once for every container.
-    let mut silent = HashSet::new();
-    for (nth, object) in all.into_iter().enumerate() {
+    let objects = kind.list_objects(ctx)?;
+    let total = objects.len();
+    // Skip an engine once it is unreachable, or every one of its containers would wait for the
+    // timeout.
+    let mut unreachable_engines = HashSet::new();
+
+    for (index, object) in objects.into_iter().enumerate() {
         ctx.interrupt.fail_if_interrupted()?;
-        progress(nth, total);
+        progress(index, total);
         let record = object.attachment_record();
         let record = record.filter(|record| matches!(record.owner.target, Target::Container(_)));
         let engine = record.map(|record| record.engine.clone());
-        if engine.is_some() && silent.contains(&engine) {
+        if engine.is_some() && unreachable_engines.contains(&engine) {
             continue;
         }
+
         let owner = object
             .attachment_record()
             .map(|record| record.owner.clone());
         let label = object.label();
         match object.prune(ctx) {
-            Ok(done) => {
-                let is_released = matches!(done, Some(PruneOutcome::Released(_)));
+            Ok(outcome) => {
+                let is_released = matches!(outcome, Some(PruneOutcome::Released(_)));
                 pruned.released.extend(owner.filter(|_| is_released));
-                pruned.done.extend(done.map(|it| format!("{label}: {it}")));
+                pruned
+                    .done
+                    .extend(outcome.map(|outcome| format!("{label}: {outcome}")));
             }
             Err(error) => {
                 if error.kind() == netpipe_base::ErrorKind::Unreachable {
-                    silent.insert(engine);
+                    unreachable_engines.insert(engine);
                 }
                 pruned.errors.push(Error::with_prefix(error, &label));
             }

@@ -1,4 +1,4 @@
-//! The tables of port security, apart from the attachments that they belong to.
+//! Checks and repairs the nftables tables for port security, separately from their attachments.
 
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::firewall::PortIngressTable;
 
-/// The attachments with port security. After a reload of the firewall, this restores their tables without asking an
-/// engine or entering a container.
+/// The attachments that have port security. After a firewall reload, their tables can be restored
+/// from here without querying an engine or entering a container.
 pub(super) struct PortSecurityAttachments(pub Vec<AttachmentRecord>);
 
 fn describe_outdated_port_rules(
@@ -39,15 +39,15 @@ impl ReconciledObject for PortSecurityAttachments {
     }
 
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
-        let line = |record| describe_outdated_port_rules(checker.ctx, record).transpose();
-        let lines: Result<_> = self.0.iter().filter_map(line).collect();
+        let describe = |record| describe_outdated_port_rules(checker.ctx, record).transpose();
+        let lines: Result<_> = self.0.iter().filter_map(describe).collect();
         lines.map(ObjectDiff::from_lines)
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {
-        let restore = |seen: &AttachmentRecord| {
-            let _lock = ctx.lock_target(&seen.owner.target)?;
-            if let Some(record) = ctx.registry()?.attachment(&seen.owner)?
+        let restore = |listed: &AttachmentRecord| {
+            let _lock = ctx.lock_target(&listed.owner.target)?;
+            if let Some(record) = ctx.registry()?.attachment(&listed.owner)?
                 && let Some(step) = port_security::write_nft_table_step(&record, None)
                 && describe_outdated_port_rules(ctx, &record)?.is_some()
             {
@@ -55,7 +55,9 @@ impl ReconciledObject for PortSecurityAttachments {
             }
             Ok(())
         };
-        // One failure must not leave the other ports open.
+
+        // Restore all ports before returning an error, so that one failure does not leave the other
+        // ports unprotected.
         let outcomes = Vec::from_iter(self.0.iter().map(restore));
         outcomes.into_iter().collect()
     }
@@ -68,9 +70,9 @@ pub(super) fn remove_unused_tables(ctx: &Context, pruned: &mut PruneReport) -> R
         .or_fail_with(|| "cannot list the tables of ports".into())?
     {
         if links::find(&mut host, &port)?.is_none() {
-            let what = format!("rules for {port}: removed, the port no longer exists");
+            let message = format!("rules for {port}: removed, the port no longer exists");
             let removed = run_step_without_rollback(ctx, &mut host, Step::DelUnusedPortTable(port));
-            pruned.add_outcome(what, removed.map(|()| true));
+            pruned.add_outcome(message, removed.map(|()| true));
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! Where the records are wrong, and not the host: changes that the store has lost, links without a
-//! record, and addresses with two holders. Only a fabric's repair of the last kind touches a link that is in use.
+//! Finds and repairs cases where the records are wrong instead of the host: changes that the store
+//! has lost, links without a record, and addresses with two owners. Only the repair of a disputed
+//! address in a fabric touches a link that is in use.
 
 use serde_json::{Value, json};
 
@@ -23,43 +24,50 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
     if ctx.records.is_store_behind()? {
         return Ok(box_as_reconciled_objects([Ok(StoreMissingChanges)]));
     }
+
     let tunnels = tunnel::list_unrecorded(ctx)?.into_iter();
-    let mut all = box_as_reconciled_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
-    all.extend(box_as_reconciled_objects(
+    let mut problems =
+        box_as_reconciled_objects(tunnels.map(|name| name.parse().map(UnrecordedTunnel)));
+    problems.extend(box_as_reconciled_objects(
         stray_links::find_all(ctx)?.into_iter().map(Ok),
     ));
-    // The copy has no addresses of other hosts.
+
+    // Skip these checks while the shared store is unreachable: the local copy lacks other hosts'
+    // addresses.
     if !ctx.records.is_offline() {
-        all.extend(box_as_reconciled_objects(
+        problems.extend(box_as_reconciled_objects(
             find_disputed_addresses(ctx)?.into_iter().map(Ok),
         ));
-        all.extend(crate::services::list_backend_services_not_in_store(ctx)?);
+        problems.extend(crate::services::list_backend_services_not_in_store(ctx)?);
     }
-    Ok(all)
+    Ok(problems)
 }
 
 fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
-    let written = ctx.records.journal_records().into_keys();
-    let written = written.filter(|key| keys::parse_network_and_ip(key).is_some());
-    let mut all = Vec::new();
-    for one in
-        registry.find_disputed_addresses(&registry.attachments()?.records, written.collect())?
+    let journal_keys = ctx.records.journal_records().into_keys();
+    let journal_keys = journal_keys.filter(|key| keys::parse_network_and_ip(key).is_some());
+
+    let mut disputes = Vec::new();
+    for dispute in registry
+        .find_disputed_addresses(&registry.attachments()?.records, journal_keys.collect())?
     {
-        // A bridge may have got the address while its target was gone, and keeps it.
-        let held = if one.holders.is_empty() {
-            registry.find_owner_on_segment(&one.network, one.ip)?
+        // Skip an address that a bridge took over while the attachment's target was down. The
+        // bridge keeps that address.
+        let segment_owner = if dispute.holders.is_empty() {
+            registry.find_owner_on_segment(&dispute.network, dispute.ip)?
         } else {
             None
         };
-        if held.is_none_or(|(_, held)| held.holder.is_none()) {
-            all.push(one);
+        if segment_owner.is_none_or(|(_, address_record)| address_record.holder.is_none()) {
+            disputes.push(dispute);
         }
     }
-    Ok(all)
+    Ok(disputes)
 }
 
-/// Only a command that changes nothing meets it: any other gives the changes back first.
+/// The problem that the store has lost recent changes. Only a read-only command finds it, because
+/// any other command first restores the changes.
 struct StoreMissingChanges;
 
 impl ReconciledObject for StoreMissingChanges {
@@ -110,22 +118,27 @@ impl ReconciledObject for StrayLink {
         {
             return Ok(());
         }
+
         let record = self.adopt_into_registry(ctx)?;
-        // The store may have given its addresses to others meanwhile.
+        // Check for conflicts: the store may have given the link's addresses to other owners
+        // meanwhile.
         let disputed = ctx
             .registry()?
             .find_disputed_addresses(&[record], [].into())?;
-        let words = disputed.iter().find_map(|one| {
-            let words = describe_address_conflict(one)?;
-            Some(format!("it has a record now, but {} is in {words}", one.ip))
+        let message = disputed.iter().find_map(|dispute| {
+            let message = describe_address_conflict(dispute)?;
+            Some(format!(
+                "it has a record now, but {} is in {message}",
+                dispute.ip
+            ))
         });
-        words.map_or(Ok(()), |words| Err(Error::conflict(words)))
+        message.map_or(Ok(()), |message| Err(Error::conflict(message)))
     }
 
     fn watch_keys(&self, _ctx: &Context) -> Vec<WatchKey> {
         let owner = self.owner.iter();
         owner
-            .map(|it| WatchKey::Target(it.target.clone()))
+            .map(|owner| WatchKey::Target(owner.target.clone()))
             .collect()
     }
 }
@@ -154,39 +167,46 @@ impl ReconciledObject for UnrecordedTunnel {
     }
 }
 
-/// Whether a rival is an engine's reservation on this host. Its engine does not find it there to free it.
-fn is_local_engine_reservation(ctx: &Context, rival: &AddressRecord) -> bool {
-    rival.owner.is_none() && rival.owner_host() == Some(&ctx.host)
+/// Returns whether an additional owner of an address is an engine's reservation on this host. The
+/// engine does not find such a reservation, and so never frees it.
+fn is_local_engine_reservation(ctx: &Context, owner_record: &AddressRecord) -> bool {
+    owner_record.owner.is_none() && owner_record.owner_host() == Some(&ctx.host)
 }
 
-fn has_unused_local_reservation(ctx: &Context, one: &DisputedAddress) -> Result<bool> {
-    let mut rivals = one.holders.iter().skip(1);
-    Ok(rivals.any(|it| is_local_engine_reservation(ctx, it))
-        && !stray_links::is_address_in_use(ctx, &one.network, one.ip)?)
+fn has_unused_local_reservation(ctx: &Context, dispute: &DisputedAddress) -> Result<bool> {
+    let mut extra_owners = dispute.holders.iter().skip(1);
+    Ok(
+        extra_owners.any(|owner_record| is_local_engine_reservation(ctx, owner_record))
+            && !stray_links::is_address_in_use(ctx, &dispute.network, dispute.ip)?,
+    )
 }
 
-/// The words for an address with several holders; none if it has only one.
-fn describe_address_conflict(one: &DisputedAddress) -> Option<String> {
-    let unlisted = one.unlisted.iter().map(AddressRecord::new_owned_by);
-    let all = one.holders.iter().cloned().chain(unlisted);
-    let all: Vec<_> = all.map(|holder| holder.describe_owner()).collect();
-    (all.len() > 1).then(|| format!("conflict: it belongs to {}", all.join(" and to ")))
+/// Describes the conflict for an address with several owners. Returns `None` if it has only one
+/// owner.
+fn describe_address_conflict(dispute: &DisputedAddress) -> Option<String> {
+    let unlisted = dispute.unlisted.iter().map(AddressRecord::new_owned_by);
+    let owners = dispute.holders.iter().cloned().chain(unlisted);
+    let owners: Vec<_> = owners.map(|owner| owner.describe_owner()).collect();
+    (owners.len() > 1).then(|| format!("conflict: it belongs to {}", owners.join(" and to ")))
 }
 
-/// The attachments of this host that lose the address in a fabric, each with the reason.
+/// Returns this host's attachments that lose the disputed address in a fabric, each with the
+/// reason.
 fn find_local_losers_of_ip_conflict<'d>(
     ctx: &Context,
-    one: &'d DisputedAddress,
+    dispute: &'d DisputedAddress,
 ) -> Result<Vec<(&'d AttachmentId, String)>> {
-    let rivals = one.holders.iter().skip(1);
-    let mut all = Vec::new();
-    for owner in rivals
-        .filter_map(|it| it.owner.as_ref())
-        .chain(&one.unlisted)
+    let extra_owners = dispute.holders.iter().skip(1);
+    let mut losers = Vec::new();
+    for owner in extra_owners
+        .filter_map(|owner_record| owner_record.owner.as_ref())
+        .chain(&dispute.unlisted)
     {
-        all.extend(evict::explain_lost_address_or_network(ctx, owner)?.map(|why| (owner, why)));
+        losers.extend(
+            evict::explain_lost_address_or_network(ctx, owner)?.map(|reason| (owner, reason)),
+        );
     }
-    Ok(all)
+    Ok(losers)
 }
 
 impl ReconciledObject for DisputedAddress {
@@ -196,9 +216,9 @@ impl ReconciledObject for DisputedAddress {
 
     fn json_id_fields(&self) -> Value {
         let unlisted = self.unlisted.iter().map(AddressRecord::new_owned_by);
-        let all = self.holders.iter().cloned().chain(unlisted);
-        let holders =
-            all.map(|one| json!({ "host": one.owner_host(), "holder": one.describe_owner() }));
+        let owners = self.holders.iter().cloned().chain(unlisted);
+        let holders = owners
+            .map(|owner| json!({ "host": owner.owner_host(), "holder": owner.describe_owner() }));
         let holders: Vec<_> = holders.collect();
         json!({ "network": self.network, "address": self.ip, "holders": holders })
     }
@@ -206,27 +226,30 @@ impl ReconciledObject for DisputedAddress {
     fn compare_with_host(&self, checker: &mut DriftChecker<'_>) -> Result<ObjectDiff> {
         let ctx = checker.ctx;
         if let Some(owner) = &self.unlisted {
-            // A command may have been at work between the reads of the record and of the address.
+            // Check again: a command may have changed the attachment between reading its record and
+            // reading the address.
             let record = ctx.registry()?.attachment(owner)?;
-            let now = ctx
+            let current_disputes = ctx
                 .registry()?
                 .find_disputed_addresses(record.as_slice(), [].into())?;
-            if !now.contains(self) {
+            if !current_disputes.contains(self) {
                 return Ok(ObjectDiff::default());
             }
         }
-        let lost = find_local_losers_of_ip_conflict(ctx, self)?.into_iter().map(|(owner, why)| {
+
+        let evictions = find_local_losers_of_ip_conflict(ctx, self)?.into_iter().map(|(owner, reason)| {
             let ip = self.ip;
 let ifname = &owner.ifname;
 let target = &owner.target;
             format!(
-                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {why}"
+                "conflict: `{ifname}` on `{target}` loses {ip} and is disconnected, because {reason}"
             )
         });
-        let lost: Vec<_> = lost.collect();
-        if !lost.is_empty() {
-            return Ok(ObjectDiff::from_lines(lost));
+        let evictions: Vec<_> = evictions.collect();
+        if !evictions.is_empty() {
+            return Ok(ObjectDiff::from_lines(evictions));
         }
+
         let unlisted = self.unlisted.as_ref().map(|owner| {
             let ifname = &owner.ifname;
             let target = &owner.target;
@@ -246,10 +269,12 @@ let target = &owner.target;
         let registry = ctx.registry()?;
         let losers = find_local_losers_of_ip_conflict(ctx, self)?;
         if !losers.is_empty() {
-            return losers
-                .iter()
-                .try_for_each(|(it, _)| evict::detach_if_evictable(ctx, it));
+            for (owner, _) in &losers {
+                evict::detach_if_evictable(ctx, owner)?;
+            }
+            return Ok(());
         }
+
         if let Some(owner) = &self.unlisted {
             let _lock = ctx.lock_target(&owner.target)?;
             if let Some(record) = registry.attachment(owner)? {
@@ -258,20 +283,28 @@ let target = &owner.target;
         } else if has_unused_local_reservation(ctx, self)? {
             return registry.update_address_owners(
                 &keys::address_key(&self.network, self.ip),
-                |all| {
-                    let rivals = all.split_off(all.len().min(1)).into_iter();
-                    all.extend(rivals.filter(|it| !is_local_engine_reservation(ctx, it)));
+                |owners| {
+                    let extra_owners = owners.split_off(owners.len().min(1)).into_iter();
+                    owners
+                        .extend(extra_owners.filter(|owner_record| {
+                            !is_local_engine_reservation(ctx, owner_record)
+                        }));
                 },
             );
         }
-        describe_address_conflict(self).map_or(Ok(()), |words| Err(Error::conflict(words)))
+        describe_address_conflict(self).map_or(Ok(()), |message| Err(Error::conflict(message)))
     }
 
     fn watch_keys(&self, ctx: &Context) -> Vec<WatchKey> {
-        let listed = self.holders.iter().filter_map(|one| one.owner.as_ref());
-        let own = listed
+        let listed = self
+            .holders
+            .iter()
+            .filter_map(|owner_record| owner_record.owner.as_ref());
+        let local_owners = listed
             .chain(&self.unlisted)
-            .filter(|it| it.host == ctx.host);
-        own.map(|it| WatchKey::Target(it.target.clone())).collect()
+            .filter(|owner| owner.host == ctx.host);
+        local_owners
+            .map(|owner| WatchKey::Target(owner.target.clone()))
+            .collect()
     }
 }

@@ -1,4 +1,5 @@
-//! The host's NAT, the hub of a fabric and the tenants' routers. They follow from the records of networks and hosts.
+//! Checks and repairs the host's NAT, a fabric's hub and the tenants' routers. Their desired state
+//! is derived from the records of networks and hosts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,25 +20,28 @@ use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
-/// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
+/// Lists the host's NAT and the host's network membership as objects to check. Each is listed if it
+/// is needed or has leftovers.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
-    let is_there = is_needed
+    let has_nat = is_needed
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Nat)?.is_empty();
     let is_member = !host_member::compare::list_host_attachments(ctx)?.is_empty()
         || !netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Member)?
             .is_empty();
-    let all = [
-        (is_there, ConvergeComponentId::Nat),
+
+    let components = [
+        (has_nat, ConvergeComponentId::Nat),
         (is_member, ConvergeComponentId::Member),
     ]
     .into_iter();
-    let mut all =
-        box_as_reconciled_objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
+    let mut objects = box_as_reconciled_objects(
+        components.filter_map(|(is_present, component)| is_present.then_some(Ok(component))),
+    );
     if is_needed {
-        all.extend(fabric_ports::list_object_if_ports_exist(ctx)?);
+        objects.extend(fabric_ports::list_object_if_ports_exist(ctx)?);
     }
-    Ok(all)
+    Ok(objects)
 }
 
 pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects> {
@@ -46,7 +50,7 @@ pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects
     ))
 }
 
-/// The routers that networks need, and those that are left without a network.
+/// Lists the routers that networks need, and leftover routers without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let tenants = lookup::tenant_names_with_network_or_router(ctx)?.into_iter();
     Ok(box_as_reconciled_objects(
@@ -89,7 +93,8 @@ impl ReconciledObject for ConvergeComponentId {
     }
 
     fn wait_for_running_commands(&self, ctx: &Context) -> Result<()> {
-        // Its links follow the MTU of their bridges.
+        // Also wait for link changes, because the component's links take their MTU from their
+        // bridges.
         drop(ctx.lock_link_changes()?);
         netpipe_tenants::wait_for_running_commands(ctx, self)
     }
@@ -100,28 +105,33 @@ impl ReconciledObject for ConvergeComponentId {
             Self::Hub => {
                 let name = ctx.store_id().map(names::fabric_hub_netns_name).into_iter();
                 let file = name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name)));
-                let key = FabricFileName::WireguardKey.path(&ctx.state_dir);
+                let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
                 file.chain(cookie.map(WatchKey::Namespace))
                     .chain([WatchKey::Firewall, WatchKey::Routing])
-                    .chain(key.exists().then_some(WatchKey::File(key)))
+                    .chain(key_file.exists().then_some(WatchKey::File(key_file)))
                     .collect()
             }
             Self::Nat => {
-                let served = lookup::read_managed_networks(ctx).unwrap_or_default();
-                let nat = served.nat_config();
+                let managed_networks = lookup::read_managed_networks(ctx).unwrap_or_default();
+                let nat = managed_networks.nat_config();
+
                 let bridges = WatchKey::for_links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
-                let mut all = [bridges, vec![WatchKey::Firewall, WatchKey::Routing]].concat();
-                all.extend(WatchKey::for_links(
-                    served.exits.values().filter_map(TenantExitSelector::link),
+                let mut keys = [bridges, vec![WatchKey::Firewall, WatchKey::Routing]].concat();
+                keys.extend(WatchKey::for_links(
+                    managed_networks
+                        .exits
+                        .values()
+                        .filter_map(TenantExitSelector::link),
                 ));
                 if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
-                    all.push(WatchKey::BridgePorts);
+                    keys.push(WatchKey::BridgePorts);
                 }
-                // Its tunnels have no records.
+                // Watch the Open vSwitch database too, because its tunnels have no records.
                 if ctx.has_ovs() {
-                    all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+                    keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
                 }
-                all
+
+                keys
             }
             Self::Member => vec![WatchKey::Firewall, WatchKey::Routing],
             Self::Router(tenant) => router_watch_keys(ctx, tenant, cookie),
@@ -147,33 +157,37 @@ impl ReconciledObject for ConvergeComponentId {
 }
 
 fn router_watch_keys(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec<WatchKey> {
-    let mut all = netns_file_watch_keys(ctx, tenant);
-    all.extend(cookie.map(WatchKey::Namespace));
-    all.extend(cookie.map(WatchKey::FirewallOf));
-    let wanted = ctx.store_id().and_then(|store| {
+    let mut keys = netns_file_watch_keys(ctx, tenant);
+    keys.extend(cookie.map(WatchKey::Namespace));
+    keys.extend(cookie.map(WatchKey::FirewallOf));
+
+    let desired = ctx.store_id().and_then(|store| {
         Ok(lookup::read_managed_networks(ctx)?.build_desired_router(tenant, store))
     });
-    let Ok(Some(router)) = wanted else {
-        return all;
+    let Ok(Some(router)) = desired else {
+        return keys;
     };
-    // `lan` and `host` follow the host's addresses.
+
+    // Watch the host's routes, because `lan` and `host` in access lists depend on the host's
+    // addresses.
     if access::router_has_access_table(ctx, tenant).unwrap_or(true) {
-        all.push(WatchKey::Routes);
+        keys.push(WatchKey::Routes);
     }
-    all.extend(WatchKey::for_links(
+    keys.extend(WatchKey::for_links(
         router.uplink.iter().map(|pair| &pair.outside),
     ));
     for leg in &router.legs {
-        all.extend(WatchKey::for_links([&leg.bridge, &leg.pair.outside]));
-        all.push(WatchKey::Firewall);
+        keys.extend(WatchKey::for_links([&leg.bridge, &leg.pair.outside]));
+        keys.push(WatchKey::Firewall);
         if ctx.has_ovs() {
-            all.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
+            keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
         }
     }
-    all
+    keys
 }
 
-/// The topic of a router that comes or goes.
+/// Returns the watch key for a router's namespace file, which fires when the router is created or
+/// deleted.
 pub(super) fn netns_file_watch_keys(ctx: &Context, tenant: &TenantName) -> Vec<WatchKey> {
     let name = ctx
         .store_id()
@@ -181,50 +195,57 @@ pub(super) fn netns_file_watch_keys(ctx: &Context, tenant: &TenantName) -> Vec<W
     Vec::from_iter(name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name))))
 }
 
-/// Removes the routers of tenants without networks, and in a fabric those without containers on this host.
+/// Removes the routers of tenants without networks. In a fabric, also removes the routers of
+/// tenants without containers on this host.
 pub(super) fn remove_unused_routers(
     ctx: &Context,
     force: bool,
     pruned: &mut PruneReport,
 ) -> Result<()> {
-    // A port on every host keeps its tenant's router.
+    // Remove unused fabric ports first, because a fabric port keeps its tenant's router alive.
     fabric_ports::remove_ports_without_backends(ctx, pruned);
+
     let routers = lookup::list_tenants_with_router(ctx)?;
     if routers.is_empty() {
         return Ok(());
     }
-    let mut with_network = BTreeSet::new();
-    let mut is_certain = true;
+
+    let mut tenants_with_network = BTreeSet::new();
+    let mut all_records_readable = true;
     for (_, record) in ctx.registry()?.network_record_results()? {
-        is_certain &= record.is_ok();
-        with_network.extend(record.ok().and_then(|record| record.spec.tenant));
+        all_records_readable &= record.is_ok();
+        tenants_with_network.extend(record.ok().and_then(|record| record.spec.tenant));
     }
-    let served = lookup::read_managed_networks(ctx)?;
+
+    let managed_networks = lookup::read_managed_networks(ctx)?;
     for tenant in &routers {
-        let reason = if served.tenants.contains_key(tenant) {
+        let reason = if managed_networks.tenants.contains_key(tenant) {
             "it has no container here"
-        } else if is_certain && !with_network.contains(tenant) {
+        } else if all_records_readable && !tenants_with_network.contains(tenant) {
             "it has no network"
         } else {
-            // A record that cannot be read may be this tenant's network.
+            // Keep the router: an unreadable record may be this tenant's network.
             continue;
         };
-        let done = netpipe_tenants::converge(ctx, ConvergeScope::UnusedRouter { tenant, force });
-        let done = done.map_err(|error| error.with_prefix(&format!("router of {tenant}")));
-        pruned.add_outcome(format!("router of {tenant}: removed, {reason}"), done);
+        let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedRouter { tenant, force });
+        let result = result.map_err(|error| error.with_prefix(&format!("router of {tenant}")));
+        pruned.add_outcome(format!("router of {tenant}: removed, {reason}"), result);
     }
     Ok(())
 }
 
 pub(super) fn remove_unused_nat(ctx: &Context, pruned: &mut PruneReport) {
-    let done = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
-    pruned.add_outcome("NAT: removed, no network needs it".into(), done);
-    if host_member::compare::list_host_attachments(ctx).is_ok_and(|all| all.is_empty()) {
-        let done =
+    let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
+    pruned.add_outcome("NAT: removed, no network needs it".into(), result);
+
+    if host_member::compare::list_host_attachments(ctx)
+        .is_ok_and(|attachments| attachments.is_empty())
+    {
+        let result =
             netpipe_tenants::converge(ctx, ConvergeScope::Part(&ConvergeComponentId::Member));
         pruned.add_outcome(
             "table netpipe-host: removed, the host is no member".into(),
-            done,
+            result,
         );
     }
 }

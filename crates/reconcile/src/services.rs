@@ -1,4 +1,4 @@
-//! Services: those that a backend has and the store lacks, and those without backends.
+//! Finds services that a backend has but the store lacks, and removes services without backends.
 
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ use netpipe_registry::service::ServiceNameAndVips;
 use netpipe_spec::{TenantName, join_with_commas};
 use netpipe_tenants::services;
 
-/// A service that the store does not have as a backend of this host has recorded it.
+/// A service of a local backend that is missing from the store, or has other addresses there.
 struct MissingService {
     backend: AttachmentId,
     tenant: TenantName,
@@ -30,13 +30,14 @@ pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<Reconc
     if backends.is_empty() {
         return Ok(Vec::new());
     }
+
     let stored = registry.services()?;
-    let mut all = Vec::new();
+    let mut missing = Vec::new();
     for record in &backends {
         for (id, service) in record.service_ids().zip(record.services()) {
             let stored = stored.get(&id);
             if stored.is_none_or(|stored| stored.addresses != service.addresses) {
-                all.push(Ok(MissingService {
+                missing.push(Ok(MissingService {
                     backend: record.owner.clone(),
                     tenant: id.0,
                     service: service.clone(),
@@ -44,7 +45,7 @@ pub(super) fn list_backend_services_not_in_store(ctx: &Context) -> Result<Reconc
             }
         }
     }
-    Ok(box_as_reconciled_objects(all))
+    Ok(box_as_reconciled_objects(missing))
 }
 
 impl ReconciledObject for MissingService {
@@ -62,7 +63,7 @@ impl ReconciledObject for MissingService {
         let ServiceNameAndVips { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
             None => "the store does not have the service".to_owned(),
-            // The repair of another backend has given it back.
+            // Repairing another backend has already restored the service.
             Some(stored) if stored.addresses == *addresses => return Ok(ObjectDiff::default()),
             Some(stored) => format!(
                 "the service has {}, but the backend has recorded {}",
@@ -82,7 +83,7 @@ impl ReconciledObject for MissingService {
     }
 }
 
-/// Removes the services without backends on any host, and frees their addresses.
+/// Removes the services that have no backend on any host, and frees their addresses.
 pub(super) fn remove_services_without_backends(
     ctx: &Context,
     pruned: &mut PruneReport,
@@ -94,6 +95,7 @@ pub(super) fn remove_services_without_backends(
     if ctx.records.is_awaiting_hosts_after_restore()? {
         return Ok(());
     }
+
     match services::allocate::remove_unused_services(ctx, |_| true, &pruned.released) {
         Ok(removed) => pruned
             .done
@@ -103,6 +105,7 @@ pub(super) fn remove_services_without_backends(
             })),
         Err(error) => pruned.errors.push(error.with_prefix("services")),
     }
+
     for (network, ip) in registry.free_orphan_service_addresses()? {
         let line = format!("address {ip} of {network}: freed, no service has it");
         pruned.done.push(line);
