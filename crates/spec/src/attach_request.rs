@@ -1,4 +1,4 @@
-//! One request to plug a target into a link.
+//! The request to attach a target to a link, and the checks that its parts are consistent.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -13,55 +13,63 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// The most addresses of one request. They are reserved in one transaction, which may have
-/// 128 operations (etcd's --max-txn-ops); three go for the record and its entries in the
-/// index of links, one is left.
+/// The maximum number of addresses in one request. All addresses are reserved in one transaction,
+/// which may have 128 operations (etcd's `--max-txn-ops`). The record and its link index entries
+/// take three operations, and one is spare.
 const MAX_ADDRESSES: usize = 124;
 
-/// Everything `netpipe attach` was asked for, each part well-formed by itself.
+/// The arguments and options of `netpipe attach`. Each field is well-formed, but only `validated`
+/// checks the fields against each other.
 #[derive(Debug, Clone)]
 pub struct AttachRequest {
-    /// The network namespace.
+    /// The container, process or network namespace that gets the new interface.
     pub target: Target,
     pub link: LinkSpec,
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,
-    /// The options. They can be used as fields of the request itself.
+    /// The link options. Through `Deref`, they are also accessible as fields of the request.
     pub config: AttachLinkOptions,
-    /// Whether the host's end is named as pipework does, if no name is given and that one is
-    /// free: `veth1pl4242` for `eth1` of process 4242.
+    /// Whether the host's veth end gets a pipework-style name, such as `veth1pl4242` for `eth1` of
+    /// process 4242. Applies only if the user gave no name and the pipework-style name is free.
     pub pid_names: bool,
     /// Whether the command is `pipework`.
     pub is_from_pipework: bool,
-    /// The switches that it needs on its Linux bridge.
+    /// The bridge and port flags that the attachment needs on its Linux bridge.
     pub bridge_flags: Vec<BridgeOrPortFlag>,
-    /// The far end, if the link is a veth pair to another target.
+    /// The other end of the veth pair, if the link connects two targets directly.
     pub peer: Option<VethPeerSpec>,
-    /// Whether its engine names all routes, so that a served network adds no default route.
+    /// Whether the container engine specifies all routes, so that a managed network must not add a
+    /// default route.
     pub own_routes: bool,
-    /// The ranges that `auto` draws from instead of the network's, and addresses that it leaves out.
+    /// The ranges from which `auto` allocates addresses. If empty, the network's ranges apply.
     pub ranges: Vec<AddressRange>,
+    /// The addresses that `auto` must not allocate.
     pub exclude: Vec<AddressRange>,
-    /// How what a new link sends is shaped.
+    /// The traffic shaping for packets that a newly created link sends.
     pub shape: Option<TrafficShape>,
-    /// The words by which the container itself asks for this at each start.
+    /// The attach arguments with which the container itself requests this attachment at each start.
+    /// `None` if the request came from elsewhere.
     pub at_start: Option<String>,
-    /// Whether an existing link leaves its services. Otherwise a request without services keeps them.
+    /// Whether to remove an existing link from its services. Without this flag, a request that
+    /// names no service leaves the link's services unchanged.
     pub no_service: bool,
 }
 
-/// The far end of a veth pair between two targets. The `peer` options describe it further.
+/// The other end of a veth pair between two targets. Its remaining settings are the `peer_*` fields
+/// of `AttachLinkOptions`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VethPeerSpec {
     pub target: Target,
-    /// The shaping of what it sends.
+    /// The traffic shaping for packets that the peer sends.
     pub shape: Option<TrafficShape>,
 }
 
 impl VethPeerSpec {
     pub fn new(target: Target) -> Self {
-        let shape = None;
-        Self { target, shape }
+        Self {
+            target,
+            shape: None,
+        }
     }
 }
 
@@ -80,7 +88,7 @@ impl DerefMut for AttachRequest {
 }
 
 impl AttachRequest {
-    /// A request without options.
+    /// Creates a request with default options.
     pub fn new(target: Target, link: LinkSpec, addresses: Vec<AddressSpec>) -> Self {
         Self {
             target,
@@ -100,7 +108,7 @@ impl AttachRequest {
         }
     }
 
-    /// Its link, as the user wrote it.
+    /// Formats the request's LINK argument as the user wrote it.
     pub fn format_link_arg(&self) -> String {
         match (&self.peer, self.link.kind, &self.network) {
             (Some(peer), ..) => format!("{}:{}", LinkKind::Veth, peer.target),
@@ -109,20 +117,21 @@ impl AttachRequest {
         }
     }
 
-    /// Whether it touches more than its target and the link: a router, the host's ports, or what
-    /// [`Self::needs_peer_nic_or_lease`] names.
+    /// Returns whether the request affects more than its target and link: a router, published host
+    /// ports, a second target, a host NIC, or a DHCP server.
     pub fn touches_shared_resources(&self) -> bool {
         self.link.kind == Some(LinkKind::Routed)
             || !self.publish.is_empty()
             || self.needs_peer_nic_or_lease()
     }
 
-    /// Whether it needs another target, a NIC of the host, or a server.
+    /// Returns whether the request needs a second target, a physical NIC of the host, or an address
+    /// from DHCP or SLAAC.
     pub fn needs_peer_nic_or_lease(&self) -> bool {
         self.peer.is_some() || self.link.kind == Some(LinkKind::Phys) || self.wants_lease()
     }
 
-    /// The addresses given as literals.
+    /// Returns the static addresses, skipping keywords such as `auto` and `dhcp`.
     pub fn static_addresses(&self) -> impl Iterator<Item = &StaticAddress> {
         self.addresses.iter().filter_map(|address| match address {
             AddressSpec::Static(address) => Some(address),
@@ -130,25 +139,40 @@ impl AttachRequest {
         })
     }
 
-    /// The static addresses of both ends.
+    /// Returns the static IP addresses of the target, followed by the addresses of the veth peer.
     pub fn static_ips_of_both_ends(&self) -> impl Iterator<Item = IpAddr> {
-        let given = self.static_addresses().chain(&self.peer_addresses);
-        given.map(|address| address.ip.ip())
+        self.static_addresses()
+            .chain(&self.peer_addresses)
+            .map(|address| address.ip.ip())
     }
 
-    /// The addresses that may be reserved ones.
+    /// Returns the IP addresses that the request may take from a reservation: all static addresses
+    /// with `--reserved`, and none without.
     pub fn requested_reserved_ips(&self) -> Vec<IpAddr> {
-        self.static_ips_of_both_ends()
-            .filter(|_| self.reserved)
-            .collect()
+        if self.reserved {
+            self.static_ips_of_both_ends().collect()
+        } else {
+            Vec::new()
+        }
     }
 
-    /// Whether a server or router is asked for any address.
+    /// Returns whether any address is to come from DHCP, DHCPv6 or SLAAC.
     pub fn wants_lease(&self) -> bool {
-        self.wants_lease_for_family(true) || self.wants_lease_for_family(false)
+        self.wants_ipv4_lease() || self.wants_ipv6_lease()
     }
 
-    /// Whether a server or router is asked for addresses of that family.
+    /// Returns whether an IPv4 address is to come from DHCP.
+    pub fn wants_ipv4_lease(&self) -> bool {
+        self.wants_lease_for_family(true)
+    }
+
+    /// Returns whether an IPv6 address is to come from DHCPv6 or SLAAC.
+    pub fn wants_ipv6_lease(&self) -> bool {
+        self.wants_lease_for_family(false)
+    }
+
+    /// Returns whether an IPv4 address (if `v4`) or an IPv6 address is to come from DHCP, DHCPv6 or
+    /// SLAAC.
     pub fn wants_lease_for_family(&self, v4: bool) -> bool {
         self.addresses.iter().any(|address| match address {
             AddressSpec::Dhcp => v4,
@@ -157,23 +181,28 @@ impl AttachRequest {
         })
     }
 
-    /// Whether an address is to be chosen by netpipe.
+    /// Returns whether the addresses include `auto`, which makes netpipe allocate an address.
     pub fn wants_auto_address(&self) -> bool {
         self.addresses.contains(&AddressSpec::Auto)
     }
 
     fn count_addresses_of_kind(&self, kind: AddressSpec) -> usize {
-        self.addresses.iter().filter(|one| **one == kind).count()
+        self.addresses
+            .iter()
+            .filter(|address| **address == kind)
+            .count()
     }
 
-    /// Checks that the parts agree with each other, and adds the routes that gateways need.
+    /// Checks that the fields are consistent with each other, and adds on-link routes for gateways
+    /// outside the link's subnets.
     ///
     /// # Errors
-    /// A usage error that names the parts at odds.
+    /// A usage error that names the conflicting arguments.
     pub fn validated(mut self) -> Result<Self> {
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
+
         if self.wants_auto_address() && self.no_register {
             return Err(
                 Error::usage("`auto` needs the registry, which --no-register turns off")
@@ -181,21 +210,24 @@ impl AttachRequest {
             );
         }
         self.check_reserved_option()?;
+
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
-        self.check_mtu(has_ipv6 || self.wants_lease_for_family(false))?;
+        self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
         if self.vlan_filtering && self.port_vlan().is_none() {
             return Err(Error::usage("--vlan-filtering needs a port with VLANs")
                 .with_hint("pass --vlan or --trunk as well"));
         }
         self.check_dhcp()?;
-        if let Some(key) = first_duplicate(self.sysctls.iter().map(|setting| &setting.key)) {
+        if let Some(key) = first_duplicate(self.sysctls.iter().map(|sysctl| &sysctl.key)) {
             return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
         }
+
         self.check_nic_options()?;
         self.check_port_security(self.link.kind)?;
         self.check_veth_peer()?;
         PortMapping::validate_list(&self.publish)?;
         ServiceName::check_count_and_duplicates(&self.services)?;
+
         self.add_onlink_gateway_routes();
         Ok(self)
     }
@@ -204,6 +236,7 @@ impl AttachRequest {
         if !self.reserved {
             return Ok(());
         }
+
         if self.no_register {
             return Err(
                 Error::usage("--reserved and --no-register exclude each other")
@@ -217,11 +250,12 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// Checks the far end of a veth pair against the near one.
+    /// Checks that the settings of the veth peer do not conflict with the settings of the target.
     fn check_veth_peer(&self) -> Result<()> {
         let Some(peer) = &self.peer else {
             return Ok(());
         };
+
         if peer.target == self.target {
             return Err(Error::usage(format!(
                 "both ends of the veth pair would be in `{}`",
@@ -233,24 +267,29 @@ impl AttachRequest {
             return Err(Error::usage("a veth pair between two targets has no VLANs")
                 .with_hint("leave out --vlan and --trunk, or plug both targets into a bridge"));
         }
+
         self.check_peer_addresses()?;
         self.check_mtu(
             self.peer_addresses
                 .iter()
                 .any(|address| address.ip.is_ipv6()),
         )?;
+
         match (&self.mac, &self.peer_mac) {
-            (Some(near), Some(far)) if near == far => {
-                Err(Error::usage(format!("both ends have the MAC {}", near.0)))
+            (Some(mac), Some(peer_mac)) if mac == peer_mac => {
+                Err(Error::usage(format!("both ends have the MAC {}", mac.0)))
             }
             _ => Ok(()),
         }
     }
 
     fn check_peer_addresses(&self) -> Result<()> {
-        let own = self.static_addresses().map(|address| address.ip.ip());
-        let mut seen: Vec<IpAddr> = own.collect();
-        let near = seen.len();
+        let mut seen_ips: Vec<IpAddr> = self
+            .static_addresses()
+            .map(|address| address.ip.ip())
+            .collect();
+        let target_ip_count = seen_ips.len();
+
         for address in &self.peer_addresses {
             if let Some(gateway) = address.gateway {
                 return Err(Error::usage(format!(
@@ -259,23 +298,25 @@ impl AttachRequest {
                 ))
                 .with_hint("put the gateway on an ADDRESS of TARGET"));
             }
+
             let ip = address.ip.ip();
-            match seen.iter().position(|other| *other == ip) {
-                Some(nth) if nth < near => {
+            match seen_ips.iter().position(|other| *other == ip) {
+                Some(index) if index < target_ip_count => {
                     return Err(Error::usage(format!("both ends have the address `{ip}`"))
                         .with_hint("give each end an address of its own"));
                 }
                 Some(_) => {
                     return Err(Error::usage(format!("address `{ip}` is given twice")));
                 }
-                None => seen.push(ip),
+                None => seen_ips.push(ip),
             }
         }
-        let count = seen.len() + usize::from(self.wants_auto_address());
-        let most = MAX_ADDRESSES - 1;
-        if count > most {
+
+        let count = seen_ips.len() + usize::from(self.wants_auto_address());
+        let max_count = MAX_ADDRESSES - 1;
+        if count > max_count {
             return Err(Error::usage(format!(
-                "{count} addresses are more than the {most} that a veth pair can have"
+                "{count} addresses are more than the {max_count} that a veth pair can have"
             )));
         }
         Ok(())
@@ -290,7 +331,8 @@ impl AttachRequest {
         }
     }
 
-    /// Checks what servers and routers are asked for.
+    /// Checks that the DHCP options and sysctls are consistent with the addresses `dhcp`, `dhcp6`
+    /// and `slaac`.
     fn check_dhcp(&self) -> Result<()> {
         if !self.dhcp_options().is_default() && !self.wants_lease() {
             return Err(Error::usage(
@@ -298,17 +340,19 @@ impl AttachRequest {
             )
             .with_hint("specify `dhcp` as ADDRESS"));
         }
+
         for kind in [AddressSpec::Dhcp, AddressSpec::Dhcp6, AddressSpec::Slaac] {
             if self.count_addresses_of_kind(kind) > 1 {
                 return Err(Error::usage(format!("`{kind}` is given twice")));
             }
         }
-        let follows = |setting: &&Sysctl| {
-            setting.key.ends_with("/accept_ra") || setting.key.ends_with("/autoconf")
+
+        let is_slaac_sysctl = |sysctl: &&Sysctl| {
+            sysctl.key.ends_with("/accept_ra") || sysctl.key.ends_with("/autoconf")
         };
-        match self.sysctls.iter().find(follows) {
-            Some(setting) if self.count_addresses_of_kind(AddressSpec::Slaac) > 0 => Err(
-                Error::usage(format!("`slaac` sets `{}` itself", setting.key))
+        match self.sysctls.iter().find(is_slaac_sysctl) {
+            Some(sysctl) if self.count_addresses_of_kind(AddressSpec::Slaac) > 0 => Err(
+                Error::usage(format!("`slaac` sets `{}` itself", sysctl.key))
                     .with_hint("leave one of them out"),
             ),
             _ => Ok(()),
@@ -317,6 +361,7 @@ impl AttachRequest {
 
     fn check_addresses(&self) -> Result<()> {
         const MAX_OPTION_VALUES: usize = 256;
+
         if self.addresses.is_empty() {
             return Err(Error::usage("no ADDRESS was given").with_hint(
                 "specify one such as 10.0.0.5/24, or `auto`, or `none` for a bare link",
@@ -340,6 +385,7 @@ impl AttachRequest {
                 "more than {MAX_OPTION_VALUES} routes, sysctls or aliases"
             )));
         }
+
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
             return Err(Error::usage("`none` excludes other addresses"));
         }
@@ -356,21 +402,21 @@ impl AttachRequest {
         Ok(())
     }
 
-    /// The default gateways, those behind `@` first.
+    /// Returns the default gateways: first from `ADDRESS@GATEWAY`, then from `--gateway`.
     pub fn all_gateways(&self) -> Vec<IpAddr> {
-        let behind = self
-            .static_addresses()
-            .filter_map(|address| address.gateway);
-        behind.chain(self.gateways.iter().copied()).collect()
+        self.static_addresses()
+            .filter_map(|address| address.gateway)
+            .chain(self.gateways.iter().copied())
+            .collect()
     }
 
-    /// Adds the routes by which gateways are reached that are in no subnet of the link.
+    /// Adds an on-link host route to each gateway that is in none of the link's subnets.
     fn add_onlink_gateway_routes(&mut self) {
         for gateway in self.all_gateways() {
-            let own = || self.static_addresses().map(|address| address.ip);
-            let is_near = own().any(|ip| ip.contains(gateway));
-            let is_apart = own().any(|ip| needs_onlink_gateway_route(ip, gateway));
-            if is_apart && !is_near && !has_onlink_route_to(&self.routes, gateway) {
+            let static_ips = || self.static_addresses().map(|address| address.ip);
+            let is_in_subnet = static_ips().any(|ip| ip.contains(gateway));
+            let needs_onlink_route = static_ips().any(|ip| needs_onlink_gateway_route(ip, gateway));
+            if needs_onlink_route && !is_in_subnet && !has_onlink_route_to(&self.routes, gateway) {
                 self.routes
                     .push(RouteSpec::new(IpNetwork::from(gateway), None));
             }
@@ -378,20 +424,26 @@ impl AttachRequest {
     }
 
     fn check_gateways(&self) -> Result<()> {
-        let given = self.all_gateways();
+        let gateways = self.all_gateways();
         for v4 in [true, false] {
-            let mut of_family = given.iter().filter(|gateway| gateway.is_ipv4() == v4);
-            if let (Some(first), Some(second)) = (of_family.next(), of_family.next()) {
+            let mut family_gateways = gateways.iter().filter(|gateway| gateway.is_ipv4() == v4);
+            if let (Some(first), Some(second)) = (family_gateways.next(), family_gateways.next()) {
                 return Err(Error::usage(format!(
                     "two default gateways: `{first}` and `{second}`"
                 ))
                 .with_hint("specify at most one for IPv4 and one for IPv6"));
             }
         }
+
         for gateway in &self.gateways {
             self.check_gateway_reachable(*gateway)?;
         }
-        if self.metric.is_some() && given.is_empty() && !self.default_route && !self.wants_lease() {
+
+        if self.metric.is_some()
+            && gateways.is_empty()
+            && !self.default_route
+            && !self.wants_lease()
+        {
             return Err(Error::usage("--metric needs a default route")
                 .with_hint("pass --gateway or --default-route, or `--route DST,metric=N`"));
         }
@@ -400,47 +452,58 @@ impl AttachRequest {
 
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
         let v4 = gateway.is_ipv4();
-        let own = self.static_addresses().filter(|own| own.ip.is_ipv4() == v4);
+        let family_addresses = self
+            .static_addresses()
+            .filter(|address| address.ip.is_ipv4() == v4);
         let mut reasons = Vec::new();
-        for address in own {
+        for address in family_addresses {
             match check_gateway_usable(address.ip, gateway) {
                 Ok(()) => return Ok(()),
                 Err(reason) => reasons.push(reason),
             }
         }
-        // The subnet may be one that is only going to be chosen or given.
-        let is_open = self.wants_auto_address() || self.wants_lease_for_family(v4);
-        if is_open || has_onlink_route_to(&self.routes, gateway) {
+
+        // With `auto` or a lease, the link's subnet is not known yet and may contain the gateway.
+        let is_subnet_unknown = self.wants_auto_address() || self.wants_lease_for_family(v4);
+        if is_subnet_unknown || has_onlink_route_to(&self.routes, gateway) {
             return Ok(());
         }
+
         Err(reasons.into_iter().next().unwrap_or_else(|| {
             Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
                 .with_hint("specify an address of its subnet as well")
         }))
     }
 
-    /// Refuses a route for packets from the link's own address if it is to have none.
-    fn check_route_table_has_source(&self, to: IpNetwork) -> Result<()> {
-        let mut own = self.static_addresses();
-        if self.wants_auto_address() || own.any(|own| own.ip.is_ipv4() == to.is_ipv4()) {
+    /// Checks that the link gets an address of the destination's family. A route in a custom table
+    /// applies only to packets from the link's own address.
+    fn check_route_table_has_source(&self, destination: IpNetwork) -> Result<()> {
+        let has_static_source = self
+            .static_addresses()
+            .any(|address| address.ip.is_ipv4() == destination.is_ipv4());
+        if self.wants_auto_address() || has_static_source {
             return Ok(());
         }
+
         Err(Error::usage(format!(
-            "the table of route `{to}` needs an address of the same family on the interface"
+            "the table of route `{destination}` needs an address of the same family on the interface"
         ))
         .with_hint("specify an ADDRESS of its family, or leave `table=` out"))
     }
 
     fn check_routes(&self) -> Result<()> {
-        for (nth, route) in self.routes.iter().enumerate() {
-            let to = route.destination;
-            let place = |route: &RouteSpec| (route.destination, route.metric, route.table);
-            let mut before = self.routes[..nth].iter();
-            if before.any(|other| place(other) == place(route)) {
-                return Err(Error::usage(format!("route `{to}` is given twice")));
+        for (index, route) in self.routes.iter().enumerate() {
+            let destination = route.destination;
+            let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
+            let mut earlier_routes = self.routes[..index].iter();
+            if earlier_routes.any(|other| route_key(other) == route_key(route)) {
+                return Err(Error::usage(format!(
+                    "route `{destination}` is given twice"
+                )));
             }
+
             if route.table.is_some() {
-                self.check_route_table_has_source(to)?;
+                self.check_route_table_has_source(destination)?;
             } else if route.is_default() {
                 return Err(Error::usage(
                     "a default route is given with --gateway or --default-route",
@@ -451,12 +514,13 @@ impl AttachRequest {
     }
 }
 
-/// Whether one of the routes says that a gateway is on the link itself, outside every subnet
-/// of it as it may be.
+/// Returns whether a route in the main table makes `gateway` reachable directly on the link, even
+/// if the gateway is outside all of the link's subnets.
 pub fn has_onlink_route_to(routes: &[RouteSpec], gateway: IpAddr) -> bool {
-    let in_main = routes.iter().filter(|route| route.table.is_none());
-    let mut on_link = in_main.filter(|route| route.via.is_none());
-    on_link.any(|route| route.destination.contains(gateway))
+    routes
+        .iter()
+        .filter(|route| route.table.is_none() && route.via.is_none())
+        .any(|route| route.destination.contains(gateway))
 }
 
 #[cfg(test)]
@@ -480,6 +544,7 @@ mod tests {
                 "{good:?} was refused"
             );
         }
+
         for bad in [
             "",
             "none 10.0.0.5/24",
@@ -499,18 +564,19 @@ mod tests {
 
     #[test]
     fn what_a_client_is_told_needs_a_client() {
-        let mut told = sample_request("10.0.0.5/24");
-        told.dhcp_hostname = Some("web".parse().unwrap());
-        assert!(told.clone().validated().is_err());
-        told.addresses.push("dhcp".parse().unwrap());
-        assert!(told.validated().is_ok());
+        let mut request = sample_request("10.0.0.5/24");
+        request.dhcp_hostname = Some("web".parse().unwrap());
+        assert!(request.clone().validated().is_err());
+
+        request.addresses.push("dhcp".parse().unwrap());
+        assert!(request.validated().is_ok());
     }
 
     #[test]
     fn a_gateway_must_be_on_the_link() {
-        let mut outside = sample_request("10.0.0.5/24");
-        outside.gateways = vec!["10.1.0.1".parse().unwrap()];
-        let error = outside.validated().unwrap_err().to_string();
+        let mut request = sample_request("10.0.0.5/24");
+        request.gateways = vec!["10.1.0.1".parse().unwrap()];
+        let error = request.validated().unwrap_err().to_string();
         assert!(error.contains("outside 10.0.0.0/24"), "{error}");
     }
 
@@ -521,16 +587,17 @@ mod tests {
         assert_eq!(routes("198.51.100.9/32@203.0.113.1"), to_gateway);
         assert_eq!(routes("203.0.113.7/24 198.51.100.9/32@203.0.113.1"), []);
         assert_eq!(routes("fd00::5/128@fe80::1"), []);
-        let mut given = sample_request("198.51.100.9/32");
-        given.gateways = vec!["203.0.113.1".parse().unwrap()];
-        assert_eq!(given.validated().unwrap().config.routes, to_gateway);
+
+        let mut request = sample_request("198.51.100.9/32");
+        request.gateways = vec!["203.0.113.1".parse().unwrap()];
+        assert_eq!(request.validated().unwrap().config.routes, to_gateway);
     }
 
     #[test]
     fn a_sysctl_is_given_once() {
-        let mut twice = sample_request("none");
+        let mut request = sample_request("none");
         let settings = ["net.ipv4.ip_forward=1", "net/ipv4/ip_forward=0"];
-        twice.sysctls = settings.map(|text| text.parse().unwrap()).into();
-        assert!(twice.validated().is_err());
+        request.sysctls = settings.map(|text| text.parse().unwrap()).into();
+        assert!(request.validated().is_err());
     }
 }
