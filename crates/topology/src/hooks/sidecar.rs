@@ -1,4 +1,5 @@
-//! The work inside a sidecar: runs and records each hook, and ends the run after the last one.
+//! The part of netpipe that runs inside a Compose sidecar: runs and records each hook, and finishes
+//! the run after the last hook.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,28 +23,31 @@ use netpipe_spec::topology::PostStartHookCountByService;
 use netpipe_spec::{Target, escape_and_truncate};
 use netpipe_sys::host_mount_namespace::path_into_own_container_root;
 
-/// A sidecar that has run this long without a hook has had its last one.
+/// If no hook arrives for this long, the sidecar assumes that the last hook has run.
 const HOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keeps the record far below a store's limit on values.
+/// The maximum number of hooks per run, which keeps the record far below the store's limit on value
+/// size.
 const MAX_HOOKS: usize = 500;
 
-/// Exists in a sidecar's own file system once it has had a hook. `netpipe-hook` creates it too.
+/// A marker file in the sidecar's own file system, created once a hook has run. `netpipe-hook`
+/// creates it too.
 const HOOKS_RAN_MARKER_FILE: &str = "/.netpipe-hooks";
 
-/// No Compose file is longer, in bytes.
+/// The maximum number of bytes read from a Compose file.
 const MAX_COMPOSE_FILE_BYTES: u64 = 4 << 20;
 
-/// The length of the IDs that Docker prints.
+/// The length of the short container IDs that Docker prints.
 const SHORT_ID_LEN: usize = 12;
 
-/// This process as a part of a Compose sidecar.
+/// The Compose sidecar container that this process runs in.
 pub struct OwnComposeSidecarContext {
     sidecar: OwnSidecarContainer,
+    /// The number of `post_start` hooks of each service, according to the Compose files.
     outline: PostStartHookCountByService,
 }
 
-/// A locked project, whose record has got one more hook.
+/// A locked project whose record has just had a hook added.
 struct HookInProgress {
     project: LockedProjectHooks,
     before: ProjectHooksRecord,
@@ -51,7 +55,8 @@ struct HookInProgress {
     is_repeat: bool,
 }
 
-/// None unless all files are on this host. Compose may have read its input, or have run on another machine.
+/// Counts each service's hooks in the Compose files. Returns `None` unless all files are on this
+/// host: Compose may have read its stdin, or have run on another machine.
 fn count_hooks_in_compose_files(files: &[PathBuf]) -> Option<PostStartHookCountByService> {
     let mut texts = Vec::new();
     for path in files {
@@ -65,7 +70,8 @@ fn count_hooks_in_compose_files(files: &[PathBuf]) -> Option<PostStartHookCountB
 }
 
 impl OwnComposeSidecarContext {
-    /// None if Compose has not created this container.
+    /// Looks up the container that this process runs in. Returns `None` if Compose did not create
+    /// it.
     pub fn find_for_own_container(ctx: &Context) -> Result<Option<Self>> {
         Ok(ctx
             .connect_engine()?
@@ -76,20 +82,21 @@ impl OwnComposeSidecarContext {
             }))
     }
 
-    /// The project's services. One without a container is known from the files, the sidecar's dependencies or a hook.
+    /// Returns the project's services with their containers. A service without a container is
+    /// included if the Compose files, the sidecar's dependencies or a hook name it.
     pub fn list_services(&self, ctx: &Context) -> Result<ContainerNamesByService> {
         let mut services = group_container_names_by_service(
             &ctx.connect_engine()?
                 .list_project_containers(&self.sidecar.project, &ctx.interrupt)?,
         );
         let hooks = self.read_hooks(ctx)?;
-        let named = hooks.iter().filter_map(|hook| match hook.target()? {
+        let hook_services = hooks.iter().filter_map(|hook| match hook.target()? {
             HookTarget::Service(name) => Some(name),
             HookTarget::Single(_) => None,
         });
 
         let declared = self.outline.0.keys().chain(&self.sidecar.dependencies);
-        for name in declared.chain(named) {
+        for name in declared.chain(hook_services) {
             services.entry(name.to_string()).or_default();
         }
         Ok(services)
@@ -106,7 +113,8 @@ impl OwnComposeSidecarContext {
             .unwrap_or_default())
     }
 
-    /// Whether an earlier run has had this hook. Only such a hook can do without a shared store.
+    /// Returns whether an earlier run has recorded this hook. Only a recorded hook can run while a
+    /// shared store is unreachable.
     pub fn is_hook_recorded(&self, ctx: &Context, request: &HookCommand) -> Result<bool> {
         Ok(self
             .read_hooks(ctx)?
@@ -114,20 +122,22 @@ impl OwnComposeSidecarContext {
             .any(|hook| hook.request == *request && !hook.expired))
     }
 
-    /// Refuses a word that only begins a container's ID: it is far more likely a service that has no container.
+    /// Rejects a target that matches only as a short prefix of a container's ID, because it is far
+    /// more likely to be a service that has no container.
     pub fn reject_container_id_prefix(&self, ctx: &Context, target: &Target) -> Result<()> {
-        let Target::Container(word) = target else {
+        let Target::Container(name) = target else {
             return Ok(());
         };
-        if word.len() < SHORT_ID_LEN
+
+        if name.len() < SHORT_ID_LEN
             && !ctx
                 .connect_engine()?
                 .list_container_names(&ctx.interrupt)
-                .contains(word)
+                .contains(name)
         {
             let project = &self.sidecar.project;
             return Err(Error::not_found(format!(
-                "`{word}` is neither a container nor a known service of project `{project}`"
+                "`{name}` is neither a container nor a known service of project `{project}`"
             ))
             .with_hint("if it is a service, add it to the sidecar's `depends_on`"));
         }
@@ -157,7 +167,7 @@ impl OwnComposeSidecarContext {
             );
         }
 
-        // The rest of this run may still repeat a hook that has expired.
+        // Do not prune yet: the rest of this run may still repeat a hook that has expired.
         project.record.prunes = false;
         let (position, is_repeat) = upsert_hook_in_list(&mut project.record.hooks, &run, request);
         Ok(HookInProgress {
@@ -168,7 +178,8 @@ impl OwnComposeSidecarContext {
         })
     }
 
-    /// Applies an `attach` or `shape` hook to all its running containers, or to none, and records it.
+    /// Applies an `attach` or `shape` hook to all of its running containers, or to none, and
+    /// records the hook.
     pub fn apply_and_record_link_hook(
         &self,
         ctx: &Context,
@@ -205,7 +216,9 @@ impl OwnComposeSidecarContext {
             is_repeat,
         } = self.lock_project_and_add_hook(ctx, hook)?;
         let _lock = acquire_hook_objects_file_lock(ctx)?;
-        // The record names an object before it exists, or a repeat after a crash would take it for a command's.
+
+        // Record the objects as owned before creating them. Otherwise, a repeat after a crash would
+        // treat them as created manually.
         let hooks = std::mem::replace(&mut project.record.hooks, before.hooks.clone());
         project.track_objects_as_owned(&request.list_objects())?;
         project.save()?;
@@ -220,48 +233,53 @@ impl OwnComposeSidecarContext {
         project.save()
     }
 
-    /// Forgets the hooks whose effects another hook has just removed, such as a `detach` in `pre_stop`.
+    /// Deletes the records of hooks whose effects another hook has just removed, such as a `detach`
+    /// in `pre_stop`.
     pub fn delete_undone_hook_records(&self, ctx: &Context) -> Result<()> {
         let mut project = LockedProjectHooks::lock_and_load(ctx, &self.sidecar.project)?;
         for hook in std::mem::take(&mut project.record.hooks) {
-            let existing = hook
+            let links_exist = hook
                 .links
                 .iter()
                 .map(|link| project.has_interface(link))
                 .collect::<Result<Vec<_>>>()?;
-            if existing.is_empty() || existing.contains(&true) {
+            if links_exist.is_empty() || links_exist.contains(&true) {
                 project.record.hooks.push(hook);
             }
         }
+
         project.untrack_lost_objects()?;
         project.save()
     }
 
-    /// Waits for the last hook. Returns whether this run says which hooks the project has.
+    /// Waits for the last hook. Returns whether this run defines the project's complete set of
+    /// hooks.
     ///
     /// # Errors
-    /// If a hook has failed or was skipped, so that the sidecar stops and the next `up` runs all hooks again.
+    /// Fails if a hook has failed or was skipped, so that the sidecar stops and the next `up` runs
+    /// all hooks again.
     pub fn wait_for_last_hook(&self, ctx: &Context) -> Result<bool> {
         if self.sidecar.is_one_off {
             return Ok(false);
         }
 
-        let has_hooks = path_into_own_container_root(Path::new(HOOKS_RAN_MARKER_FILE));
-        let note_hook = || drop(std::fs::File::create(&has_hooks));
+        let marker_path = path_into_own_container_root(Path::new(HOOKS_RAN_MARKER_FILE));
+        let create_marker = || drop(std::fs::File::create(&marker_path));
         match ctx.connect_engine()?.wait_for_compose_hooks(
             &self.sidecar,
             HOOK_IDLE_TIMEOUT,
             &ctx.interrupt,
-            &note_hook,
+            &create_marker,
         )? {
             SidecarHooksOutcome::Succeeded { commands } => {
                 self.check_all_hooks_ran(commands).map(|()| true)
             }
             // `docker restart`, restart policies and updaters start a sidecar without its hooks.
-            SidecarHooksOutcome::NoneRan if has_hooks.exists() => Ok(false),
+            SidecarHooksOutcome::NoneRan if marker_path.exists() => Ok(false),
             SidecarHooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
             SidecarHooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
-            // By this exit code, `status` tells a failed hook from an engine that has gone away.
+            // Use a usage error: its exit code lets `status` distinguish a failed hook from an
+            // engine that has stopped.
             SidecarHooksOutcome::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
                 escape_and_truncate(&command)
@@ -277,15 +295,16 @@ impl OwnComposeSidecarContext {
             .any(|hook| hook.run.config_hash == self.sidecar.config_hash))
     }
 
-    /// An interrupted `up` leaves no other trace, and its remaining hooks must not count as removed.
-    fn check_all_hooks_ran(&self, ran: usize) -> Result<()> {
+    /// Fails if fewer hooks ran than the Compose files declare. An interrupted `up` leaves no other
+    /// trace, and its remaining hooks must not be treated as removed.
+    fn check_all_hooks_ran(&self, hooks_run: usize) -> Result<()> {
         let declared = self
             .outline
             .0
             .get(&self.sidecar.service)
             .copied()
             .unwrap_or(0);
-        if ran < declared {
+        if hooks_run < declared {
             let files = Vec::from_iter(
                 self.sidecar
                     .files
@@ -293,7 +312,7 @@ impl OwnComposeSidecarContext {
                     .map(|path| escape_and_truncate(&path.to_string_lossy())),
             );
             return Err(Error::usage(format!(
-                "Compose has run only {ran} of the {declared} hooks in {}",
+                "Compose has run only {hooks_run} of the {declared} hooks in {}",
                 files.join(", ")
             ))
             .with_hint("run `docker compose up` again")
@@ -314,7 +333,7 @@ impl OwnComposeSidecarContext {
         let mut project = self.lock_project(ctx)?;
         let run = current_or_next_sidecar_run(&project.record.hooks, &self.sidecar);
         mark_unrepeated_hooks_expired(&mut project.record.hooks, &run, &project.containers);
-        // From here on, the agent finishes the work if this process cannot.
+        // Once this flag is saved, the agent finishes the pruning if this process cannot.
         project.record.prunes = true;
         project.save()?;
 
@@ -345,7 +364,8 @@ impl LockedProjectHooks {
         Ok(effects)
     }
 
-    /// Leaves an `attach` hook without a running container to the agent.
+    /// Checks that an `attach` hook without a running container is valid, and that an agent is
+    /// running to apply it later.
     fn check_agent_can_attach_later(&self, position: usize) -> Result<()> {
         let HookCommand::Attach(hook) = &self.record.hooks[position].request else {
             return Ok(());
@@ -374,20 +394,21 @@ impl LockedProjectHooks {
     ) -> Error {
         match self.roll_back(before, position) {
             Ok(()) => error,
-            Err(why) => error.with_hint(format!(
-                "not all was rolled back ({why}): netpipe check --repair"
+            Err(rollback_error) => error.with_hint(format!(
+                "not all was rolled back ({rollback_error}): netpipe check --repair"
             )),
         }
     }
 
-    /// Undoes the hook at `position` by applying the earlier hooks again to the interfaces that it has changed.
+    /// Rolls back the hook at `position`, by applying the earlier hooks again to the interfaces
+    /// that it changed.
     fn roll_back(&mut self, before: ProjectHooksRecord, position: usize) -> Result<()> {
         self.ctx.interrupt.clear_received_signal();
-        let failed = std::mem::replace(&mut self.record, before)
+        let failed_hook = std::mem::replace(&mut self.record, before)
             .hooks
             .swap_remove(position);
-        if matches!(failed.request, HookCommand::Shape(_)) {
-            for link in &failed.links {
+        if matches!(failed_hook.request, HookCommand::Shape(_)) {
+            for link in &failed_hook.links {
                 self.remove_traffic_shaping(link, &self.record.hooks)?;
                 self.touched
                     .push(self.ctx.attachment_id(&link.target, &link.ifname));
@@ -413,10 +434,9 @@ impl LockedProjectHooks {
             .iter()
             .flat_map(|hook| &hook.links)
             .any(|link| link.stale);
-        report
-            .errors
-            .pop()
-            .filter(|_| is_incomplete)
-            .map_or(Ok(()), Err)
+        match report.errors.pop() {
+            Some(error) if is_incomplete => Err(error),
+            _ => Ok(()),
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! Brings the host to a project's record: attaches new containers, undoes expired hooks, and forgets a removed project.
+//! Makes the host match a Compose project's hook record: attaches new containers, undoes expired
+//! hooks, and deletes the record of a removed project.
 
 use std::slice::from_ref;
 
@@ -21,12 +22,13 @@ use netpipe_spec::{ComposeName, Target};
 
 #[derive(Debug, Default)]
 pub struct SyncReport {
-    /// A line for each change.
+    /// One line of text for each change that was made.
     pub changes: Vec<String>,
     pub errors: Vec<Error>,
 }
 
-/// Locks a recorded project, and lists its containers at its own engine.
+/// Locks a recorded project, and lists its containers from the engine in its record. Returns `None`
+/// if the project has no record.
 fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<LockedProjectHooks>> {
     let mut project = LockedProjectHooks::lock_and_load(ctx, name)?;
     if !project.is_stored() {
@@ -40,7 +42,8 @@ fn lock_and_load_project(ctx: &Context, name: &ComposeName) -> Result<Option<Loc
     Ok(Some(project))
 }
 
-/// One container's failure goes into the report, and the work continues.
+/// Makes the host match one project's record. A failure for one container is added to the report,
+/// and the work continues.
 pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     if let Some(mut project) = lock_and_load_project(ctx, name)? {
@@ -49,12 +52,13 @@ pub fn reconcile_compose_project_hooks(ctx: &Context, name: &ComposeName) -> Res
     Ok(report)
 }
 
-/// [`reconcile_compose_project_hooks`] for all projects on this host.
+/// Runs [`reconcile_compose_project_hooks`] for all projects on this host.
 pub fn apply_hooks_of_all_compose_projects(ctx: &Context) -> Result<SyncReport> {
     for_each_locked_project(ctx, LockedProjectHooks::sync)
 }
 
-/// The part of [`apply_hooks_of_all_compose_projects`] that cleans up after `docker compose down`.
+/// Runs only the part of [`apply_hooks_of_all_compose_projects`] that cleans up after
+/// `docker compose down`.
 pub fn clean_up_removed_projects(ctx: &Context) -> Result<SyncReport> {
     for_each_locked_project(ctx, |project, report| {
         if project.containers.is_empty() {
@@ -73,7 +77,7 @@ fn for_each_locked_project(
     for record in ctx.registry()?.list_hooks()? {
         let result = match record.and_then(|record| lock_and_load_project(ctx, &record.project)) {
             Ok(Some(mut project)) => visit(&mut project, &mut report),
-            // The attachments of an engine that is down have their own errors.
+            // Skip a project whose engine is down: its attachments report that error themselves.
             Err(error) if error.kind() == ErrorKind::Unreachable => Ok(()),
             other => other.map(drop),
         };
@@ -93,8 +97,8 @@ impl LockedProjectHooks {
             self.remove_unused_hooks(report)?;
         }
         if self.record.prunes {
-            let undone = self.undo_expired_hooks(report);
-            report.errors.extend(undone.err());
+            let result = self.undo_expired_hooks(report);
+            report.errors.extend(result.err());
         }
 
         self.apply_pending_hooks(report)?;
@@ -102,10 +106,11 @@ impl LockedProjectHooks {
         self.save()
     }
 
-    /// Applies each hook to the running containers that have not had it. As in Compose, a container gets no further
-    /// hook after a failed one, which may have had the access lists for the next hook's link.
+    /// Applies each hook to the running containers that it has not been applied to yet. As in
+    /// Compose, a container gets no further hooks after a failure, because the failed hook may have
+    /// set the access lists for the next hook's link.
     pub fn apply_pending_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
-        let mut failed = Vec::new();
+        let mut failed_targets = Vec::new();
         for position in 0..self.record.hooks.len() {
             if self.record.hooks[position].expired {
                 continue;
@@ -115,8 +120,8 @@ impl LockedProjectHooks {
             report.errors.extend(targets.unserved);
             for target in targets.served {
                 self.ctx.interrupt.fail_if_interrupted()?;
-                let is_blocked =
-                    failed.contains(&target) && self.is_container_new_to_hook(position, &target);
+                let is_blocked = failed_targets.contains(&target)
+                    && self.is_container_new_to_hook(position, &target);
                 if is_blocked || !self.is_hook_pending_for(position, &target) {
                     continue;
                 }
@@ -134,7 +139,7 @@ impl LockedProjectHooks {
                     Ok(_) => {}
                     Err(error) => {
                         report.errors.push(error);
-                        failed.push(target);
+                        failed_targets.push(target);
                     }
                 }
             }
@@ -154,7 +159,8 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Removes whatever no hook requests any more. It can be repeated after a failure or a crash.
+    /// Removes the attachments and objects that no hook requests any more. Safe to repeat after a
+    /// failure or a crash.
     fn undo_expired_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             if self
@@ -196,20 +202,21 @@ impl LockedProjectHooks {
     }
 
     fn release_unreferenced_objects(&mut self, report: &mut SyncReport) -> Result<()> {
-        let mut unnamed = subtract_objects(
+        let mut unreferenced = subtract_objects(
             &self.record.objects,
             &list_objects_of_hooks(&self.record.hooks),
         );
-        unnamed.sort_by_key(removal_order_rank);
+        unreferenced.sort_by_key(removal_order_rank);
 
-        for object in unnamed {
+        for object in unreferenced {
             let _lock = acquire_hook_objects_file_lock(&self.ctx)?;
             let may_be_in_use = matches!(
                 object,
                 HookHostObjectId::Network(_) | HookHostObjectId::Bridge(_)
             );
             match self.release_object(&object) {
-                // It stays in the record, for the next run or the project's removal.
+                // Keep an object that is still in use in the record, so that the next run or the
+                // project's removal tries again.
                 Err(error) if may_be_in_use && error.kind() == ErrorKind::Conflict => continue,
                 Err(error) => return Err(error),
                 Ok(true) => report
@@ -222,17 +229,17 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Ends the shaping of an interface, unless one of the `valid` hooks shapes it.
+    /// Clears an interface's traffic shaping, unless one of the `valid` hooks still shapes it.
     pub fn remove_traffic_shaping(
         &self,
         link: &HookedInterface,
         valid: &[RecordedHook],
     ) -> Result<()> {
         let owner = self.ctx.attachment_id(&link.target, &link.ifname);
-        let shaping = valid
+        let shape_hooks = valid
             .iter()
             .filter(|hook| matches!(hook.request, HookCommand::Shape(_)));
-        if shaping
+        if shape_hooks
             .flat_map(|hook| &hook.links)
             .any(|other| other.matches_attachment(&owner))
             || !self.has_interface(link)?
@@ -244,7 +251,7 @@ impl LockedProjectHooks {
             Ok(_) => {
                 shape::set_or_clear_shaping(&self.ctx, &link.target, &link.ifname, None).map(drop)
             }
-            // A stopped container gets its link from the record.
+            // For a stopped container, only update the record, from which its link is recreated.
             Err(error) if matches!(error.kind(), ErrorKind::Failed | ErrorKind::NotFound) => {
                 record_update::update_attachment_record_only(&self.ctx, &owner, |record| {
                     record.shape = None;
@@ -266,7 +273,7 @@ impl LockedProjectHooks {
                 .any(|(name, _)| *name == link.ifname))
     }
 
-    /// Drops the entries of targets that are gone with their attachments.
+    /// Drops the hooks' link entries whose container and attachment both no longer exist.
     fn untrack_lost_links(&mut self) -> Result<()> {
         let mut lost = Vec::new();
         for link in self.record.hooks.iter().flat_map(|hook| &hook.links) {
@@ -281,8 +288,9 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Whether `down` has ended the recorded run. If not, an updater may just be replacing the last container of a
-    /// project whose sidecar has been pruned, and the agent's grace period decides.
+    /// Returns whether `docker compose down` has ended the recorded run. If not, an updater may
+    /// just be replacing the last container of a project whose sidecar was pruned, and the agent's
+    /// grace period applies instead.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(run) = hooks
@@ -292,7 +300,8 @@ impl LockedProjectHooks {
         else {
             return false;
         };
-        // A new sidecar's own run decides, because an updater may have replaced all containers.
+        // If a sidecar container exists, its own run decides, because an updater may have replaced
+        // all other containers.
         let continues_run = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
             container.service == run.service
@@ -303,7 +312,7 @@ impl LockedProjectHooks {
         }
 
         let ctx = &self.ctx;
-        let answer = ctx.connect_engine().and_then(|mut engine| {
+        let result = ctx.connect_engine().and_then(|mut engine| {
             engine.was_project_taken_down(
                 &self.record.project,
                 &run.container,
@@ -311,10 +320,11 @@ impl LockedProjectHooks {
                 &ctx.interrupt,
             )
         });
-        answer.unwrap_or(false)
+        result.unwrap_or(false)
     }
 
-    /// Frees the addresses of the removed containers. A successor with the same name may have inherited one already.
+    /// Detaches the removed containers, to free their addresses. A successor with the same name may
+    /// already have inherited an attachment, and is detached too.
     fn detach_containers(&mut self, report: &mut SyncReport) -> Result<()> {
         for attachment in self.list_attachments()? {
             if self.find_container(&attachment.owner.target).is_some()
@@ -331,7 +341,7 @@ impl LockedProjectHooks {
         let successors = Vec::from_iter(
             self.containers
                 .iter()
-                .map(|it| Target::Container(it.name.clone())),
+                .map(|container| Target::Container(container.name.clone())),
         );
         for hook in &mut self.record.hooks {
             hook.links.retain(|link| !successors.contains(&link.target));
@@ -339,10 +349,11 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Forgets the hooks that have lost all their containers. The project's tunnels may carry other traffic, so they
-    /// stay, and so do their hooks, with which the next run is compared.
+    /// Deletes the hooks that have lost all their containers. The project's tunnels are kept
+    /// because they may carry other traffic, and so are their hooks, which the next run is compared
+    /// with.
     fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
-        // An engine may have started before its disk was mounted.
+        // Do nothing if the engine looks empty: it may have started before its disk was mounted.
         if self
             .ctx
             .connect_engine()?
