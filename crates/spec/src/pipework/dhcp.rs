@@ -275,13 +275,13 @@ impl DhcpArgParser<'_> {
             DhcpOptionEffect::Stay => self.words.stays = true,
             DhcpOptionEffect::V6 => self.words.v6 = true,
             DhcpOptionEffect::Hostname => {
-                self.words.options.hostname = Some(require_value()?.parse()?)
+                self.words.options.hostname = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::ClientId => {
-                self.words.options.client_id = Some(require_value()?.parse()?)
+                self.words.options.client_id = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::Timeout => {
-                self.words.options.timeout = Some(require_value()?.parse()?)
+                self.words.options.timeout = Some(require_value()?.parse()?);
             }
             DhcpOptionEffect::Tries => {
                 self.tries.0 = Some(parse_flag_value_as_number(option, require_value()?)?);
